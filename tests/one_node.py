@@ -133,6 +133,14 @@ class Replica:
 START_S = 100.0
 
 
+class HeldGroup(SimpleNamespace):
+    """A Paxos group that lies on this node."""
+
+    held = True
+    level = property(lambda self: self.machine.level)
+    epoch = property(lambda self: self.machine.epoch)
+
+
 class OneNode:
     """A node whose commands are applied when ``turn`` says so."""
 
@@ -166,7 +174,7 @@ class OneNode:
         self.counter = 0
         self.calls: list[Callable[[], None]] = []
         self.groups: list[Any] = [
-            SimpleNamespace(
+            HeldGroup(
                 id=GroupId(number),
                 machine=Machine(GroupId(number), groups),
                 replica=Replica(self.options.node, self.options.members),
@@ -175,6 +183,7 @@ class OneNode:
             )
             for number in range(groups)
         ]
+        self.meta: Any = self.groups[0].machine
         self.incarnations: dict[NodeId, bytes] = {}
         self.set_changes: list[tuple[GroupId, tuple[NodeId, ...]]] = []
         self.replica_sets = SimpleNamespace(change=lambda *change: self.set_changes.append(change))
@@ -185,7 +194,7 @@ class OneNode:
         self.random = random.Random(1)
         self.steps = Steps(self.later)
         self.services = Services(self)  # type: ignore[arg-type]
-        self.requests = Requests(self.services.registered, self.count, self.counters)
+        self.requests = Requests(self.services.registered, self.meta, self.count, self.counters)
         for group in self.groups:
             self.apply(group, [self.command(CommandKind.EPOCH, encode_epoch(self.options.node, Ballot(1)))])
             group.machine.take_appended()

@@ -36,6 +36,7 @@ class Group:
         self.id = GroupId(group)
         self.machine = Machine(self.id, GROUPS)
         self.replica = Leading()
+        self.held = True
 
 
 class Submitted:
@@ -65,10 +66,11 @@ class Node:
         self.wall_ms = world.clock.wall_ms
         self.origin = make_origin(NodeId(number), 1)
         self.groups = [Group(group) for group in range(GROUPS)]
+        self.meta = self.groups[0].machine
         self.counter = 0
         self.waiting: dict[tuple[int, int], Submitted] = {}
         self.frozen: set[int] = set()  # groups that it does not apply
-        self.administration = Administration(self)
+        self.administration = Administration(self, None)  # type: ignore[arg-type] # all groups lie here
 
     def submit(
         self,

@@ -40,6 +40,7 @@ from corgi.broker.replica.catch_up import CatchUp
 from corgi.broker.replica.detector import Detector
 from corgi.broker.replica.feature_levels import FeatureLevels
 from corgi.broker.replica.group import Group
+from corgi.broker.replica.holdings import Holdings
 from corgi.broker.replica.identity import Identity
 from corgi.broker.replica.leadership import Leadership
 from corgi.broker.replica.outgoing import Outgoing
@@ -63,6 +64,7 @@ from corgi.broker.status import status_reply
 from corgi.paxos.messages import PEER_VERSION, Heartbeat, PeerMessage
 from corgi.paxos.quorum import Members
 from corgi.paxos.replica import Replica
+from corgi.state.catalog import Catalog
 from corgi.state.machine import Machine
 from corgi.state.outcomes import Outcome
 from corgi.wire.messages import StatusReply
@@ -117,6 +119,7 @@ class Node:
                 )
             )
             self.groups[-1].replica.acceptor.chunk_bytes = options.chunk_bytes
+        self.meta = Catalog(self.groups[META_GROUP].machine)
         self.identity = Identity(self)
         self.levels = FeatureLevels(self)
         self.replay = Replay(self)
@@ -126,10 +129,11 @@ class Node:
         self.steps = Steps(self.later)
         self.replica_sets = ReplicaSets(self)
         self.services = Services(self)
-        self.requests = Requests(self.services.registered, self.count, self.counters)
+        self.requests = Requests(self.services.registered, self.meta, self.count, self.counters)
         self.outgoing = Outgoing(self)
         self.leadership = Leadership(self)
         self.roster = Roster(self)
+        self.holdings = Holdings(self)
         self.snapshots = Snapshotting(self, snapshots)
         self.durable_to = self._written_to = 0  # position of the last record on a group; NODE ones tell of other logs
         self._recovering = True
@@ -166,7 +170,10 @@ class Node:
             self.groups[record.group].replica.recover(record)
 
     def start(self) -> None:
-        """The scan is over: begin to take part."""
+        """The scan is over: begin to take part. Raises CorgiError "log-damaged"."""
+        for group in self.groups:
+            if group.replica.learner.gap is not None:
+                raise group.replica.learner.gap
         self._recovering = False
         self.applying.flush()
         for group in self.groups:
@@ -175,7 +182,9 @@ class Node:
             if own is not None and own.origin >= self.origin:
                 self.outgoing.renew_origin(own.origin)
         self._applied.clear()
+        self.meta.follow()
         self.roster.look()
+        self.holdings.start()
         self.identity.start()
         self.snapshots.start()
         self.repairs.start()
@@ -233,7 +242,9 @@ class Node:
         if message.asks:
             self.beat_soon(ECHO_APART_S)
         for lead in message.leads:
-            if 0 <= lead.group < len(self.groups):
+            if lead.group in self.holdings.absent:
+                news |= self.holdings.heard_of(peer, self.groups[lead.group], lead)
+            elif 0 <= lead.group < len(self.groups):
                 replica = self.groups[lead.group].replica
                 if replica.heard_of(peer, lead.ballot, lead.prefix, lives=self.detector.fresh(lead.quorum_age_ms)):
                     news = True
@@ -264,6 +275,8 @@ class Node:
             self._took_place(record)
 
     def _took_place(self, record: LogRecord) -> None:
+        if not self.holdings.tells(record.group):
+            return  # it is of before the group was given up
         if self.values.placed(record):
             self.snapshots.moved(record.group)
         if record.release is not None:
@@ -313,10 +326,12 @@ class Node:
             self.outgoing.retry_forwards(now)
             self.leadership.check(now)
             self.levels.look(now)
+            self.holdings.advance(now)
         if now >= self._wake:
             self._wake = float("inf")
             for group in self.groups:
-                group.replica.tick(now)
+                if group.held:
+                    group.replica.tick(now)
                 if len(group.proposals):
                     reason = errors.NO_QUORUM if group.replica.route() == 0 else errors.TIMEOUT
                     group.proposals.expire(now, reason)
@@ -354,18 +369,27 @@ class Node:
         if self.applying:
             self._submitted = True  # who waited for that goes out in the next turn
         self.applying.flush()
-        if self._later:
-            later, self._later = self._later, []
-            for call in later:
-                call()
+        self._tell_afar()
+        later, self._later = self._later, []
+        for call in later:
+            call()
         if self._applied:
             applied, self._applied = self._applied, set()
             if META_GROUP in applied:
                 self.roster.look()
+                if not self.holdings.informed:
+                    self.later(self.holdings.look)
             for number in sorted(applied):
                 self.requests.applied(self.groups[number])
         self.requests.flush()
         self._more = self.snapshots.flush()
+
+    def _tell_afar(self) -> None:
+        """What became of commands of nodes that do not hold their groups."""
+        for group in self.groups:
+            if group.afar:
+                for peer, told in group.afar.take(group.id, group.machine):
+                    self.network.send(peer, told)
 
     @property
     def unflushed(self) -> bool:
@@ -424,9 +448,7 @@ class Node:
 
     def group_of(self, topic: TopicId, partition: int) -> GroupId:
         """The group of a partition. Raises CorgiError "unknown-topic" or "unknown-partition"."""
-        topics = self.groups[0].machine.topics
-        assert topics is not None
-        return topics.group_of(topic, partition)
+        return self.meta.topics.group_of(topic, partition)
 
     def status(self) -> StatusReply:
         """One look at the node for people, and counters for programs."""
@@ -480,17 +502,22 @@ class Node:
         self.snapshots.work.applied(group, len(outcomes))
         if may_change_set(value):
             found.look_at_set(self.options.first_replicas)
+            self.later(partial(self.holdings.look_at, found))
         if machine.level > levels.NEWEST:
             what = f"group {group} is at feature level {machine.level}, this release knows {levels.NEWEST}"
             raise CorgiError("unsupported-version", what, hint="start the newer release of this node again")
         if self._recovering:
             return
+        if group == META_GROUP:
+            self.meta.follow()
         own = machine.windows.get(self.options.node)
         if own is not None and own.origin > self.origin:
             self.outgoing.renew_origin(own.origin)
         self._applied.add(group)
         origin = self.origin
         settle = found.proposals.settle
+        if found.afar:
+            found.afar.applied(outcomes)
         for outcome in outcomes:
             if outcome.origin == origin:
                 settle(outcome)
@@ -508,6 +535,7 @@ class Node:
     def _epoch_applied(self, group: Group, value: Buffer) -> None:
         for command in iter_commands(value):
             if command.kind == CommandKind.EPOCH:
+                group.afar.new_leader()
                 _, ballot = msgspec.msgpack.decode(command.body, type=tuple[int, int])
                 group.proposals.new_leader(Ballot(ballot))
         self._later.append(lambda: self._leader_changed(group))

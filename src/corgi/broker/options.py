@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 from corgi.base import levels
-from corgi.base.ids import NodeId
+from corgi.base.ids import GroupId, NodeId
 from corgi.base.levels import Level
 from corgi.base.limits import (
     APPLY_PER_TURN,
@@ -74,6 +74,7 @@ class NodeOptions:
     accept_lost_memory: bool = False  # ... for memory groups of which a majority has forgotten votes
     classic_join_delay_s: float = 0.25  # how long an empty group waits for more members than its first
     founders: tuple[NodeId, ...] = ()  # on which the Paxos groups lay at first; nobody: all members
+    further_groups: int = 0  # behind the memory groups: made later, durable, and for topics of users only
     software: str = "corgi"
     process_id: int = 0  # told to who asks for the status; 0: not a process of its own
 
@@ -84,5 +85,23 @@ class NodeOptions:
 
     @property
     def all_groups(self) -> int:
-        """The groups of both kinds."""
+        """The groups of all kinds."""
+        return self.first_groups + self.further_groups
+
+    @property
+    def first_groups(self) -> int:
+        """Those that the cluster began with, of both kinds."""
         return self.groups + self.memory_groups
+
+    @property
+    def durable(self) -> tuple[GroupId, ...]:
+        """The groups whose votes are synced."""
+        return tuple(map(GroupId, (*range(self.groups), *range(self.first_groups, self.all_groups))))
+
+    @property
+    def memory(self) -> tuple[GroupId, ...]:
+        """The memory groups."""
+        return tuple(map(GroupId, range(self.groups, self.first_groups)))
+
+    def is_memory(self, group: int) -> bool:
+        return self.groups <= group < self.groups + self.memory_groups

@@ -13,6 +13,7 @@ from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.service import Handler, Service, own
+from corgi.state.catalog import Catalog
 from corgi.wire import messages as m
 
 COUNT_INTERVAL_S = 0.25  # how late the node's counters may tell of requests; no wake-up of its own
@@ -21,10 +22,13 @@ COUNT_INTERVAL_S = 0.25  # how late the node's counters may tell of requests; no
 class Requests:
     """Everything that clients ask of a node."""
 
-    def __init__(self, services: Sequence[Service], count: Callable[[str], None], counters: dict[str, float]) -> None:
+    def __init__(
+        self, services: Sequence[Service], meta: Catalog, count: Callable[[str], None], counters: dict[str, float]
+    ) -> None:
         """``services``: those that others build upon come first. A turn ends the other way round, so that what one
         hands down is served in it. ``counters`` are the node's, ``count`` adds to them."""
         self._services = services
+        self._meta = meta
         self._count = count
         self._counters = counters
         self._counted_next = 0.0
@@ -70,7 +74,7 @@ class Requests:
     def applied(self, group: PaxosGroup) -> None:
         """Values were applied in ``group`` in this turn."""
         if group.id == 0:
-            names = group.machine.take_topic_changes()
+            names = self._meta.take_topic_changes()
             if names:
                 for changed in self._topics_changed:
                     changed(names)

@@ -41,7 +41,7 @@ from corgi.broker.service.places import Places
 from corgi.broker.service.producer_names import NameNotes
 from corgi.broker.service.questions import Questions
 from corgi.broker.service.service import Service
-from corgi.broker.topics.administration import Administration
+from corgi.broker.topics.administration import OPENED, Administration
 from corgi.broker.topics.compaction import Compaction
 from corgi.broker.topics.deletions import Deletions
 from corgi.broker.topics.metadata import MetadataQueries
@@ -56,7 +56,7 @@ if TYPE_CHECKING:
 
 
 # What nodes ask each other.
-KINDS: tuple[Kind[Any, Any], ...] = (*consumers.KINDS, *transactions.KINDS, PLACES, LOG_TIME, TIMERS)
+KINDS: tuple[Kind[Any, Any], ...] = (*consumers.KINDS, *transactions.KINDS, PLACES, LOG_TIME, TIMERS, OPENED)
 
 
 class Services:
@@ -69,7 +69,9 @@ class Services:
         self.answers = Answers(node, node.send, KINDS)
         self.questions = Questions(node, node.send, self.answers)
         producers = NewProducers(node, self.questions)
-        self.administration = Administration(node, node.options.memory_groups, lambda: node.levels.noted)
+        self.administration = Administration(
+            node, self.questions, node.options.memory_groups, lambda: node.levels.noted
+        )
         self.retention = Retention(node, node.timekeeper.settled_ms)
         self.compaction = Compaction(node, node.values.read)
         self.liveness = LivenessChecks(node, node.detector, node.beat_soon)

@@ -45,8 +45,8 @@ def status_reply(node: Node, uptime_s: float, counters: dict[str, float]) -> Sta
 def memory_gauges(node: Node) -> dict[str, float]:
     """Of memory groups, if there are any: whether they are in doubt, how many topics that concerns, and how many bytes
     of the log are held for nothing else."""
-    options, topics = node.options, node.groups[0].machine.topics
-    if not options.memory_groups or topics is None:
+    options, topics = node.options, node.meta.topics
+    if not options.memory_groups:
         return {}
     return {
         "memory_groups": float(options.memory_groups),

@@ -12,7 +12,7 @@ from heapq import heapify, heappop, heappush
 from typing import NamedTuple
 
 from corgi.base.command import Buffer
-from corgi.base.errors import OFFSET_OUT_OF_RANGE, UNKNOWN_TOPIC, CorgiError
+from corgi.base.errors import OFFSET_OUT_OF_RANGE, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.delivery.committed import gather_for_reader, readable_end
@@ -89,7 +89,7 @@ class Part:
         """The error to answer with, 0 if there is none."""
         if self.error == 0 and self.log is not None:
             if not self.log.open:
-                self.error = UNKNOWN_TOPIC
+                self.error = self.log.why_ended[0]
             elif self.offset < self.log.start:
                 self.error = OFFSET_OUT_OF_RANGE
         return self.error

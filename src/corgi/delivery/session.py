@@ -20,7 +20,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NamedTuple
 
-from corgi.base.errors import OFFSET_OUT_OF_RANGE, UNKNOWN_TOPIC
+from corgi.base.errors import OFFSET_OUT_OF_RANGE
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import ClientSession, Message
 from corgi.delivery.committed import gather_for_reader, readable_end
@@ -169,7 +169,7 @@ class DeliverySession:
         if self.ended:
             return False
         if not log.open:
-            self._around.end(self, UNKNOWN_TOPIC, "the topic was deleted")
+            self._around.end(self, *log.why_ended)
             return False
         if self.waiting:
             return False

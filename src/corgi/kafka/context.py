@@ -99,7 +99,7 @@ class KafkaContext:
         leader = at.replica.leader
         if leader not in alive:
             leader = next((node for node in self.order(group) if node in alive), self.node.options.node)
-        return Lead(leader, at.machine.epoch)
+        return Lead(leader, at.epoch)
 
     def when_sure(self, call: AnyCall, then: Callable[[], None]) -> None:
         """Call ``then`` when the leaders that this node knows are known to live, now that the client asks for them. One
@@ -129,7 +129,7 @@ class KafkaContext:
     @property
     def level(self) -> Level:
         """The feature level of what is decided about topics."""
-        return self.node.groups[0].machine.level
+        return self.node.meta.level
 
     # -- topics ---------------------------------------------------------------------------------------------------
 
@@ -144,7 +144,7 @@ class KafkaContext:
 
     def epoch_fault(self, group: GroupId, epoch: int) -> Code:
         """What a client is told that takes ``epoch`` for the present leader epoch of a Paxos group; -1: no opinion."""
-        present = self.node.groups[group].machine.epoch
+        present = self.node.groups[group].epoch
         if epoch < 0 or epoch == present:
             return Code.NONE
         return Code.FENCED_LEADER_EPOCH if epoch < present else Code.UNKNOWN_LEADER_EPOCH

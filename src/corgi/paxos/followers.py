@@ -75,20 +75,21 @@ class Followers:
         self.window_bytes = FLIGHT_BYTES_MAX
         self._told = Slot(0)  # everybody has heard, or will, that everything up to here is chosen
         self._group = group
+        self._me = me
         self._host = host
         self._tenure = Tenure(Ballot(0), members, Slot(0))
         peers = dict.fromkeys((*members.others(me), *observers))
         self._followers = {peer: _Follower(members.bit.get(peer, 0)) for peer in peers if peer != me}
 
-    def meet(self, peer: NodeId) -> None:
-        """A node has joined the cluster, and is sent what comes from now on."""
-        if peer not in self._followers:
-            self._followers[peer] = follower = _Follower(self._tenure.members.bit.get(peer, 0))
-            follower.next = self._tenure.next_slot
-
-    def forget(self, peer: NodeId) -> None:
-        """It was removed."""
-        self._followers.pop(peer, None)
+    def hold(self, nodes: Iterable[NodeId]) -> None:
+        """The group lies on these nodes, and is to: who comes is sent what is new, and asks for what was before."""
+        peers = dict.fromkeys(nodes)
+        for peer in [peer for peer in self._followers if peer not in peers]:
+            del self._followers[peer]
+        for peer in peers:
+            if peer != self._me and peer not in self._followers:
+                self._followers[peer] = follower = _Follower(self._tenure.members.bit.get(peer, 0))
+                follower.next = self._tenure.next_slot
 
     def begin(self, tenure: Tenure) -> None:
         """This node leads: nobody has been sent anything yet."""

@@ -9,7 +9,7 @@ from typing import ClassVar
 
 import msgspec
 
-from corgi.base.ids import Ballot, GroupId, NodeId, Slot
+from corgi.base.ids import Ballot, GroupId, NodeId, Origin, Slot
 from corgi.base.replica_sets import ReplicaSet
 
 
@@ -99,12 +99,14 @@ class Commit(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Forward(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Commands (payload, concatenated) that only the leader of ``ballot`` may propose. ``hops`` bounds relaying."""
+    """Commands (payload, concatenated) that only the leader of ``ballot`` may propose. ``hops`` bounds relaying.
+    ``tell``: their origin does not hold the group, and has to be told what became of them."""
 
     TYPE: ClassVar[int] = 71
     group: GroupId
     ballot: Ballot
     hops: int = 0
+    tell: bool = False
 
 
 class ForwardRefused(PeerMessage, frozen=True, array_like=True, gc=False):
@@ -115,6 +117,16 @@ class ForwardRefused(PeerMessage, frozen=True, array_like=True, gc=False):
     ballot: Ballot
     promised: Ballot
     leader: NodeId = NodeId(0)
+
+
+class Outcomes(PeerMessage, frozen=True, array_like=True, gc=False):
+    """What became of forwarded commands, as the group's state has it: of each its counter, error, appends (error,
+    offset), log time and detail. ``origin`` is the last one that the group knows of the receiver."""
+
+    TYPE: ClassVar[int] = 94
+    group: GroupId
+    origin: Origin
+    outcomes: tuple[tuple[int, int, tuple[tuple[int, int], ...], int, str], ...]
 
 
 class Learn(PeerMessage, frozen=True, array_like=True, gc=False):
@@ -309,12 +321,14 @@ class Answer(PeerMessage, frozen=True, array_like=True, gc=False):
 
 class Lead(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a heartbeat tells of one group: the ballot that its sender leads or follows, its chosen prefix, and how long
-    ago that ballot's leader last had a majority, as far as the sender knows (ms; -1: no live leader is seen here)."""
+    ago that ballot's leader last had a majority, as far as the sender knows (ms; -1: no live leader is seen here). A
+    leader tells its ``members``, if they have ever changed."""
 
     group: GroupId
     ballot: Ballot
     prefix: Slot
     quorum_age_ms: int
+    members: tuple[NodeId, ...] = ()
 
 
 class Heartbeat(PeerMessage, frozen=True, array_like=True, gc=False):
@@ -360,7 +374,9 @@ PEER_TYPES: dict[int, type[PeerMessage]] = {
     for message in (
         Prepare, Promise, Refuse, LeaderLives, Accept, Accepted, Commit, Forward, ForwardRefused, Learn, Learned,
         Handover, Recall, Remembered, Rejoin, Rejoined, ReadSlot, SlotRead, SnapshotOffer, AskSnapshot, SnapshotPart,
-        ReadSlots, SlotsRead, FeatureLevel, Question, Answer, Heartbeat, PeerHello,
+        ReadSlots, SlotsRead, FeatureLevel, Question, Answer, Outcomes, Heartbeat, PeerHello,
     )
 }  # fmt: skip
-PEER_VERSION = 4  # 2: ReadSlots and SlotsRead; 3: FeatureLevel; 4: Question; who does not know a type cuts the link
+PEER_VERSION = (
+    4  # 2: ReadSlots and SlotsRead; 3: FeatureLevel; 4: Question, Outcomes; who does not know a type cuts the link
+)

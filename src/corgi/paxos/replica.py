@@ -93,6 +93,11 @@ class Replica:
         return tenure is not None and tenure.proposes
 
     @property
+    def behind(self) -> bool:
+        """Others know more chosen than this node."""
+        return self.learner.known > self.learner.prefix
+
+    @property
     def replicas(self) -> tuple[NodeId, ...]:
         """Who votes, in the order in which they lead."""
         return self.members.order(self.group)

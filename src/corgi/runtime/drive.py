@@ -322,11 +322,11 @@ class Driver:
             self.node.identity.unsynced_votes.recovered = self._notes.memory_recovered
         try:
             await self._recover()
+            self.node.start()
         except CorgiError as error:
             self._sync_failed = error.code == "disk-failed"
             raise
         self._started = True
-        self.node.start()
         assert self.listener is not None
         await self.listener.listen()
         await self.kafka.listen(self.node, self._kafka_options)

@@ -71,8 +71,8 @@ def _damage(driver: Driver) -> Iterator[Sample]:
 
 def _consumers(driver: Driver) -> Iterator[Sample]:
     node = driver.node
-    topics = node.groups[0].machine.topics
-    names = {} if topics is None else {number: topic.name for number, topic in topics.by_id.items()}
+    topics = node.meta.topics
+    names = {number: topic.name for number, topic in topics.by_id.items()}
     for group, topic, messages, behind_s in lags(node.groups, names, node.wall_ms()):
         labels = (("group", group), ("topic", topic))
         yield Sample("consumer_lag", messages, labels)

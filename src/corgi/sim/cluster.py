@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from corgi.base import levels
@@ -88,6 +88,14 @@ class Image:
     starts: tuple[int, ...]  # of each computer, when the image was taken
     snapshots: dict[SnapshotName, bytes]
     freed: set[int]  # segments that the node had deleted
+
+
+def _settled(group: Sequence[Group]) -> bool:
+    """Who holds the group is its replica set, or all nodes are; and all hold the same."""
+    held = [one for one in group if one.held]
+    leaders = [one.replica.replicas for one in held if one.replica.leading]
+    there = len(held) in (len(group), *map(len, leaders))
+    return there and len({(one.replica.prefix, one.machine.digest) for one in held}) == 1
 
 
 def _stands_still(replicas: Mapping[NodeId, Group]) -> bool:
@@ -382,15 +390,19 @@ class Cluster:
         processes = [self.process_of(node) for node in self.members]
         if any(p is None or p.paused for p in processes):
             return False
-        acceptors = [g.replica.acceptor for p in processes if p is not None for g in p.node.groups]
+        acceptors = [g.replica.acceptor for p in processes if p is not None for g in p.node.groups if g.held]
         if not all(acceptor.voting for acceptor in acceptors if acceptor.lazy):
             return False  # the operator may yet start a node anew
-        first, *others = (p.node.groups for p in processes if p is not None)
-        return all(
-            mine.replica.prefix == theirs.replica.prefix and mine.machine.digest == theirs.machine.digest
-            for other in others
-            for mine, theirs in zip(first, other, strict=True)
+        nodes = [process.node for process in processes if process is not None]
+        places = nodes[0].roster.places
+        groups = list(zip(*(node.groups for node in nodes), strict=True))
+        moving = any(
+            set(one.replica.replicas) != set(places[one.id].nodes)
+            for group in groups
+            for one in group
+            if one.replica.leading and one.id in places
         )
+        return not moving and all(map(_settled, groups))
 
     def rest_compaction(self) -> bool:
         """Have no node begin to compact any more; whether none is about to. Left alone it may go on for long: clocks
@@ -411,7 +423,7 @@ class Cluster:
             prints = {}
             for node in self.members:
                 process = self.process_of(node)
-                if process is not None:
+                if process is not None and process.node.groups[group].held:
                     machine = process.node.groups[group].machine
                     prints[node] = (machine.applied, fingerprint(machine))
             if len(set(prints.values())) > 1:
@@ -429,5 +441,6 @@ class Cluster:
                 r = group.replica
                 ballot = f"{r.ballot >> 16}.{r.ballot & 0xFFFF}"
                 state = f"{r.role} leader {r.leader} ballot {ballot} prefix {r.prefix} open {r.open_slots}"
-                lines.append(f"node {node} group {group.id}: {state}{' paused' if process.paused else ''}")
+                held = f"of {r.replicas}" if group.held else "elsewhere"
+                lines.append(f"node {node} group {group.id}: {state} {held}{' paused' if process.paused else ''}")
         return lines

@@ -16,6 +16,7 @@ from corgi.sim.checks.findings import NOWHERE, Focus
 from corgi.sim.clients.client import Client
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.memory_topic import MemoryTopicReader, MemoryTopicWriter
+from corgi.sim.clients.operator import Operator
 from corgi.sim.clients.queue_topic import wanted as queues_wanted
 from corgi.sim.clients.readers import Drainer
 from corgi.sim.clients.sessions import Connections
@@ -33,6 +34,7 @@ SETTLE_S = 15.0  # after that every operation must have ended and every replica 
 QUEUES_SETTLE_S = 40.0  # … and so much later with queues: one message after the other, and some kill several workers
 DRAIN_S = 10.0
 OPERATIONS_PER_S = 20
+SPREAD_SHARE = 0.6  # of the runs in which replica sets change: groups lie on some of the nodes
 EVENTS_MAX = 5_000_000  # of a run: fifty times what a busy one needs
 RUNAWAY = "runaway"
 
@@ -187,7 +189,9 @@ class _Run:
         self.memory_topic = MemoryTopicWriter(self.context, lambda group: group in ledger.restarted)
         self.years = Years(self.cluster, self.context, wanted=options.years)
         self.faults = Faults(self.cluster, self.connections, only=options.faults, until=self.phases.heal_at_s)
-        self.set_changes = SetChanges(self.cluster) if sets else None
+        spread = sets and self.world.stream("spread").random() < SPREAD_SHARE
+        self.set_changes = SetChanges(self.cluster) if sets and not spread else None
+        self.operator = Operator(self.context, self.phases.heal_at_s) if spread else None
         self.violations = self.cluster.findings.violations
         self.replicas: list[str] = []
 
@@ -241,6 +245,8 @@ class _Run:
         self.faults.start(at=1.0)
         if self.set_changes is not None:
             self.set_changes.start(self.phases.heal_at_s)
+        if self.operator is not None:
+            self.operator.start()
         if not (self._until(self.phases.heal_at_s) or self._heal() or self._finish() or self._drain()):
             self.cluster.compare_states()
             self.years.verify()

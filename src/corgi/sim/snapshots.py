@@ -42,10 +42,12 @@ class SimSnapshots:
         self._later(lambda: done(None))
 
     def commit(self, name: SnapshotName, done: Stored) -> None:
+        content = bytes(self._unfinished.pop(name))
+
         def committed() -> None:
             for other in [other for other in self.disk.snapshots if other.group == name.group]:
                 del self.disk.snapshots[other]
-            self.disk.snapshots[name] = bytes(self._unfinished.pop(name))
+            self.disk.snapshots[name] = content
             self.process.call(done, None)
 
         self.world.at(self.disk.sync_time(self.world.now), self._if_alive, committed)

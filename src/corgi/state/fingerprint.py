@@ -21,7 +21,7 @@ from corgi.state.timer_table import TimerTable
 # What readers and snapshots of one process have still to be told, and what a command under way could take back.
 _OF_THE_PROCESS = frozenset(
     {"_moved", "_opened", "_topic_changes", "_undo", "_watches"}
-    | {"before_change", "changed", "dropped", "moved", "renewed", "stored", "timeline", "work"}
+    | {"before_change", "changed", "dropped", "why_ended", "moved", "renewed", "stored", "timeline", "work"}
 )
 _TOLD_ELSEWHERE = frozenset({"digest"})  # of what was applied, refusals included
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose first entry means something

@@ -32,7 +32,7 @@ from corgi.base.replica_sets import ReplicaSet
 from corgi.base.tuples import new
 from corgi.state.consumer_groups import ConsumerGroups
 from corgi.state.cursors import SETTLEMENT, Cursors, read_checkpoint
-from corgi.state.index import Dropped, FrozenLog, Mark, PartitionLog
+from corgi.state.index import LIES_ELSEWHERE, Dropped, FrozenLog, Mark, PartitionLog
 from corgi.state.nodes import Nodes, is_of_nodes
 from corgi.state.outcomes import AppendResult, Window
 from corgi.state.partition_transactions import Aborted, PartitionTransactions
@@ -279,6 +279,16 @@ class GroupState:
             gone = [name for name in self.topics.by_name if name not in other.topics.by_name]
             self.topics.commit({**dict.fromkeys(gone), **other.topics.by_name}, other.topics.end)
         self.dropped = []
+
+    def leave(self) -> None:
+        """The group lies here no more: readers of its partitions go elsewhere, and nothing is left to read."""
+        for log in self.partitions.values():
+            if log.open:
+                log.why_ended = LIES_ELSEWHERE
+                log.close()
+                self.moved(log)
+        self.partitions = {}
+        self.held = {}
 
     def set_time_back(self, log_time_ms: int) -> None:
         """Log time ran ahead: it, and all that was noted by it, is no later than this from now on."""

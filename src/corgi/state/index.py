@@ -14,6 +14,7 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from typing import NamedTuple
 
+from corgi.base.errors import NOT_LEADER, UNKNOWN_TOPIC
 from corgi.base.ids import LeaderEpoch, Offset, Slot, TopicId
 from corgi.base.limits import BATCH_BYTES_DEFAULT
 from corgi.base.tuples import new
@@ -100,6 +101,10 @@ def _block_time(block: Block) -> int:
     return block.times[-1]
 
 
+DELETED = (UNKNOWN_TOPIC, "the topic was deleted")
+LIES_ELSEWHERE = (NOT_LEADER, "the partition lies on other nodes now")
+
+
 class PartitionLog:
     """One partition of a group. Offsets in records, times in ms.
 
@@ -129,12 +134,14 @@ class PartitionLog:
         "topic",
         "transactions",
         "version",
+        "why_ended",
     )
 
     def __init__(self, topic: TopicId, partition: int) -> None:
         self.topic = topic
         self.partition = partition
         self.open = True
+        self.why_ended = DELETED  # what readers are told when it is not open any more
         self.start = Offset(0)
         self.end = Offset(0)
         self.epoch = LeaderEpoch(0)

@@ -23,7 +23,7 @@ from corgi.base.replica_sets import REPLICAS_MAX
 
 INVITES_MAX = 1000
 _MARK = b"\0"
-_NODE, _INVITE, _PLACE = "node", "invite", "place"
+_NODE, _INVITE, _PLACE, _COPIES = "node", "invite", "place", "copies"
 
 _Text = Annotated[str, Meta(max_length=300)]
 _Port = Annotated[int, Meta(ge=1, le=65535)]
@@ -54,7 +54,13 @@ class Place(msgspec.Struct, frozen=True, array_like=True):
     nodes: Annotated[tuple[Annotated[int, Meta(ge=1, le=65535)], ...], Meta(min_length=1, max_length=REPLICAS_MAX)]
 
 
-Value = NodeRecord | Invite | Place
+class Copies(msgspec.Struct, frozen=True, array_like=True):
+    """On so many nodes each group is to lie."""
+
+    count: Annotated[int, Meta(ge=1, le=REPLICAS_MAX - 1)]
+
+
+Value = NodeRecord | Invite | Place | Copies
 Change = tuple[str, str, Value | None]  # kind, of what, and what is true of it from here on
 
 
@@ -65,6 +71,7 @@ class View(NamedTuple):
     invites: dict[str, Invite]
     places: dict[GroupId, Place]
     highest: NodeId
+    copies: int = 0  # 0: nobody has said how many
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -72,6 +79,7 @@ _FORMS: dict[str, msgspec.msgpack.Decoder[Value]] = {
     _NODE: msgspec.msgpack.Decoder(NodeRecord),
     _INVITE: msgspec.msgpack.Decoder(Invite),
     _PLACE: msgspec.msgpack.Decoder(Place),
+    _COPIES: msgspec.msgpack.Decoder(Copies),
 }
 
 
@@ -85,6 +93,10 @@ def invite_change(digest: str, invite: Invite | None) -> Change:
 
 def place_change(group: GroupId, place: Place | None) -> Change:
     return _PLACE, str(group), place
+
+
+def copies_change(count: int) -> Change:
+    return _COPIES, "0", Copies(count)
 
 
 def encode_changes(changes: list[Change], timestamp_ms: int) -> bytes:
@@ -116,13 +128,15 @@ class Nodes:
     def stage(self, batch: Buffer) -> View:
         """What is true behind a batch. Raises CorgiError, the same on every replica."""
         nodes, invites, places = dict(self.view.nodes), dict(self.view.invites), dict(self.view.places)
-        view = View(nodes, invites, places, self.view.highest)
+        view = self.view._replace(nodes=nodes, invites=invites, places=places)
         for record in decode_batch(batch):
             kind, what, value = _decoded(record.key or b"", record.value)
             if kind == _NODE:
                 view = _change_node(view, NodeId(int(what)), value)
             elif kind == _INVITE:
                 _change_invite(view, what, value)
+            elif kind == _COPIES:
+                view = view._replace(copies=value.count if isinstance(value, Copies) else 0)
             else:
                 _change_place(view, GroupId(int(what)), value)
         return view

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from corgi.base.errors import CorgiError
+from corgi.base.replica_sets import REPLICAS_MAX
 from corgi.wire import node_messages as n
 from corgi.wire.messages import WireMessage
 from corgi.wire.ranges import TIMEOUT_MS_MAX, check_range, check_text
@@ -42,10 +43,16 @@ def _join(message: n.JoinCluster) -> None:
     _timeout(message)
 
 
+def _copies(message: n.SetCopies) -> None:
+    check_range("copies", message.copies, 1, REPLICAS_MAX - 1)
+    _timeout(message)
+
+
 NODE_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {
     n.ListNodes: _timeout,
     n.InviteNode: _invite,
     n.JoinCluster: _join,
     n.DrainNode: _node,
     n.RemoveNode: _node,
+    n.SetCopies: _copies,
 }

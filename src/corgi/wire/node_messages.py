@@ -112,8 +112,16 @@ class RemoveNode(WireMessage, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
 
 
+class SetCopies(WireMessage, frozen=True, array_like=True, gc=False):
+    """Have each group lie on so many nodes, or on all if there are fewer."""
+
+    TYPE: ClassVar[int] = 55
+    copies: int
+    timeout_ms: int = 10_000
+
+
 class NodesReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """Of InviteNode, DrainNode and RemoveNode."""
+    """Of InviteNode, DrainNode, RemoveNode and SetCopies."""
 
     TYPE: ClassVar[int] = 179
     error: int

@@ -473,9 +473,7 @@ class Coordinator(Service):
 
     @property
     def _topics(self) -> Topics:
-        topics = self._host.groups[0].machine.topics
-        assert topics is not None, "group 0 holds the topics"
-        return topics
+        return self._host.meta.topics
 
 
 def _refuse(client: ClientSession, correlation: int, error: CorgiError) -> None:

@@ -163,6 +163,4 @@ class Owners:
 
     @property
     def _topics(self) -> Topics:
-        topics = self._host.groups[0].machine.topics
-        assert topics is not None, "group 0 holds the topics"
-        return topics
+        return self._host.meta.topics

@@ -209,7 +209,7 @@ class Terms(Service):
             else:
                 self._begin_in_memory(term, found)
 
-        durable = [group.id for group in self._host.groups[: self._host.options.groups]]
+        durable = list(self._host.options.durable)
         self._ask(term, durable, SUBMIT_TIMEOUT_S, told, topics=True)
 
     def _begin_in_memory(self, term: Term, durable: Told[Held]) -> None:

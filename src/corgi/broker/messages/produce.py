@@ -351,7 +351,7 @@ class Produces(Service):
         parts = divide(batch, header, place, now_ms, self._timer_id)
         if parts is None:
             return
-        if self._host.groups[place[0]].machine.level < levels.DELAYS:
+        if self._host.groups[place[0]].level < levels.DELAYS:
             raise CorgiError("unsettled", "the cluster is rising to the feature level that this needs")
         if request.divided is None:
             request.divided = {}

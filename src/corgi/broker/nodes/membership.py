@@ -23,7 +23,16 @@ from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
-from corgi.state.nodes import Change, Invite, NodeRecord, View, encode_changes, invite_change, node_change
+from corgi.state.nodes import (
+    Change,
+    Invite,
+    NodeRecord,
+    View,
+    copies_change,
+    encode_changes,
+    invite_change,
+    node_change,
+)
 from corgi.state.outcomes import Outcome
 from corgi.wire.node_messages import (
     ClusterNode,
@@ -37,6 +46,7 @@ from corgi.wire.node_messages import (
     ListNodesReply,
     NodesReply,
     RemoveNode,
+    SetCopies,
 )
 
 META_GROUP = GroupId(0)
@@ -74,11 +84,12 @@ class Membership(Service):
             JoinCluster: plain(self._join),
             DrainNode: plain(self._drain),
             RemoveNode: plain(self._remove),
+            SetCopies: plain(self._set_copies),
         }
 
     @property
     def _view(self) -> View:
-        return self._host.groups[META_GROUP].machine.nodes.view
+        return self._host.meta.nodes.view
 
     # -- requests -------------------------------------------------------------------------------------------------
 
@@ -148,6 +159,12 @@ class Membership(Service):
 
         self._change(client, message.timeout_ms, make, _answer(client, correlation))
 
+    def _set_copies(self, client: ClientSession, correlation: int, message: SetCopies) -> None:
+        def make(view: View) -> list[Change]:
+            return [*([] if view.nodes else self._founders()), copies_change(message.copies)]
+
+        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+
     # -- changing the record ----------------------------------------------------------------------------------------
 
     def _change(self, client: ClientSession, timeout_ms: int, make: Make, then: Then) -> None:
@@ -164,7 +181,7 @@ class Membership(Service):
 
     @property
     def _has_risen(self) -> bool:
-        return self._host.groups[META_GROUP].machine.level >= levels.REPLICA_SETS
+        return self._host.meta.level >= levels.REPLICA_SETS
 
     def advance(self, now: float) -> None:
         """A cluster that was just made rises in its first second: who asks before waits for that. This is called with

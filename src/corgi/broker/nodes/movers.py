@@ -42,7 +42,7 @@ class Movers(Service):
 
     @property
     def _view(self) -> View:
-        return self._host.groups[META_GROUP].machine.nodes.view
+        return self._host.meta.nodes.view
 
     def advance(self, now: float) -> None:
         """With the heartbeats: that is often enough."""
@@ -72,7 +72,7 @@ class Movers(Service):
         """Where the groups should lie by what this node sees."""
         options, view = self._host.options, self._view
         staying = {node: record.label for node, record in view.nodes.items() if not record.leaving}
-        copies = max(COPIES, len(options.first_replicas))
+        copies = view.copies or max(COPIES, len(options.first_replicas))
         given_up = [node for node, since in self._away_since.items() if now - since > options.replace_after_s]
         others = {node: label for node, label in staying.items() if node not in given_up}
         present = {

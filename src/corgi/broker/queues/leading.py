@@ -12,7 +12,7 @@ from functools import partial
 
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import BY_NUMBER, NOT_LEADER, UNKNOWN_TOPIC, CorgiError
+from corgi.base.errors import BY_NUMBER, NOT_LEADER, CorgiError
 from corgi.base.ids import CHECKPOINTS, FIRST_USER_TOPIC, Offset, TopicId
 from corgi.broker.queues.partition import GroupWork, Partition
 from corgi.broker.queues.workers import Opened
@@ -181,7 +181,7 @@ class Leading(Service):
         if self.partitions:
             for part in [part for part in self.partitions.values() if part.group == group.id]:
                 if not part.log.open:
-                    self._end(part, UNKNOWN_TOPIC, "the topic was deleted")
+                    self._end(part, *part.log.why_ended)
                 elif part.current and not part.whole:
                     self.schedule.wake(part)
 

@@ -171,6 +171,7 @@ class Identity:
             )
             for group in self._node.groups
             if group.id not in self._nonces  # of those in doubt nothing is claimed
+            and group.replica.votes
         )
         voted = tuple([group.replica.acceptor.highest_ballot for group in self._node.groups])
         return Recall(self._node.options.incarnation, marks, self._node.durable_to, voted)
@@ -359,7 +360,7 @@ class Identity:
             if peer not in self._told:
                 self._recall(peer)
         for group, nonce in self._nonces.items():
-            if group not in self._targets:
+            if group not in self._targets and self._node.groups[group].held:
                 for peer in self.peer_marks.of:
                     above = max((told[group] for told in self._told.values()), default=Ballot(0))
                     self._node.network.send(peer, Rejoin(group, nonce, above))
@@ -411,12 +412,17 @@ class Identity:
                 acceptor.voting, acceptor.lossy = True, 0
                 del self._nonces[group_id], self._targets[group_id]
         own = self._node.options.incarnation
-        if self.state == Standing.RECOVERING and not any(group < self._node.options.groups for group in self._nonces):
+        if self.state == Standing.RECOVERING and not any(map(self._is_awaited, self._nonces)):
             self._become(Standing.VOTING)
             self._node.note("recovered", GroupId(0), "")
             self.persist(NodeRecord(0, own, recovering=False))
         if not any(group >= self._node.options.groups for group in self._nonces):
             self.unsynced_votes.finish()
+
+    def _is_awaited(self, group: GroupId) -> bool:
+        """The group has to recover before this node votes anywhere. One that does not lie here does so if it comes."""
+        holdings = self._node.holdings
+        return group < self._node.options.groups and not (holdings.informed and group in holdings.absent)
 
     def _look_at_own_ballots(self) -> None:
         """A ballot of this node, promised by all or by a majority besides it, leaves it nothing to learn from others:
@@ -429,6 +435,7 @@ class Identity:
     def durable(self, record: LogRecord) -> None:
         """A NODE record is on disk; the last one of a recovery lets the folder forget its doubt."""
         found = msgspec.msgpack.decode(record.payload, type=NodeRecord)
+        self._node.holdings.emptied(group for group, _ in found.emptied)
         if found.peer != 0 or found.accepted or found.cut or found.emptied:
             return
         if found.recovering:

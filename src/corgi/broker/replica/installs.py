@@ -144,6 +144,9 @@ class Installs:
     def on_ask(self, sender: NodeId, message: AskSnapshot, group: Group) -> None:
         name = self._snapshots.durable[group.id]
         key = (sender, group.id, message.offset)
+        if not group.held:  # any more: it was offered before
+            self._node.network.send(sender, SnapshotPart(group.id, message.slot, message.offset))
+            return
         if name is None or self._port is None or key in self._serving or len(self._serving) >= READS_MAX:
             return
         if name.slot != message.slot:  # a newer one has taken its place: begin again with that
@@ -288,7 +291,7 @@ class Installs:
         group = fetch.group
         if fetch.slot <= group.machine.applied:
             self._fetch = None  # the log got there first
-        elif not self._snapshots.busy:
+        elif not self._snapshots.busy and not self._node.holdings.is_emptying(group.id):
             machine = Machine(group.id, self._node.options.all_groups)
             fetch.restorer.adopt_into(machine)
             machine.take_appended()
@@ -336,6 +339,7 @@ class Installs:
         replica.learner.begin_from(slot)
         group.look_at_set(node.options.first_replicas)
         node.replay.overtaken(group)
+        node.meta.follow()
         node.outgoing.state_replaced(group)
         node.state_replaced(group)
         replica.learned(lost)

@@ -89,7 +89,7 @@ class Outgoing:
             self.renew_origin(window.origin)
         elif window is not None and window.origin == self._node.origin:
             for outcome in list(window.outcomes.values()):
-                group.proposals.settle(outcome)
+                group.proposals.settle(outcome, late=True)
         group.proposals.new_leader(Ballot(group.machine.leader_ballot))
 
     def _forward(self, group: Group) -> None:
@@ -98,7 +98,8 @@ class Outgoing:
         group.foreign.clear()
         route = replica.route()
         if route == 0:
-            replica.want_leader()
+            if group.held:
+                replica.want_leader()
             return
         hops = 0 if route == replica.leader else 1
         now = node.clock.now()
@@ -111,7 +112,7 @@ class Outgoing:
                 return
             node.count("forwarded", len(taken))
             payload = b"".join([pending.encoded for pending in taken])
-            node.network.send(route, Forward(group.id, replica.ballot, hops), payload)
+            node.network.send(route, Forward(group.id, replica.ballot, hops, not group.held), payload)
 
     def _propose(self, group: Group, tenure: Tenure) -> None:
         node = self._node

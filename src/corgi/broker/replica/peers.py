@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Any
 from corgi.base.command import peek_command, split_commands
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
+from corgi.broker.replica.afar import outcomes_of
 from corgi.broker.replica.group import Group
 from corgi.paxos.messages import (
     Accept,
@@ -22,6 +23,7 @@ from corgi.paxos.messages import (
     LeaderLives,
     Learn,
     Learned,
+    Outcomes,
     PeerMessage,
     Prepare,
     Promise,
@@ -42,6 +44,7 @@ from corgi.paxos.messages import (
 if TYPE_CHECKING:
     from corgi.broker.node import Node
 
+_FROM_AFAR = (Forward, ForwardRefused, Outcomes, Question, AskSnapshot, ReadSlot, ReadSlots)
 SMALL_VALUE_BYTES = 4096  # below it a received value is copied, so that it does not keep a receive buffer alive
 
 
@@ -74,6 +77,7 @@ class PeerDispatch:
             SnapshotOffer: lambda sender, m, _: node.snapshots.installs.on_offer(sender, m, self._group(m.group)),
             AskSnapshot: lambda sender, m, _: node.snapshots.installs.on_ask(sender, m, self._group(m.group)),
             SnapshotPart: self._snapshot_part,
+            Outcomes: lambda _sender, m, _payload: self._outcomes(m),
             FeatureLevel: lambda sender, m, _: node.levels.on_feature_level(sender, m),
             Question: self._question,
             Answer: self._answer,
@@ -86,7 +90,14 @@ class PeerDispatch:
             raise CorgiError("malformed-frame", f"{type(message).__name__} does not belong on a data connection")
         if self._node.identity.unsynced_votes.reserved and not self._may_tell(message):
             return
+        if self._node.holdings.absent and not self._concerns(message):
+            return
         handler(sender, message, payload)
+
+    def _concerns(self, message: PeerMessage) -> bool:
+        """Of groups that do not lie here only clients' commands and questions do. Who asks for what was here before is
+        told that it is gone."""
+        return getattr(message, "group", None) not in self._node.holdings.absent or type(message) in _FROM_AFAR
 
     def _may_tell(self, message: PeerMessage) -> bool:
         """Or it is of a group of which this node tells and takes nothing yet."""
@@ -132,6 +143,8 @@ class PeerDispatch:
         tenure = group.replica.proposer.tenure
         if tenure is not None and tenure.ballot == message.ballot:
             for command in split_commands(payload):
+                if message.tell:
+                    group.afar.expect(group.machine, *peek_command(command)[1:])
                 if group.machine.knows(*peek_command(command)[1:]) or not group.foreign.put(
                     bytes(command), message.ballot
                 ):
@@ -140,7 +153,9 @@ class PeerDispatch:
         replica = group.replica
         if message.hops > 0 and replica.ballot == message.ballot and self._node.linked(replica.leader):
             self._node.count("relayed")
-            self._node.network.send(replica.leader, Forward(message.group, message.ballot, 0), bytes(payload))
+            self._node.network.send(
+                replica.leader, Forward(message.group, message.ballot, 0, message.tell), bytes(payload)
+            )
             return
         leader = self._node.options.node if tenure is not None else replica.leader
         refusal = ForwardRefused(message.group, message.ballot, replica.acceptor.promised, leader)
@@ -157,6 +172,16 @@ class PeerDispatch:
 
     def _answer(self, sender: NodeId, message: Answer, payload: memoryview) -> None:
         self._node.services.questions.on_answer(sender, message, payload)
+
+    def _outcomes(self, message: Outcomes) -> None:
+        node, group = self._node, self._group(message.group)
+        if message.origin > node.origin:
+            node.outgoing.renew_origin(message.origin)
+            return
+        if group.held:
+            return  # it has come meanwhile: what is confirmed here is applied here
+        for outcome in outcomes_of(node.origin, message.outcomes):
+            group.proposals.settle(outcome, late=True)
 
     def _rejoin(self, sender: NodeId, message: Rejoin) -> None:
         self._group(message.group)

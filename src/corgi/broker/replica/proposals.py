@@ -35,6 +35,7 @@ from corgi.broker.replica.line import Line
 from corgi.state.outcomes import AppendResult, Outcome
 
 GAP_RETRIES_MAX = 20
+LATE_RETRIES_MAX = 3  # of what may have been no gap of its producer's
 
 Done = Callable[[Outcome], None]
 
@@ -190,12 +191,14 @@ class Proposals:
         if size > self.large_bytes:
             self.large_bytes_given += sign * size
 
-    def settle(self, outcome: Outcome) -> None:
-        """A command of this node was applied here."""
+    def settle(self, outcome: Outcome, *, late: bool = False) -> None:
+        """A command of this node was applied. ``late``: that is not told in its turn, and what was missing before a gap
+        may have been settled since."""
         pending = self._unsettled.get(outcome.counter)
         if pending is None:
             return
-        gaps = self._own_gaps(pending, outcome) if outcome.appends else ()
+        late = late and pending.attempts < LATE_RETRIES_MAX
+        gaps = self._own_gaps(pending, outcome, late=late) if outcome.appends else ()
         if gaps and pending.attempts < GAP_RETRIES_MAX:
             self._keep_gaps(pending, outcome, gaps)
             return
@@ -209,8 +212,9 @@ class Proposals:
         if pending.ballot:
             self._count_given(pending, -1)
 
-    def _own_gaps(self, pending: Pending, outcome: Outcome) -> tuple[int, ...]:
-        """Appends refused as a gap whose missing predecessor is a command of this node that is still unsettled."""
+    def _own_gaps(self, pending: Pending, outcome: Outcome, *, late: bool) -> tuple[int, ...]:
+        """Appends refused as a gap whose missing predecessor is a command of this node that is still unsettled, or may
+        have been at that time."""
         refused = [i for i, result in enumerate(outcome.appends) if result.error == errors.OUT_OF_ORDER_SEQUENCE]
         if not refused:
             return ()
@@ -221,7 +225,7 @@ class Proposals:
         earlier: set[tuple[int, int, int]] = set()
         for other in self._earlier(pending):
             earlier.update(_producers(other.encoded))
-        gaps = tuple(i for i in refused if mine[i] in earlier)
+        gaps = tuple(i for i in refused if late or mine[i] in earlier)
         return tuple(refused) if gaps and whole else gaps
 
     def _earlier(self, pending: Pending) -> Iterator[Pending]:

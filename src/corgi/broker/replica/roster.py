@@ -13,7 +13,7 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 from corgi.base.ids import GroupId, NodeId
-from corgi.state.nodes import NodeRecord
+from corgi.state.nodes import NodeRecord, Place, View
 
 if TYPE_CHECKING:
     from corgi.broker.node import Node
@@ -27,10 +27,15 @@ class Roster:
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        self._seen = node.groups[META_GROUP].machine.nodes.view
+        self._seen = node.meta.nodes.view
         self.met: Callable[[NodeId, NodeRecord], None] = lambda *_: None
         self.gone: Callable[[NodeId], None] = lambda _: None
         self.note_founders: Callable[[tuple[NodeId, ...]], None] = lambda _: None  # durable when it returns
+
+    @property
+    def places(self) -> dict[GroupId, Place]:
+        """On whom groups are wanted."""
+        return self._seen.places
 
     @property
     def records(self) -> dict[NodeId, NodeRecord]:
@@ -58,12 +63,15 @@ class Roster:
 
     def look(self) -> None:
         """Something was applied in the group that holds `__meta`."""
-        view = self._node.groups[META_GROUP].machine.nodes.view
+        view = self._node.meta.nodes.view
         if view is self._seen:
             return
         before, self._seen = self._seen, view
-        if view.nodes == before.nodes or not view.nodes:
-            return
+        if view.nodes and view.nodes != before.nodes:
+            self._compare(before, view)
+        self._node.later(self._node.holdings.look)
+
+    def _compare(self, before: View, view: View) -> None:
         options = self._node.options
         members = tuple(sorted(view.nodes))
         self._node.options = replace(
@@ -85,8 +93,6 @@ class Roster:
         node.detector.meet(peer)
         node.identity.peer_marks.meet(peer)
         node.repairs.meet(peer)
-        for group in node.groups:
-            group.replica.proposer.followers.meet(peer)
         node.note("node-joined", META_GROUP, f"node {peer} at {record.host}:{record.port}")
         self.met(peer, record)
 
@@ -98,6 +104,4 @@ class Roster:
         node.detector.forget(peer)
         node.identity.peer_marks.forget(peer)
         node.repairs.forget(peer)
-        for group in node.groups:
-            group.replica.proposer.followers.forget(peer)
         node.note("node-removed", META_GROUP, f"node {peer}")

@@ -319,6 +319,8 @@ class Snapshotting:
 
     def _renew(self, group: Group) -> bool:
         """Have the group's scan begin later; False if that cannot be done yet."""
+        if self._node.holdings.is_emptying(group.id):
+            return False  # until the log tells that what was before does not count
         if group.machine.applied < group.replica.prefix:
             return False  # a value before the prefix is damaged, and being fetched
         name = self.durable[group.id]

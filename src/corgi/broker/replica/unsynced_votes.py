@@ -62,6 +62,8 @@ class MemoryDoubt:
             for group in dict.fromkeys(group for group, _ in told.emptied):
                 self.suspects.discard(group)
                 self._empty_again(group, [slot for other, slot in told.emptied if other == group])
+                if told.left:
+                    self._node.groups[group].machine.leave()
         elif told.recovering:
             self.reason = self.reason or "a recovery was interrupted"
             self._hole_behind &= told.repeated

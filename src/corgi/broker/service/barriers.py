@@ -10,13 +10,14 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from corgi.base.command import CommandKind
-from corgi.base.errors import CorgiError
+from corgi.base.errors import NOT_LEADER, CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.outcomes import Outcome
 
+META_GROUP = GroupId(0)  # behind a barrier there `__meta` is current on every node
 BARRIERS_PER_CLIENT = 1024  # questions of one connection that wait for the log
 
 Confirmed = Callable[[dict[GroupId, int]], None]  # error number per group that could not be confirmed
@@ -24,10 +25,8 @@ Confirmed = Callable[[dict[GroupId, int]], None]  # error number per group that 
 
 def memory_in_use(host: ServiceHost) -> list[GroupId]:
     """The memory groups, if a topic is kept in them as far as this host knows."""
-    topics = host.groups[0].machine.topics
-    assert topics is not None, "group 0 holds the topics"
-    first = host.options.groups
-    return [group.id for group in host.groups[first:]] if topics.any_from(first) else []
+    memory = host.options.memory
+    return list(memory) if memory and host.meta.topics.any_in(memory[0]) else []
 
 
 class Barrier:
@@ -50,6 +49,8 @@ class Barrier:
     def answered(self, group: GroupId, outcome: Outcome) -> None:
         if outcome.error:
             self._errors[group] = outcome.error
+        elif group != META_GROUP and not self._barriers.holds(group):
+            self._errors[group] = NOT_LEADER  # what was confirmed lies on other nodes
         self._waiting -= 1
         if not self._waiting and self._done is not None:
             self._barriers.forget(self._client, self)
@@ -94,6 +95,9 @@ class Barriers(Service):
             waiting.pop(barrier, None)
             if not waiting:
                 del self._by_client[client]
+
+    def holds(self, group: GroupId) -> bool:
+        return self._host.groups[group].held
 
     def _submit(self, barrier: Barrier, group: GroupId, timeout_s: float) -> None:
         def applied(outcome: Outcome) -> None:

@@ -6,10 +6,12 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from corgi.base.command import Buffer, CommandKind
-from corgi.base.ids import Ballot, GroupId, NodeId, Slot, TopicId
+from corgi.base.ids import Ballot, GroupId, LeaderEpoch, NodeId, Slot, TopicId
+from corgi.base.levels import Level
 from corgi.base.ports import Clock, Random
 from corgi.broker.options import NodeOptions
 from corgi.broker.service.steps import Steps
+from corgi.state.catalog import Catalog
 from corgi.state.machine import Machine
 from corgi.state.outcomes import Outcome
 
@@ -53,6 +55,21 @@ class PaxosGroup(Protocol):
     def id(self) -> GroupId: ...
 
     @property
+    def held(self) -> bool:
+        """Whether it lies on this node. Else its state is empty here."""
+        ...
+
+    @property
+    def level(self) -> Level:
+        """Its feature level, wherever it lies."""
+        ...
+
+    @property
+    def epoch(self) -> LeaderEpoch:
+        """Its leader epoch: as applied here, or as its leader has told."""
+        ...
+
+    @property
     def machine(self) -> Machine: ...
 
     @property
@@ -79,6 +96,9 @@ class ServiceHost(Protocol):
 
     @property
     def groups(self) -> Sequence[PaxosGroup]: ...
+
+    @property
+    def meta(self) -> Catalog: ...
 
     @property
     def steps(self) -> Steps: ...

@@ -51,9 +51,7 @@ class Places(Service):
 
     @property
     def topics(self) -> Topics:
-        topics = self._host.groups[0].machine.topics
-        assert topics is not None, "group 0 holds the topics"
-        return topics
+        return self._host.meta.topics
 
     def topics_changed(self, names: Collection[str]) -> None:
         self._routes.clear()
@@ -73,6 +71,8 @@ class Places(Service):
     def to_read(self, topic: TopicId, partition: int) -> tuple[GroupId, PartitionLog]:
         """The applied log, also of a system topic. Raises as ``to_write`` does."""
         group = self.group_to_read(topic, partition)
+        if not self._host.groups[group].held:
+            raise CorgiError("not-leader", f"partition {partition} of topic {topic} does not lie on this node")
         log = self._host.groups[group].machine.partitions.get((topic, partition))
         if log is None or not log.open:
             raise CorgiError("partition-not-open", f"partition {partition} of topic {topic} is not open on this node")

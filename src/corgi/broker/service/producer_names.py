@@ -25,7 +25,7 @@ class NameNotes:
 
     def note(self, producer_id: int, epoch: int, name: str) -> None:
         """This producer begins; an empty name tells nothing."""
-        if name and self._host.groups[GROUP].machine.level >= levels.PRODUCER_NAMES:
+        if name and self._host.meta.level >= levels.PRODUCER_NAMES:
             batch = encode_name(producer_id, epoch, name, self._host.wall_ms())
             self._host.append(GROUP, EVENTS, int(GROUP), memoryview(batch), self, timeout_s=PATIENCE_S)
 

@@ -238,13 +238,13 @@ class Questions(Service):
             found.errors.update(more.errors)
             done(found)
 
-        durable = [group.id for group in host.groups[: host.options.groups]]
+        durable = list(host.options.durable)
         self.ask(client, kind, dict.fromkeys(durable, question), timeout_s, told, topics=True)
 
     def everywhere(self) -> list[GroupId]:
         """Every group in which there may be something, as far as this node knows."""
         host = self._host
-        return [*(group.id for group in host.groups[: host.options.groups]), *memory_in_use(host)]
+        return [*host.options.durable, *memory_in_use(host)]
 
     def _keep(self, client: ClientSession, asking: Asking) -> None:
         """Until it is answered or the client is gone."""
@@ -274,7 +274,10 @@ class Questions(Service):
         return leader if leader in self._able and leader == replica.leader else NodeId(0)
 
     def _read(self, one: _Sent) -> None:
-        """Have this node answer."""
+        """Have this node answer, if it holds the group; else somebody has to lead it first."""
+        if not self._host.groups[one.group].held:
+            self._wait(one)
+            return
         asking, rows = one.asking, []
 
         def take(row: object) -> bool:
@@ -284,6 +287,14 @@ class Questions(Service):
         patience_s = max(one.deadline - self._host.clock.now(), 0.001) if one.current else None
         done = partial(self._was_read, one, rows)
         self._answers.tell(one.kind, one.group, one.question, patience_s, take, done)
+
+    def _wait(self, one: _Sent) -> None:
+        """Ask again in a while, or when another node leads."""
+        now = self._host.clock.now()
+        self._number += 1
+        one.sent(NodeId(0), self._number, now)
+        self._look_at = min(self._look_at, now + LOOK_S) if self._sent else now + LOOK_S
+        self._sent[one.number] = one
 
     @staticmethod
     def _was_read(one: _Sent, rows: list[object], error: int) -> None:
@@ -308,7 +319,7 @@ class Questions(Service):
         self._sent.pop(one.number, None)
         if one.asking.over:
             return
-        if one.current:
+        if one.current or not self._host.groups[one.group].held:
             self._begin(one)
         else:
             self._read(one)

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Mapping
 from functools import partial
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -19,7 +20,9 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, GroupId, TopicId
 from corgi.base.levels import Level
+from corgi.broker.service.answers import Kind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.questions import Questions, Told
 from corgi.broker.service.service import Service
 from corgi.broker.topics.reconciler import PartitionReconciler
 from corgi.state.commands import guard_topic_absent, guard_topic_at
@@ -42,6 +45,8 @@ TIMEOUT_S_MAX = 600.0
 ROUNDS_MAX = 8  # how often a change is tried again because the topic changed meanwhile
 ANCHOR_MAX = 2**31 - 1
 MEMORY_PATIENCE_S = 5.0
+ASK_AGAIN_S = 0.05  # what other nodes have of a topic
+ASKED_S = 1.0  # … and for so long each time
 RISING_LOOK_S = 0.05  # how often it is seen whether the cluster has risen
 
 _META_GROUP = GroupId(0)
@@ -50,6 +55,20 @@ _STANDING = (
     "nodes lost its power, start each of these once with --accept-loss memory"
 )
 _SYSTEM_TOPICS = {name: topic for topic, name in SYSTEM_TOPIC_NAMES.items()}
+
+
+class Opened(NamedTuple):
+    """A partition that is open, by a change of this version."""
+
+    partition: int
+    version: int
+
+
+def _opened(group: PaxosGroup, topic: TopicId) -> list[Opened]:
+    return [Opened(one, log.version) for (its, one), log in group.machine.partitions.items() if its == topic]
+
+
+OPENED = Kind(12, TopicId, Opened, _opened)
 
 
 class _Request:
@@ -81,15 +100,24 @@ class _Waiting:
 
     def look(self, group: PaxosGroup) -> bool:
         """Strike out what is as wanted in ``group``; True when nothing is left in any group."""
-        left = self.left.get(group.id)
+        if not group.held:
+            return not self.left
+        partitions = group.machine.partitions
+        left = self.left.get(group.id, [])
+        found = {p: log.version for p in left if (log := partitions.get((self.topic.topic, p))) is not None}
+        return self.told(group.id, found)
+
+    def told(self, group: GroupId, versions: Mapping[int, int]) -> bool:
+        """The same from what is said of the group: the versions of its partitions that are open."""
+        left = self.left.get(group)
         while left:
-            log = group.machine.partitions.get((self.topic.topic, left[-1]))
-            if (log is None) != (self.version is None):
+            version = versions.get(left[-1])
+            if (version is None) != (self.version is None):
                 return False
-            if log is not None and self.version is not None and log.version <= self.version:
+            if version is not None and self.version is not None and version <= self.version:
                 return False
             left.pop()
-        self.left.pop(group.id, None)
+        self.left.pop(group, None)
         return not self.left
 
 
@@ -97,7 +125,11 @@ class Administration(Service):
     """Creates, changes and deletes topics. All callbacks run on the node's thread."""
 
     def __init__(
-        self, host: ServiceHost, memory_groups: int = 0, rising_to: Callable[[], Level] = lambda: levels.FIRST
+        self,
+        host: ServiceHost,
+        questions: Questions,
+        memory_groups: int = 0,
+        rising_to: Callable[[], Level] = lambda: levels.FIRST,
     ) -> None:
         """``memory_groups``: so many of the node's groups, the last ones; ``rising_to``: the feature level that the
         cluster is about to have."""
@@ -110,6 +142,9 @@ class Administration(Service):
         self._waiting: dict[TopicId, list[_Waiting]] = {}
         self._infos: dict[TopicId, tuple[Topic, TopicInfo]] = {}  # of topics that are open everywhere
         self._rising: list[tuple[float, CreateTopic, Done]] = []  # wait for the cluster's feature level, and since when
+        self._questions = questions
+        self._asking: list[_Waiting] = []  # of groups that do not lie here, …
+        self._ask_at = 0.0  # … then
 
     # -- requests -------------------------------------------------------------------------------------------------
 
@@ -119,7 +154,7 @@ class Administration(Service):
         With ``colocate_with`` partition p lies in the group of that topic's partition p; both have as many partitions.
         """
         try:
-            check_topic_name(message.name, self._host.groups[0].machine.level)
+            check_topic_name(message.name, self._host.meta.level)
             check_partition_count(message.partitions)
             check_settings(message.config)
             check_together(message.config)
@@ -189,6 +224,8 @@ class Administration(Service):
     def next_deadline(self) -> float | None:
         """When ``advance`` must be called at the latest (monotonic seconds)."""
         deadline = self._reconciler.next_deadline()
+        if self._asking:
+            deadline = self._ask_at if deadline is None else min(deadline, self._ask_at)
         if self._rising:
             look_at = self._rising[0][0] + RISING_LOOK_S
             deadline = look_at if deadline is None else min(deadline, look_at)
@@ -200,6 +237,10 @@ class Administration(Service):
 
     def advance(self, now: float) -> None:
         """Run what is due."""
+        if self._asking and now >= self._ask_at:
+            asking, self._asking = self._asking, []
+            for one in asking:
+                self._ask(one)
         if self._rising and now >= self._rising[0][0] + RISING_LOOK_S:
             rising, self._rising = self._rising, []
             for since, message, done in rising:
@@ -219,7 +260,7 @@ class Administration(Service):
     def _check_level(self, config: Mapping[str, str] | Mapping[str, str | None]) -> None:
         """Raises "unsupported-version"; "unsettled", to be tried again, if that is about to change."""
         try:
-            check_level(config, self._host.groups[0].machine.level)
+            check_level(config, self._host.meta.level)
         except CorgiError:
             check_level(config, self._rising_to())
             raise CorgiError("unsettled", "the cluster is rising to the feature level that this needs") from None
@@ -387,6 +428,28 @@ class Administration(Service):
             if waiting.look(group):
                 self._finish(waiting, errors.OK, "")
                 return
+        self._ask(waiting)
+
+    def _ask(self, waiting: _Waiting) -> None:
+        """What has become of the topic in groups that do not lie here."""
+        groups, topic = self._host.groups, waiting.topic.topic
+        asked = [GroupId(group) for group in waiting.left if not groups[group].held]
+        if not asked or waiting not in self._waiting.get(topic, ()):
+            return
+
+        def told(found: Told[Opened]) -> None:
+            if waiting not in self._waiting.get(topic, ()):
+                return
+            for group, rows in found.rows.items():
+                if waiting.told(group, {row.partition: row.version for row in rows}):
+                    self._finish(waiting, errors.OK, "")
+                    return
+            if not self._asking:
+                self._ask_at = self._host.clock.now() + ASK_AGAIN_S
+            self._asking.append(waiting)
+
+        left_s = min(self._left_s(waiting.request), ASKED_S)
+        self._questions.ask(None, OPENED, dict.fromkeys(asked, topic), left_s, told, current=False)
 
     def _look(self, topic: TopicId, group: PaxosGroup) -> None:
         for waiting in list(self._waiting.get(topic, ())):
@@ -411,9 +474,7 @@ class Administration(Service):
 
     @property
     def _topics(self) -> Topics:
-        topics = self._host.groups[0].machine.topics
-        assert topics is not None, "group 0 holds the topics"
-        return topics
+        return self._host.meta.topics
 
     def _info(self, topic: Topic) -> TopicInfo:
         known = self._infos.get(topic.topic)
@@ -421,7 +482,7 @@ class Administration(Service):
             return known[1]
         groups = tuple([topic.group_of(partition) for partition in range(topic.partitions)])
         is_open = all(
-            (topic.topic, partition) in self._host.groups[group].machine.partitions
+            (topic.topic, partition) in self._host.groups[group].machine.partitions or not self._host.groups[group].held
             for partition, group in enumerate(groups)
         )
         info = TopicInfo(topic.name, topic.topic, groups, topic.config, open=is_open)

@@ -140,7 +140,7 @@ class PartitionReconciler:
         return work
 
     def _topics(self) -> Topics:
-        topics = self._host.groups[0].machine.topics
+        topics = self._host.meta.topics
         check(topics is not None, "group 0 holds the topics")
         assert topics is not None
         return topics

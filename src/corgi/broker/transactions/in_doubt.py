@@ -183,7 +183,7 @@ class InDoubt:
             stray = _replace(found, number=number)
             self._decisions.mark((group.id,), stray, False, SUBMIT_TIMEOUT_S, lambda error, text: None)
             return
-        everywhere = tuple(group.id for group in self._host.groups[: self._host.options.groups])
+        everywhere = self._host.options.durable
         over = _replace(
             found,
             state=Phase.ABORT,

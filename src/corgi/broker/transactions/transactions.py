@@ -182,7 +182,7 @@ class Transactions:
 
     def _become(self, name: str, found: Decided | None, call: Call, became: list[Decided], life_ms: int) -> None:
         """Write the next epoch, or the first of a new producer id, and fence the last one wherever transactions are."""
-        everywhere = tuple(group.id for group in self._host.groups[: self._host.options.groups])
+        everywhere = self._host.options.durable
         fences: list[Decided] = []
         before = found
         if found is not None and self._home_level(name) >= levels.STAGED_TRANSACTIONS:
@@ -208,7 +208,7 @@ class Transactions:
         self._decisions.write(name, before, mine, call.patience_s, written)
 
     def _home_level(self, name: str) -> levels.Level:
-        return self._host.groups[self._decisions.home(name)].machine.level
+        return self._host.groups[self._decisions.home(name)].level
 
     def _new_id(self) -> int:
         number = self._producers.next()
@@ -235,7 +235,7 @@ class Transactions:
                 self._open_in_groups(_replace(message, number=opened), call, in_groups)
                 return
             groups = {self._places.to_write(topic, partition).group for topic, partition in _touched(message)}
-            if any(group >= self._host.options.groups for group in groups):
+            if any(map(self._host.options.is_memory, groups)):
                 raise CorgiError("invalid-argument", IN_MEMORY)
             found = self.known(message, call)
             if found is None:

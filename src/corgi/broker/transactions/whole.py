@@ -80,10 +80,10 @@ class WholeTransactions:
             group = self._places.to_write(one.topic, one.partition).group
             checkpoints.setdefault(group, []).append(StagedCheckpoint(*msgspec.structs.astuple(one)))
         groups = tuple(sorted({batch.group for batch in batches} | checkpoints.keys()))
-        if groups[-1] >= self._host.options.groups:
+        if any(map(self._host.options.is_memory, groups)):
             raise CorgiError("invalid-argument", IN_MEMORY)
         for group in (self._decisions.home(message.name), *groups):
-            if self._host.groups[group].machine.level < levels.STAGED_TRANSACTIONS:
+            if self._host.groups[group].level < levels.STAGED_TRANSACTIONS:
                 raise CorgiError(
                     "unsupported-version", "the cluster has not risen to the feature level that this needs"
                 )

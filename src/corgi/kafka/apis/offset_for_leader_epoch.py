@@ -95,7 +95,7 @@ def _tell(call: Call[Request], name: str, place: Place, errors: dict[GroupId, in
         return Answer(reading_code_of(error.kind.number), place.partition)
     if group in errors:
         return Answer(reading_code_of(errors[group]), place.partition)
-    if max(place.epoch, place.current_epoch) > context.node.groups[group].machine.epoch:
+    if max(place.epoch, place.current_epoch) > context.node.groups[group].epoch:
         return Answer(Code.UNKNOWN_LEADER_EPOCH, place.partition)
     return Answer(Code.NONE, place.partition, *_end(log, place.epoch))
 

@@ -219,6 +219,12 @@ class Ledger:
             memory.faulty -= lost
             memory.given_up |= lost
             memory.past |= lost
+        for group, _ in told.emptied:
+            gone = {vote for vote in memory.votes if vote[0] == group}
+            memory.votes -= gone
+            memory.settling -= gone
+            memory.given_up |= gone
+            memory.past |= gone
         if told.accepted or told.cut or told.emptied:
             return
         if told.peer:
@@ -278,7 +284,9 @@ class Ledger:
             return
         for (topic, partition, _), (error, offset, _) in zip(request.batches, reply.results, strict=True):
             if error == 0:
-                found = (group.machine.partitions.get((topic, partition)) for group in process.node.groups)
+                came = process.node.holdings.came  # while the leader told what had become of the command
+                groups = [group for group in process.node.groups if group.id not in came]
+                found = (group.machine.partitions.get((topic, partition)) for group in groups)
                 logs = [log for log in found if log is not None]
                 if offset < 0 and any(has_delays(log.config) for log in logs):
                     continue  # something of the batch comes later

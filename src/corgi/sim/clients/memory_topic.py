@@ -129,6 +129,10 @@ class MemoryTopicReader(AtOneNode):
     def _got(self, reply: WireMessage | None, payload: bytes) -> None:
         if reply is None:
             return
+        if isinstance(reply, FetchReply) and reply.partitions[0][0] == errors.NOT_LEADER:
+            self._partition, self._position, self._found = self._partition + 1, 0, {}  # it lies on other nodes
+            self._next()
+            return
         if not isinstance(reply, FetchReply) or reply.partitions[0][0]:
             self.world.after(RETRY_S, self._next)
             return

@@ -199,7 +199,7 @@ class QueueTopic:
     def _settled(self, process: Process, group: str, partition: int) -> tuple[Settled, Offset]:
         """What a replica says is done, and the partition's end there."""
         number = self._group(process, partition)
-        if number is None:
+        if number is None or not process.node.groups[number].held:
             return Settled(), Offset(0)
         machine = process.node.groups[number].machine
         found = machine.settled.find(SettledKey(group, self._topic, partition))
@@ -302,7 +302,9 @@ class QueueTopic:
         for plan in self._plans:
             for partition in range(self._partitions):
                 history.done[plan.group, partition] = {
-                    process.id: self._settled(process, plan.group, partition)[0] for process in self._processes()
+                    process.id: self._settled(process, plan.group, partition)[0]
+                    for process in self._processes()
+                    if self._group(process, partition) is not None
                 }
         self.context.history.other_operations += len(history.handled) + len(history.sends)
         count = self.context.connections.cluster.count

@@ -272,6 +272,11 @@ class Drainer(AtOneNode):
             starts[partition] = max(starts.get(partition, 0), self._start)
             self._next()
             return
+        if isinstance(reply, FetchReply) and reply.partitions[0][0] == errors.NOT_LEADER:
+            self._found, self._start, self._position = [], 0, 0
+            self._todo.pop(0)  # it lies on other nodes
+            self._next()
+            return
         if not isinstance(reply, FetchReply) or reply.partitions[0][0]:
             self.trouble += 1
             self.world.after(RETRY_S, self._next)

@@ -92,8 +92,7 @@ class Claims:
         member = self.left.get(unit)
         if member is None:
             return
-        topics = self._host.groups[0].machine.topics
-        assert topics is not None, "group 0 holds the topics"
+        topics = self._host.meta.topics
         try:
             number = topics.group_of(unit[0], unit[1])
             cursor = self._owners.get(self._name, unit)

@@ -301,8 +301,7 @@ class ClassicGroups(Service):
 
     def _assigned(self, group: ClassicGroup) -> list[tuple[Unit, str]]:
         """The units that the members were assigned, where that can be read."""
-        topics = self._host.groups[0].machine.topics
-        assert topics is not None, "group 0 holds the topics"
+        topics = self._host.meta.topics
         found: list[tuple[Unit, str]] = []
         if group.protocol_type != TYPE:
             return found

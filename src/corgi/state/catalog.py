@@ -1,0 +1,112 @@
+"""What a node knows of `__meta/0`: topics, nodes and places. Every node has it, also one that does not hold group 0.
+
+It follows the group's state where that lies here, and takes from any other node what that one knows beyond: all of it
+was chosen, so the one that has seen more of the partition is right. Invariant: it never goes back.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+
+import msgspec
+
+from corgi.base import levels
+from corgi.base.ids import Offset
+from corgi.base.levels import Level
+from corgi.state.group_state import GroupState
+from corgi.state.nodes import Nodes, View
+from corgi.state.topics import Changes, Topics
+
+JOURNAL_MAX = 4096  # changes of topics that are remembered; who lags more is told all topics
+
+
+class Update(msgspec.Struct, frozen=True, array_like=True):
+    """What has changed from offset ``since`` to ``end``; since 0: these are all topics. ``nodes`` None: as before."""
+
+    since: Offset
+    end: Offset
+    level: Level
+    topics: Changes
+    nodes: View | None
+
+
+class Catalog:
+    """``level``: the feature level by whose rules topics and nodes are changed. ``nodes_end``: the offset as of which
+    ``nodes`` last changed; after a start they are known before the topics are."""
+
+    def __init__(self, state: GroupState) -> None:
+        """``state`` is that of group 0 on this node."""
+        assert state.topics is not None, "group 0 holds the topics"
+        self.topics = Topics(state.groups)
+        self.nodes = Nodes()
+        self.nodes_end = Offset(0)
+        self.level = levels.FIRST
+        self._state, self._applied = state, state.topics
+        self._unfollowed = state.topics.watch()
+        self._followed = True  # all that is known came from there, step by step
+        self._untold = self.topics.watch()
+        self._journal: deque[tuple[Offset, str]] = deque()  # names, with the end behind their change
+        self._journal_from = Offset(0)
+
+    @property
+    def end(self) -> Offset:
+        return self.topics.end
+
+    def follow(self) -> None:
+        """The state of group 0 on this node may have changed."""
+        applied = self._applied
+        self.level = max(self.level, self._state.level)
+        if applied.end > self.topics.end:
+            names = self._unfollowed.values() if self._followed else (*self.topics.by_name, *applied.by_name)
+            self._commit({name: applied.get(name) for name in names}, applied.end)
+            self.take_nodes(self._state.nodes.view, applied.end)
+        self._followed = applied.end == self.topics.end
+        self._unfollowed.clear()
+
+    def since(self, offset: Offset) -> Update:
+        """For a node that knows the partition up to there."""
+        if not offset or offset < self._journal_from:
+            return Update(Offset(0), self.end, self.level, dict(self.topics.by_name), self.nodes.view)
+        changes: Changes = {}
+        for end, name in reversed(self._journal):
+            if end <= offset:
+                break
+            changes[name] = self.topics.get(name)
+        return Update(offset, self.end, self.level, changes, self.nodes.view if self.nodes_end > offset else None)
+
+    @property
+    def whole(self) -> bool:
+        """Topics and nodes are of one moment, and so may be told to others."""
+        return self.nodes_end <= self.end
+
+    def take(self, update: Update) -> bool:
+        """Of another node. False if something is missing before it."""
+        self.level = max(self.level, update.level)
+        if update.since > self.end:
+            return False
+        if update.end > self.end:
+            gone: Changes = {} if update.since else dict.fromkeys(self.topics.by_name)
+            self._commit({**gone, **update.topics}, update.end)
+            self._followed = False
+            if update.nodes is not None:
+                self.take_nodes(update.nodes, update.end)
+        return True
+
+    def take_nodes(self, view: View, end: Offset) -> None:
+        """The nodes as of this offset."""
+        if end > self.nodes_end and view is not self.nodes.view and view != self.nodes.view:
+            self.nodes.commit(view)
+            self.nodes_end = end
+
+    def take_topic_changes(self) -> list[str]:
+        """Names of topics created, changed or deleted since last asked."""
+        names = list(dict.fromkeys(self._untold.values()))
+        self._untold.clear()
+        return names
+
+    def _commit(self, changes: Changes, end: Offset) -> None:
+        real = {name: topic for name, topic in changes.items() if topic != self.topics.get(name)}
+        self.topics.commit(real, end)
+        self._journal.extend((end, name) for name in real)
+        while len(self._journal) > JOURNAL_MAX:
+            self._journal_from = self._journal.popleft()[0]
