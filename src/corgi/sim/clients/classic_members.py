@@ -19,7 +19,7 @@ from corgi.broker.consumers.classic.member import Fault, Join, Joined, Sync, Syn
 from corgi.broker.consumers.protocol import TYPE, encode_assignment, encode_subscription, partitions_assigned
 from corgi.broker.node import Node
 from corgi.history.model import FAILED, NEVER, OK, OPEN, UNKNOWN, Call, Checkpoint, Handling, Partition
-from corgi.sim.clients.client import Client, values_of
+from corgi.sim.clients.client import RECONNECT_S, Client, values_of
 from corgi.sim.clients.context import RunContext, Topic
 from corgi.sim.clients.producers import PlainProducer
 from corgi.sim.clients.sessions import SimSession
@@ -128,6 +128,7 @@ class ClassicMember(Client):
         self._told: dict[int, int] = {}  # what their checkpoints are, as far as it knows
         self.generation = -1
         self._begun = 0  # how often it went to where the checkpoints are
+        self._elsewhere: Client | None = None  # reads what does not lie on its coordinator
         self._member = ""
         self._leader: Joined | None = None  # the answer to its join, if it has to assign
         self._step: Callable[[], None] = self._join
@@ -360,9 +361,29 @@ class ClassicMember(Client):
             self._beat()
 
     def _read(self) -> None:
-        topic, begun, asked = self.group.topic.id, self._begun, dict(sorted(self.positions.items()))
+        self._fetch(self, dict(sorted(self.positions.items())), len(self.context.nodes))
+
+    def _fetch(self, through: Client, asked: dict[int, int], tries: int) -> None:
+        """What does not lie on the node is asked of others, over a second connection, so many times."""
+        topic, begun = self.group.topic.id, self._begun
+
+        def got(reply: WireMessage | None, payload: bytes) -> None:
+            self._got(begun, asked, reply, payload)
+            if not isinstance(reply, FetchReply) or not tries:
+                return
+            told = zip(asked, reply.partitions, strict=True)
+            absent = {number: asked[number] for number, part in told if part[0] == errors.NOT_LEADER}
+            if not absent:
+                return
+            if self._elsewhere is None:
+                self._elsewhere = Client(self.context, f"{self.name} elsewhere")
+                self._elsewhere.start()
+            elif through is self._elsewhere:
+                through.change_node()
+            self.world.after(2 * RECONNECT_S, self._fetch, self._elsewhere, absent, tries - 1)
+
         entries = tuple((topic, number, Offset(position), FETCH_BYTES) for number, position in asked.items())
-        self.ask(Fetch(0, 0, FETCH_BYTES, entries), b"", lambda reply, body: self._got(begun, asked, reply, body))
+        through.ask(Fetch(0, 0, FETCH_BYTES, entries), b"", got)
 
     def _got(self, begun: int, asked: dict[int, int], reply: WireMessage | None, payload: bytes) -> None:
         """``asked``: from which position on, by partition."""

@@ -96,8 +96,6 @@ class OffsetUser(Client):
         if not isinstance(reply, DeleteRecordsReply):
             self._check_refusal(failure(reply))
             return
-        if any(error == errors.NOT_LEADER for error, _ in reply.partitions):
-            self.change_node()
         for partition, (error, start) in zip(asked, reply.partitions, strict=True):
             wanted = self._trims[partition][1]
             if error:

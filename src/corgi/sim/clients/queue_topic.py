@@ -194,12 +194,12 @@ class QueueTopic:
 
     def _group(self, process: Process, partition: int) -> GroupId | None:
         key = (self._topic, partition)
-        return next((group.id for group in process.node.groups if key in group.machine.partitions), None)
+        return next((one.id for one in process.node.groups if one.held and key in one.machine.partitions), None)
 
     def _settled(self, process: Process, group: str, partition: int) -> tuple[Settled, Offset]:
         """What a replica says is done, and the partition's end there."""
         number = self._group(process, partition)
-        if number is None or not process.node.groups[number].held:
+        if number is None:
             return Settled(), Offset(0)
         machine = process.node.groups[number].machine
         found = machine.settled.find(SettledKey(group, self._topic, partition))
