@@ -27,6 +27,7 @@ LONG = (
     "test_dev",
     "test_node_process",
     "test_local_cluster",
+    "test_growing",
     "test_joining",
     "test_full_filesystem",
     "test_namespaces",

@@ -1,4 +1,4 @@
-"""Where groups should lie: enough copies, apart from each other, evenly, and moved as little as possible."""
+"""Where groups should lie: enough replicas, apart from each other, evenly, and moved as little as possible."""
 
 from __future__ import annotations
 
@@ -8,7 +8,13 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.ids import GroupId, NodeId
-from corgi.broker.nodes.placement import Places, place
+from corgi.broker.nodes import placement
+from corgi.broker.nodes.placement import Places, Wish
+
+
+def place(present: Places, nodes: dict[NodeId, str], replicas: int) -> Places:
+    """Groups from 8 on are memory groups."""
+    return placement.place({group: Wish(found, replicas, group >= 8) for group, found in present.items()}, nodes)
 
 
 def spread(groups: int, nodes: int) -> Places:
@@ -34,7 +40,7 @@ def test_new_nodes_take_their_share_and_no_more() -> None:
     after = place(present, labels(1, 2, 3, 4, 5, 6), 3)
     load = Counter(node for nodes in after.values() for node in nodes)
     assert set(load.values()) == {4}
-    assert moved(present, after) == 12, "half of 24 copies"
+    assert moved(present, after) == 12, "half of 24 replicas"
     leads = Counter(nodes[0] for nodes in after.values())
     assert max(leads.values()) <= 2
 
@@ -45,15 +51,33 @@ def test_a_node_that_leaves_holds_nothing() -> None:
     assert all(sorted(nodes) == [1, 2, 3] for nodes in after.values())
 
 
-def test_copies_of_a_group_lie_under_different_labels() -> None:
+def test_replicas_of_a_group_lie_under_different_labels() -> None:
     """Two nodes share each of three machines."""
     machines = {NodeId(node): f"machine-{node % 3}" for node in range(1, 7)}
     after = place(spread(8, 6), machines, 3)
     assert all(len({machines[node] for node in nodes}) == 3 for nodes in after.values())
 
 
-def test_one_label_for_all_is_no_reason_to_have_fewer_copies() -> None:
+def test_one_label_for_all_is_no_reason_to_have_fewer_replicas() -> None:
     assert all(len(nodes) == 3 for nodes in place(spread(4, 4), dict.fromkeys(labels(1, 2, 3, 4), "rack"), 3).values())
+
+
+def test_nine_nodes_are_three_triples_with_even_loads_of_each_kind() -> None:
+    for present, moves in ((spread(10, 3), 18), (spread(10, 9), 0)):
+        after = place(present, labels(*range(1, 10)), 3)
+        assert len({frozenset(nodes) for nodes in after.values()}) == 3
+        assert moved(present, after) == moves
+        durable, memory = list(after.values())[:8], list(after.values())[8:]
+        assert sorted(Counter(node for nodes in durable for node in nodes).values()) == [2] * 3 + [3] * 6
+        assert len({nodes[0] for nodes in durable}) == 8
+        assert not set(memory[0]) & set(memory[1])
+
+
+def test_each_group_has_its_own_number_and_closed_nodes_get_nothing() -> None:
+    wishes = {group: Wish(nodes, 1 + 2 * group) for group, nodes in spread(3, 3).items()}
+    after = placement.place(wishes, labels(1, 2, 3, 4, 5, 6), closed={NodeId(4)})
+    assert [len(nodes) for nodes in after.values()] == [1, 3, 5]
+    assert not any(4 in nodes for nodes in after.values())
 
 
 @given(
@@ -63,11 +87,14 @@ def test_one_label_for_all_is_no_reason_to_have_fewer_copies() -> None:
     st.data(),
 )
 def test_places_are_whole_even_and_stable(
-    groups: int, nodes: dict[NodeId, str], copies: int, data: st.DataObject
+    groups: int, nodes: dict[NodeId, str], replicas: int, data: st.DataObject
 ) -> None:
     known = st.lists(st.integers(1, 14).map(NodeId), min_size=1, max_size=6, unique=True)
     present = {GroupId(group): tuple(data.draw(known)) for group in range(groups)}
-    after = place(present, nodes, copies)
-    assert all(len(set(found)) == len(found) == min(copies, len(nodes)) for found in after.values())
+    after = place(present, nodes, replicas)
+    assert all(len(set(found)) == len(found) == min(replicas, len(nodes)) for found in after.values())
     assert all(set(found) <= nodes.keys() for found in after.values())
-    assert place(after, nodes, copies) == after, "nothing moves twice"
+    domains = {node: label or node for node, label in nodes.items()}
+    apart = min(replicas, len(set(domains.values())))
+    assert all(len({domains[node] for node in found}) == apart for found in after.values())
+    assert place(after, nodes, replicas) == after, "nothing moves twice"

@@ -169,12 +169,12 @@ def test_numbers_out_of_range_are_refused(
     assert words in capsys.readouterr().err
 
 
-def test_a_folder_with_another_number_of_nodes_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+def test_a_folder_with_another_number_of_groups_is_refused(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     from corgi.cli.main import main
 
-    (tmp_path / "cluster.json").write_text(json.dumps({"cluster": "0" * 32, "nodes": 5, "groups": 8, "made": True}))
+    (tmp_path / "cluster.json").write_text(json.dumps({"cluster": "0" * 32, "nodes": 5, "groups": 4, "made": True}))
     assert main(["dev", "--dir", str(tmp_path), "--port", "0"]) == 2
-    assert "holds a cluster with nodes 5, groups 8" in capsys.readouterr().err
+    assert "holds a cluster with 4 groups" in capsys.readouterr().err
     (tmp_path / "cluster.json").write_text("[]")
     assert main(["dev", "--dir", str(tmp_path), "--port", "0"]) == 2
     assert "does not describe a local cluster" in capsys.readouterr().err

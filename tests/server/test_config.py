@@ -52,7 +52,7 @@ def test_two_examples_are_two_clusters() -> None:
         ("data", ""), ("data", 7), ("listen", 7450), ("cluster_name", "x" * 101),
         ("log_level", "loud"), ("log_format", "xml"), ("cluster_id", "abc"), ("cluster_id", "G" * 32),
         ("members", "1=127.0.0.1:1"), ("members", [{"node": 1}]), ("members", [{"node": 0, "address": "h:1"}]),
-        ("members", [{"node": n, "address": f"127.0.0.1:{n}"} for n in range(1, 11)]),
+        ("members", [{"node": n, "address": f"127.0.0.1:{n}"} for n in range(1, 202)]),
     ],
 )  # fmt: skip
 def test_a_value_out_of_range_is_refused_by_its_key(key: str, value: object) -> None:

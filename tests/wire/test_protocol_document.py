@@ -36,6 +36,7 @@ _PARTS = (
     m.NodeInfo, m.GroupInfo, m.TopicInfo, m.GroupStatus,
     g.Assigned, g.CommitEntry, g.CursorInfo, g.GroupSummary, g.MemberInfo, g.SessionInfo, g.SettledInfo,
     t.Checkpoint, t.TransactionInfo, q.QueueInfo, d.TimerInfo, n.ClusterNode, n.GroupPlace, n.KnownNode,
+    n.ReplicaMove,
 )  # fmt: skip
 NESTED: dict[str, type[m.WireMessage]] = {part.__name__: part for part in _PARTS}
 MESSAGES: dict[str, type[m.WireMessage]] = {

@@ -107,6 +107,7 @@ class Services:
         self.queues = Queues(node, self.places, self.leading)
         self.shares = Shares(node, self.leading, self.share_groups.settings, letters)
         offsets = OffsetQueries(node, self.places, self.questions)
+        self.movers = Movers(node, node.replica_sets.change, node.linked, node.room.is_full)
         self.registered: tuple[Service, ...] = (
             self.metadata,
             self.places,
@@ -139,6 +140,6 @@ class Services:
             Release(node, self.delivering.values),
             ProducerRequests(node, producers, self.producer_names),
             NodeRequests(node.status, node.levels.raise_now),
-            Membership(node, self.barriers, node.incarnations, lambda: node.levels.noted),
-            Movers(node, node.replica_sets.change, node.linked),
+            Membership(node, self.barriers, self.movers, node.incarnations, lambda: node.levels.noted),
+            self.movers,
         )

@@ -68,5 +68,7 @@ def group_status(group: Group) -> GroupStatus:
         replica.open_slots,
         len(group.proposals),
         replica.leadership_changes,
-        group.machine.digest,
+        group.machine.digest if group.held else 0,
+        replica.replicas,
+        group.slots.live_bytes,
     )

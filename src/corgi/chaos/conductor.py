@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Literal, NamedTuple
 
 from corgi.base.errors import CorgiError
-from corgi.base.limits import NODES_MAX
+from corgi.base.limits import FOUNDERS_MAX
 from corgi.chaos import queue_clients
 from corgi.chaos.client_processes import TOPIC, ClientProcesses, Load
 from corgi.chaos.cluster import ChaosCluster
@@ -67,7 +67,7 @@ class ChaosOptions:
         """Raises CorgiError "invalid-argument"."""
         ranges = (
             ("seconds", self.seconds, 1, SECONDS_MAX),
-            ("nodes", self.nodes, 1, NODES_MAX),
+            ("nodes", self.nodes, 1, FOUNDERS_MAX),
             ("partitions", self.partitions, 1, 100),
             ("producers", self.producers, 1, 16),
             ("rate", self.rate, 1, 1_000),

@@ -1,4 +1,4 @@
-"""``corgi cluster``: what concerns all nodes together. For now that is the feature level."""
+"""``corgi cluster``: what concerns all nodes together: replicas, their moves, and the feature level."""
 
 from __future__ import annotations
 
@@ -15,25 +15,145 @@ from corgi.cli.exits import Exit
 from corgi.cli.feature_level import describe_level, survey_level
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.status import linked_nodes
-from corgi.cli.words import say
+from corgi.cli.words import counted, lasted, say, sized
 
 if TYPE_CHECKING:
     from corgi.client.corgi import Corgi
     from corgi.client.messages import NodeDescription
+    from corgi.client.nodes import Plan
 
 RISE_S = 10.0  # for all groups to rise
 POLL_S = 0.05
 
 app = App(
     name="cluster",
-    help="Show and raise the feature level of a cluster.",
+    help="Plan and pause moves, set replicas, raise the feature level.",
     help_epilogue="""Examples:
 
-corgi cluster level
+corgi cluster plan --drain 2
+
+corgi cluster replicas 3
 
 corgi cluster level --raise""",
     help_format="plaintext",
 )
+
+
+@app.command(help_epilogue="")
+def plan(
+    *,
+    drain: Annotated[tuple[int, ...], Parameter(negative=())] = (),
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Show what is to move, why, how many bytes, and how long it takes.
+
+    It changes nothing. Reasons: missing, drain, surplus, label, balance.
+
+    Example: corgi cluster plan --drain 2
+
+    JSON: {"replicas", "paused", "bytes", "bytes_per_s", "seconds", "moves":
+    [{"group", "source", "target", "reason", "begun", "bytes"}], "groups":
+    [{"group", "nodes", "goal", "replicas"}]}
+
+    Args:
+        drain: As if this node were drained; may be repeated.
+    """
+    import msgspec
+
+    async def work() -> Plan:
+        async with connected(cluster) as mq:
+            await linked_nodes(mq)
+            return await mq.nodes.plan(drain=drain)
+
+    found = run(work())
+    if output == "json":
+        print_json(msgspec.to_builtins(found))
+        return Exit.OK
+    if found.moves:
+        rows = [
+            (m.group, m.source or "-", m.target or "-", m.reason, sized(m.bytes), "moves" if m.begun else "waits")
+            for m in found.moves
+        ]
+        print_table((">group", ">from", ">to", "why", ">to copy", "state"), rows)
+    say(_summary(found))
+    if short := sum(len(group.goal) < group.replicas for group in found.groups):
+        say(f"there are too few nodes for all replicas of {counted(short, 'group')}")
+    if stuck := sum(bool({*drain} & {*group.goal}) for group in found.groups):
+        say(f"{counted(stuck, 'group')} could not leave: the other nodes are away or full")
+    return Exit.OK
+
+
+def _summary(found: Plan) -> str:
+    took = f"at least {lasted(found.seconds)} at {sized(found.bytes_per_s)}/s a node"
+    what = f"{counted(len(found.moves), 'move')}, {sized(found.bytes)}, {took}" if found.moves else "nothing is to move"
+    return f"{what}; moves are paused: corgi cluster resume" if found.paused else what
+
+
+@app.command(help_epilogue="")
+def replicas(count: int | None = None, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Show or set on how many nodes each Paxos group lies.
+
+    Example: corgi cluster replicas 3
+
+    JSON: {"replicas"}
+
+    Args:
+        count: 1 to 8. With 3 one node may be away, with 5 two.
+    """
+
+    async def work() -> Plan:
+        async with connected(cluster) as mq:
+            if count is not None:
+                await mq.nodes.set_replicas(count)
+                await linked_nodes(mq)
+            return await mq.nodes.plan()
+
+    found = run(work())
+    if output == "json":
+        print_json({"replicas": found.replicas})
+        return Exit.OK
+    print(found.replicas)
+    if count is not None:
+        say(_summary(found))
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def pause(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Have no further move begin, not even for a missing replica.
+
+    Moves that have begun are finished.
+
+    Example: corgi cluster pause
+
+    JSON: {"paused"}
+    """
+    return _set_paused(cluster, output, paused=True)
+
+
+@app.command(help_epilogue="")
+def resume(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Have moves go on.
+
+    Example: corgi cluster resume
+
+    JSON: {"paused"}
+    """
+    return _set_paused(cluster, output, paused=False)
+
+
+def _set_paused(cluster: str | None, output: str, *, paused: bool) -> int:
+    async def work() -> None:
+        async with connected(cluster) as mq:
+            await (mq.nodes.pause() if paused else mq.nodes.resume())
+
+    run(work())
+    if output == "json":
+        print_json({"paused": paused})
+    else:
+        say("no further move begins until: corgi cluster resume" if paused else "moves go on")
+    return Exit.OK
 
 
 @app.command(help_epilogue="")

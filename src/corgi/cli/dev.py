@@ -22,12 +22,13 @@ from corgi.server.address import KAFKA_PORT, NATIVE_PORT
 if TYPE_CHECKING:
     from corgi.server.local import LocalCluster, LocalOptions
 
+REPLICAS = 3
 WATCH_S = 0.5  # how often a node that ended by itself is looked for
 
 
 def dev(
     *,
-    nodes: int = 3,
+    nodes: int | None = None,
     dir: Path | None = None,
     port: int | None = None,
     kafka_port: int | None = None,
@@ -48,6 +49,8 @@ def dev(
 
     corgi dev --dir ./cluster      (kept, and continued the next time)
 
+    corgi dev --dir ./cluster --nodes 5      (it grows, or shrinks, to five)
+
     JSON, one line when the cluster serves: {"native": "host:port,…",
     "kafka": "host:port,…", "cluster", "nodes": [{"id", "pid", "native",
     "kafka", "dir", "log"}]}
@@ -55,7 +58,8 @@ def dev(
     Parameters
     ----------
     nodes
-        How many, 1 to 9.
+        How many, 1 to 9; by default 3, or as many as --dir holds. Each Paxos
+        group lies on three of them.
     dir
         Folder for the data; by default a temporary one, removed at the end.
     port
@@ -68,9 +72,12 @@ def dev(
     suspicion_ms
         Silence after which a node is suspected by the others.
     """
-    from corgi.server.local import LocalOptions
+    from corgi.server.local import LocalOptions, stored
 
     with _folder(dir) as folder, _stop_signals() as stop:
+        held = stored(folder)
+        before = len(held.members) if held is not None else 0
+        nodes = (before or REPLICAS) if nodes is None else nodes
         options = LocalOptions(
             folder=folder,
             nodes=nodes,
@@ -78,9 +85,14 @@ def dev(
             kafka_port=kafka_port or 0,
             groups=groups,
             suspicion_ms=suspicion_ms,
+            replicas=REPLICAS,
         )
         if output != "json":
-            say("starting a cluster …")
+            say(
+                "starting a cluster …"
+                if before in (0, nodes)
+                else f"taking the cluster from {before} to {nodes} nodes …"
+            )
         try:
             cluster = _start(options, port, kafka_port)
         except KeyboardInterrupt:

@@ -20,7 +20,7 @@ POLL_S = 0.2
 
 app = App(
     name="node",
-    help="List, invite, drain and remove the nodes of a cluster.",
+    help="List, invite, drain, remove and replace the nodes of a cluster.",
     help_epilogue="""Examples:
 
 corgi node ls
@@ -67,8 +67,8 @@ def _moving(node: ClusterNode) -> str:
 
 
 @app.command(help_epilogue="")
-def invite(*, valid: str = "1h", cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Print a word that lets one new node in.
+def invite(*, count: int = 1, valid: str = "1h", cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Print a word that lets new nodes in.
 
     Example: corgi node invite
 
@@ -80,15 +80,46 @@ def invite(*, valid: str = "1h", cluster: ClusterOption = None, output: OutputOp
 
     Parameters
     ----------
+    count
+        How many nodes it lets in; corgi server --processes 4 is four.
     valid
         For how long the word may be used, as 30m or 2d; 30 days at most.
     """
 
     async def work() -> str:
         async with connected(cluster) as mq:
-            return await mq.nodes.invite(valid=valid)
+            return await mq.nodes.invite(valid=valid, count=count)
 
-    word = run(work())
+    return _print_word(run(work()), output)
+
+
+@app.command(help_epilogue="")
+def replace(node: int, /, *, valid: str = "1h", cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Print a word that lets a new node in, in the place of another one.
+
+    When the new one has joined, the old one is drained and removed, whether it
+    runs or not. The new one has its label, unless it names another.
+
+    Example: corgi node replace 2
+
+    JSON: {"word"}
+
+    Parameters
+    ----------
+    node
+        The id of the old one, as corgi node ls shows it.
+    valid
+        For how long the word may be used, as 30m or 2d; 30 days at most.
+    """
+
+    async def work() -> str:
+        async with connected(cluster) as mq:
+            return await mq.nodes.replace(node, valid=valid)
+
+    return _print_word(run(work()), output)
+
+
+def _print_word(word: str, output: str) -> int:
     if output == "json":
         print_json({"word": word})
     else:
@@ -102,6 +133,7 @@ def drain(
     /,
     *,
     stay: Annotated[bool, Parameter(negative=())] = False,
+    force: Annotated[bool, Parameter(negative=())] = False,
     timeout: str = "10m",
     cluster: ClusterOption = None,
     output: OutputOption = "table",
@@ -118,6 +150,8 @@ def drain(
         Its id, as corgi node ls shows it.
     stay
         The other way round: it is to hold its share again.
+    force
+        Also if fewer nodes are left than replicas are wanted.
     timeout
         How long to wait; the nodes go on by themselves.
     """
@@ -129,14 +163,16 @@ def drain(
         import asyncio
 
         async with connected(cluster) as mq:
-            await mq.nodes.drain(node, stay=stay)
+            await mq.nodes.drain(node, stay=stay, force=force)
+            if not stay and (await mq.nodes.plan()).paused:
+                say("moves are paused; this waits for: corgi cluster resume")
             while True:
                 found = next((one for one in await mq.nodes.list() if one.node == node), None)
                 if found is None or stay or not found.groups:
                     return found.groups if found is not None else 0
                 if time.monotonic() > until:
                     what = f"{found.groups} groups still lie on node {node}; they go on moving"
-                    raise CorgiError("timeout", what, hint="see: corgi node ls")
+                    raise CorgiError("timeout", what, hint="see: corgi cluster plan")
                 await asyncio.sleep(POLL_S)
 
     left = run(work())
@@ -145,7 +181,7 @@ def drain(
     elif stay:
         say(f"node {node} gets its share again")
     else:
-        say(f"nothing lies on node {node} any more; it may be stopped and removed: corgi node remove {node}")
+        say(f"nothing lies on node {node} any more; it may be removed: corgi node remove {node}")
     return Exit.OK
 
 

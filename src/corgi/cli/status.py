@@ -10,7 +10,7 @@ from corgi.cli.common import ClusterOption, connected, run
 from corgi.cli.exits import Exit
 from corgi.cli.feature_level import describe_level, survey_level
 from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.words import lasted, printable, say
+from corgi.cli.words import lasted, printable, say, sized
 
 if TYPE_CHECKING:
     from corgi.base.ids import NodeId
@@ -186,7 +186,7 @@ def _problems(nodes: list[dict[str, Any]], groups: list[dict[str, Any]]) -> list
             problems.append(f"{name} does not vote{_where(node)}: it recovers")
         if node["memory_log_bytes_held"]:
             problems.append(
-                f"{name} holds {_size(node['memory_log_bytes_held'])} of its log, and ever more, for topics with "
+                f"{name} holds {sized(node['memory_log_bytes_held'])} of its log, and ever more, for topics with "
                 "durability memory of which something is lost here. Start the nodes that are gone, or this one once "
                 "with --accept-loss memory, before its disk is full"
             )
@@ -227,7 +227,7 @@ def _show(document: dict[str, Any]) -> None:
         state = "unreachable" if not node["reachable"] else "up" if node["voting"] else "not voting"
         leads = ",".join(map(str, node["leads"])) or "-"
         lag = "-" if node["lag"] is None else node["lag"]
-        sizes = [_size(node["disk_bytes"]), _size(node["live_bytes"])]
+        sizes = [sized(node["disk_bytes"]), sized(node["live_bytes"])]
         rows.append((node["node"], node["address"], node["label"], state, lasted(node["uptime_s"]), leads, lag, *sizes))
     print_table((">node", "address", "label", "state", ">up for", "leads groups", ">lag", ">log", ">live"), rows)
     print()
@@ -248,13 +248,3 @@ def _show(document: dict[str, Any]) -> None:
         say(f"problem: {printable(problem)}")
     if document["healthy"]:
         say(f"cluster {document['cluster']} is well")
-
-
-def _size(size: int | None) -> str:
-    """512 B, 64 MiB; - if nobody knows."""
-    if size is None:
-        return "-"
-    for unit, name in ((2**30, "GiB"), (2**20, "MiB"), (2**10, "KiB")):
-        if size >= 2 * unit:
-            return f"{size / unit:.0f} {name}"
-    return f"{size} B"

@@ -55,3 +55,13 @@ def lasted(seconds: float) -> str:
         if seconds >= 2 * size:
             return f"{seconds / size:.0f} {unit}"
     return f"{seconds:.0f} s"
+
+
+def sized(size: int | None) -> str:
+    """512 B, 64 MiB; - if nobody knows."""
+    if size is None:
+        return "-"
+    for unit, name in ((2**30, "GiB"), (2**20, "MiB"), (2**10, "KiB")):
+        if size >= 2 * unit:
+            return f"{size / unit:.0f} {name}"
+    return f"{size} B"

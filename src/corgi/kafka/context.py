@@ -74,7 +74,10 @@ class KafkaContext:
 
     def brokers(self, listener: str) -> dict[NodeId, Address]:
         """Where every node is reached by clients of this listener."""
-        return dict(self.options.advertised.get(listener, {}))
+        recorded = self.node.meta.nodes.view.nodes
+        told = {node: record.kafka[listener] for node, record in recorded.items() if listener in record.kafka}
+        known = {**self.options.advertised.get(listener, {}), **told}
+        return {node: at for node, at in known.items() if node in (*self.node.options.members, self.node.options.node)}
 
     def brokers_alive(self, listener: str) -> dict[NodeId, Address]:
         """Those that clients should turn to. Whoever hears no majority may be cut off itself, and names all."""

@@ -62,7 +62,7 @@ class Run(NamedTuple):
 class SlotTable:
     """Slot to (position, length, count) for the slots of one group."""
 
-    __slots__ = ("_blocks", "_singles", "_space", "last", "missing")
+    __slots__ = ("_blocks", "_singles", "_space", "last", "live_bytes", "missing")
 
     def __init__(self, space: Space | None = None) -> None:
         self._space = space or Space(1)
@@ -70,6 +70,7 @@ class SlotTable:
         self._singles: dict[int, _Block] = {}  # slots of blocks that were let go, as blocks of one
         self.last = Slot(0)  # the highest slot put or counted
         self.missing = 0  # live slots without a position
+        self.live_bytes = 0  # of those with one
 
     def put(self, slot: Slot, position: Position, length: int) -> None:
         """Note where the value of ``slot`` lies; position -1: not written yet."""
@@ -78,11 +79,11 @@ class SlotTable:
         before = block.positions[at]
         if live:
             if before >= 0:
-                self._space.remove(Position(before), block.lengths[at])
+                self._remove(Position(before), block.lengths[at])
             else:
                 self._miss(block, -1)
             if position >= 0:
-                self._space.add(position, length)
+                self._add(position, length)
             else:
                 self._miss(block, 1)
         block.positions[at] = position
@@ -97,7 +98,7 @@ class SlotTable:
             block.live += 1
             position = block.positions[at]
             if position >= 0:
-                self._space.add(Position(position), block.lengths[at])
+                self._add(Position(position), block.lengths[at])
             else:
                 self._miss(block, 1)
         block.counts[at] += count
@@ -112,7 +113,7 @@ class SlotTable:
             block.live -= 1
             position = block.positions[at]
             if position >= 0:
-                self._space.remove(Position(position), block.lengths[at])
+                self._remove(Position(position), block.lengths[at])
             else:
                 self._miss(block, -1)
             if block.first == slot and block is self._singles.get(slot):
@@ -123,7 +124,7 @@ class SlotTable:
         for block in self._everything():
             for at, count in enumerate(block.counts):
                 if count and block.positions[at] >= 0:
-                    self._space.remove(Position(block.positions[at]), block.lengths[at])
+                    self._remove(Position(block.positions[at]), block.lengths[at])
             block.counts = array("I", (0,)) * len(block.counts)
             block.live = block.missing = 0
         self.missing = 0
@@ -214,6 +215,14 @@ class SlotTable:
                     if len(found) == most:
                         return found
         return found
+
+    def _add(self, position: Position, length: int) -> None:
+        self.live_bytes += length
+        self._space.add(position, length)
+
+    def _remove(self, position: Position, length: int) -> None:
+        self.live_bytes -= length
+        self._space.remove(position, length)
 
     def _miss(self, block: _Block, more: int) -> None:
         block.missing += more

@@ -11,7 +11,7 @@ from typing import Literal
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.base.limits import GROUPS_DEFAULT, MEMORY_GROUPS_DEFAULT, SEGMENT_BYTES
+from corgi.base.limits import FOUNDERS_MAX, GROUPS_DEFAULT, MEMORY_GROUPS_DEFAULT, SEGMENT_BYTES
 from corgi.broker.options import NodeOptions
 from corgi.kafka.context import KafkaOptions
 from corgi.runtime.disk import DiskOptions
@@ -62,6 +62,12 @@ def open_folder(config: ServerConfig, mode: Mode, segment_bytes: int = SEGMENT_B
     if mode is Mode.REJOIN:
         return Folder.rejoin(path, cluster, node, groups, memory_groups=memory_groups, segment_bytes=segment_bytes)
     founders = [member.node for member in config.everyone]
+    if len(founders) > FOUNDERS_MAX:
+        raise CorgiError(
+            "invalid-configuration",
+            f"members: a cluster begins with at most {FOUNDERS_MAX} nodes, not {len(founders)}",
+            hint="begin with three, and have the others join: corgi node invite",
+        )
     return Folder.bootstrap(
         path, cluster, node, groups, memory_groups=memory_groups, founders=founders, segment_bytes=segment_bytes
     )
@@ -102,6 +108,8 @@ def assemble(
         scrub_bytes_s=config.scrub_bytes_per_s,
         snapshot_segments=config.snapshot_segments,
         rewrite_bytes_per_s=config.rewrite_bytes_per_s,
+        move_bytes_per_s=config.move_bytes_per_s,
+        replace_after_s=config.replace_after_ms / 1000,
         trace_bytes=config.trace_bytes,
         compaction_bytes_per_s=config.compaction_bytes_per_s,
         compaction_bytes_min=config.compaction_min_bytes,

@@ -105,6 +105,10 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     # Old values moved per second so that sparse segments of the log can be deleted, in bytes.
     rewrite_bytes_per_s: Annotated[int, Meta(ge=64 * KIB, le=1024 * MIB)] = 8 * MIB
     trace_bytes: Annotated[int, Meta(ge=MIB, le=1024 * MIB)] = 16 * MIB
+    # Taken in per second of Paxos groups that move to this node, in bytes.
+    move_bytes_per_s: Annotated[int, Meta(ge=64 * KIB, le=16384 * MIB)] = 32 * MIB
+    # How long a node may be away before its replicas are made anew on others.
+    replace_after_ms: Annotated[int, Meta(ge=1000, le=30 * 86_400_000)] = 600_000
     # Read per second for compaction by key, in bytes.
     compaction_bytes_per_s: Annotated[int, Meta(ge=64 * KIB, le=1024 * MIB)] = 8 * MIB
     # New bytes of a partition before compaction begins, at least.

@@ -33,6 +33,8 @@ scrub_bytes_per_s = {scrub_bytes_per_s}            # cold data read to find dama
 compaction_bytes_per_s = {compaction_bytes_per_s}       # read for compaction by key
 compaction_min_bytes = {compaction_min_bytes}         # new bytes of a partition before it begins
 compaction_keys_bytes = {compaction_keys_bytes}       # memory for the keys of one pass
+move_bytes_per_s = {move_bytes_per_s}            # taken in of Paxos groups that move to this node
+replace_after_ms = {replace_after_ms}              # a node that is away for so long is replaced by others
 log_level = "{log_level}"                     # debug, info, warning, error
 log_format = "{log_format}"                    # text for people, json for programs
 metrics_listen = ""                    # host:port for Prometheus (GET /metrics); empty: none
@@ -105,6 +107,7 @@ def _defaults() -> tuple[str, ...]:
     storage = ("tail_bytes", "snapshot_segments", "rewrite_bytes_per_s", "trace_bytes", "scrub_bytes_per_s")
     compaction = ("compaction_bytes_per_s", "compaction_min_bytes", "compaction_keys_bytes")
     kafka = ("kafka_partitions", "kafka_mechanisms")
-    names = ("suspicion_ms", "stop_timeout_ms", *storage, *compaction, "log_level", "log_format", *kafka)
+    moves = ("move_bytes_per_s", "replace_after_ms")
+    names = ("suspicion_ms", "stop_timeout_ms", *storage, *compaction, *moves, "log_level", "log_format", *kafka)
     assert set(names) <= set(ServerConfig.__struct_fields__)
     return names

@@ -33,8 +33,8 @@ def remembered(values: Mapping[str, Any]) -> dict[str, Any]:
     return {"node": node, "cluster_id": cluster.hex(), "members": list(members), **values}
 
 
-def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", advertise: str = "") -> None:
-    """Make the folder that ``values`` name that of a new node, unless it is one already.
+def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", advertise: str = "") -> NodeId:
+    """Make the folder that ``values`` name that of a new node, unless it is one already; returns its id.
 
     Raises CorgiError "invalid-argument", "authentication-failed" (the word lets nobody in), "unreachable" and what
     ``Folder.join`` raises.
@@ -42,8 +42,8 @@ def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", adver
     path = Path(str(values.get("data", "")))
     if not str(values.get("data", "")):
         raise CorgiError("invalid-argument", "a node that joins needs a folder", hint="name it: --data FOLDER")
-    if joined(path) is not None:
-        return
+    if (known := joined(path)) is not None:
+        return known[0]
     if not word:
         raise CorgiError("invalid-argument", "a node that joins needs a word", hint="corgi node invite prints one")
     request = _request(values, word, _incarnation(path), label, advertise)
@@ -59,6 +59,7 @@ def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", adver
         members=[_known(one) for one in reply.members],
     ).close()
     (path / ASKING).unlink()
+    return reply.node
 
 
 def _incarnation(path: Path) -> bytes:

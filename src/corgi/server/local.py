@@ -17,38 +17,45 @@ import os
 import re
 import select
 import selectors
+import shutil
 import signal
 import subprocess
 import sys
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from types import TracebackType
-from typing import Any, Self
+from typing import Any, Self, TypeVar
 
 from corgi.base.errors import BY_CODE, CorgiError
-from corgi.base.limits import GROUPS_DEFAULT, GROUPS_MAX, NODES_MAX, SUSPICION_S
-from corgi.client.corgi import connect
+from corgi.base.limits import FOUNDERS_MAX, GROUPS_DEFAULT, GROUPS_MAX, SUSPICION_S
+from corgi.client.corgi import Corgi, connect
 from corgi.runtime.durable import replace_file
 from corgi.runtime.folder import LOCK, lock_folder
 from corgi.server.address import LOOPBACK, is_loopback
 from corgi.server.config import UNSAFE_PHRASE
 from corgi.server.example import new_cluster_id
+from corgi.server.joining import join
 from corgi.server.ports import Reservation, reserve_free, reserve_from
 
 IDENTITY_FILE = "cluster.json"
 START_TIMEOUT_S = 30.0
 LEADERS_TIMEOUT_S = 15.0
+MOVES_TIMEOUT_S = 600.0
 POLL_S = 0.02
+MOVES_POLL_S = 0.2
 STOP_TIMEOUT_S = 3.0
 STOP_TIMEOUT_MS = 500  # of a node; when all stop at once there is nobody to hand over to
 _ERROR_LINE = re.compile(r"^error: (?P<message>.*) \[(?P<code>[a-z-]+)\]$", re.MULTILINE)
 
+T = TypeVar("T")
+
 
 @dataclass(frozen=True, slots=True)
 class LocalOptions:
-    """``folder`` may hold a cluster of an earlier run, which is then continued. Ports 0: free ones."""
+    """``folder`` may hold a cluster of an earlier run, which is then continued, and grows or shrinks to so many
+    ``nodes``. Ports 0: free ones."""
 
     folder: Path
     nodes: int = 3
@@ -60,6 +67,7 @@ class LocalOptions:
     configuration: str = ""  # more of every node's file, as TOML
     environment: dict[str, str] | None = None  # of the node processes; None: this one's
     program: tuple[str, ...] = ("corgi", "server")  # the module that is a node, and its first arguments
+    replicas: int = 0  # of each Paxos group of a new cluster that has more nodes than that; 0: one on each node
 
 
 @dataclass(slots=True)
@@ -99,15 +107,15 @@ class LocalCluster:
     """Starts, kills, restarts and stops the processes; a context manager that stops them at the end."""
 
     def __init__(self, options: LocalOptions) -> None:
-        if not 1 <= options.nodes <= NODES_MAX:
-            raise CorgiError("invalid-argument", f"nodes = {options.nodes}: expected 1 to {NODES_MAX}")
+        if not 1 <= options.nodes <= FOUNDERS_MAX:
+            raise CorgiError("invalid-argument", f"nodes = {options.nodes}: expected 1 to {FOUNDERS_MAX}")
         if not 1 <= options.groups <= GROUPS_MAX:
             raise CorgiError("invalid-argument", f"groups = {options.groups}: expected 1 to {GROUPS_MAX}")
         self.options = options
         self.cluster_id = ""
         self.nodes: list[LocalNode] = []
-        self._ports: Reservation | None = None
-        self._kafka_ports: Reservation | None = None
+        self._reserved: list[Reservation] = []
+        self._spare: list[tuple[int, int]] = []  # ports for nodes to come, and those for Kafka's clients
         self._lock = -1  # of the folder: nobody else writes the nodes' configurations while they run
         self._made = False  # every node was bootstrapped: one whose folder is empty now has lost its disk
 
@@ -143,24 +151,89 @@ class LocalCluster:
         an event loop.
         """
         try:
-            self._take_folder()
-            self._reserve_ports()
+            numbers = self._take_folder()
+            self._reserve_ports(max(len(numbers), self.options.nodes))
+            self.nodes = [self._new_node(number) for number in numbers]
             self.ports_known()
-            for node in self.nodes:
-                node.config.write_text(self._config_of(node), encoding="utf-8")
+            self._write_files()
             self.start_nodes(self.nodes)
             asyncio.run(_wait_until_led(self.native))
             self._note_made()
+            self._resize()
         except BaseException:
             self.stop(grace_s=0.0)
             raise
 
-    def _take_folder(self) -> None:
+    def grow(self, count: int = 1, *, settle: bool = True) -> list[LocalNode]:
+        """Have so many more nodes join; with ``settle``, returns when they have their share. Blocks, as ``start``."""
+        word = self._ask(lambda mq: mq.nodes.invite(count=count))
+        self._reserve_ports(count)
+        new = [self._join(word) for _ in range(count)]
+        self.start_nodes(new)
+        if settle:
+            self.settle()
+        return new
+
+    def shrink(self, *numbers: int, force: bool = False) -> None:
+        """Drain these nodes, remove them, and delete their folders. ``force``: as of ``mq.nodes.drain``."""
+
+        async def leave(mq: Corgi) -> None:
+            for number in numbers:
+                await mq.nodes.drain(number, force=force)
+            await _wait_until_settled(mq, MOVES_TIMEOUT_S)
+            for node in nodes:
+                await mq.nodes.remove(node.node)
+                self._drop(node)
+
+        nodes = [self.node(number) for number in numbers]
+        self._ask(leave)
+
+    def settle(self, timeout_s: float = MOVES_TIMEOUT_S) -> None:
+        """Wait until nothing is to move any more. Raises CorgiError "timeout"; "invalid-argument" during a pause."""
+        self._ask(lambda mq: _wait_until_settled(mq, timeout_s))
+
+    def _ask(self, call: Callable[[Corgi], Awaitable[T]]) -> T:
+        async def ask() -> T:
+            async with connect(self.native) as mq:
+                return await call(mq)
+
+        return asyncio.run(ask())
+
+    def _resize(self) -> None:
+        wanted = self.options.nodes
+        if wanted > len(self.nodes):
+            self.grow(wanted - len(self.nodes), settle=False)
+        elif wanted < len(self.nodes):
+            self.shrink(*(node.node for node in self.nodes[wanted:]), force=True)
+
+    def _join(self, word: str) -> LocalNode:
+        """Its folder gets its name when its id is known."""
+        folder, (port, kafka_port) = self.options.folder / "joining", self._spare[0]
+        kafka = f"{LOOPBACK}:{kafka_port}" if kafka_port else ""
+        values = {"data": str(folder), "listen": f"{LOOPBACK}:{port}", "kafka_listen": kafka}
+        node = self._new_node(join(values, self.native, word))
+        folder.rename(node.folder)
+        self.nodes.append(node)
+        self._write_files()
+        return node
+
+    def _drop(self, node: LocalNode) -> None:
+        if node.process is not None:
+            node.process.kill()
+            node.process.wait()
+            _close_pipes(node.process)
+        self.nodes.remove(node)
+        self._write_files()
+        shutil.rmtree(node.folder, ignore_errors=True)
+        node.config.unlink()
+
+    def _take_folder(self) -> list[int]:
+        """Returns the ids of its nodes."""
         folder = self.options.folder
         try:
             folder.mkdir(parents=True, exist_ok=True)
             self._lock = lock_folder(folder)
-            self._settle_identity()
+            return self._settle_identity()
         except OSError as error:
             told = f"the folder {folder} cannot be used: {error.strerror or error}"
             raise CorgiError("invalid-configuration", told, hint="give a folder that you may write to") from None
@@ -173,22 +246,23 @@ class LocalCluster:
         """The module that is the node, and its first arguments."""
         return self.options.program
 
-    def _reserve_ports(self) -> None:
-        options = self.options
-        self._ports = reserve_from(options.port, options.nodes) if options.port else reserve_free(options.nodes)
-        kafka_ports: tuple[int, ...] = (0,) * options.nodes
-        if options.kafka_port is not None:
-            try:
-                base = options.kafka_port
-                self._kafka_ports = reserve_from(base, options.nodes) if base else reserve_free(options.nodes)
-            except BaseException:
-                self._ports.release()
-                raise
-            kafka_ports = self._kafka_ports.ports
-        for number, (port, kafka_port) in enumerate(zip(self._ports.ports, kafka_ports, strict=True), start=1):
-            place = options.folder / f"node-{number}"
-            files = (place, place.with_suffix(".toml"), place.with_suffix(".log"))
-            self.nodes.append(LocalNode(number, port, *files, self.host(number), kafka_port))
+    def _reserve_ports(self, count: int) -> None:
+        """Have ports to spare for so many nodes."""
+        lacking = count - len(self._spare)
+        if lacking <= 0:
+            return
+        first, columns = not self.nodes, []
+        for base in (self.options.port, self.options.kafka_port):
+            if base is not None:
+                self._reserved.append(reserve_from(base, lacking) if base and first else reserve_free(lacking))
+            columns.append((0,) * lacking if base is None else self._reserved[-1].ports)
+        self._spare.extend(zip(*columns, strict=True))
+
+    def _new_node(self, number: int) -> LocalNode:
+        port, kafka_port = self._spare.pop(0)
+        place = self.options.folder / f"node-{number}"
+        files = (place, place.with_suffix(".toml"), place.with_suffix(".log"))
+        return LocalNode(number, port, *files, self.host(number), kafka_port)
 
     def ports_known(self) -> None:
         """Called by ``start`` between choosing the nodes' ports and writing their configurations."""
@@ -211,7 +285,10 @@ class LocalCluster:
 
     def node(self, number: int) -> LocalNode:
         """By id."""
-        return self.nodes[number - 1]
+        for node in self.nodes:
+            if node.node == number:
+                return node
+        raise CorgiError("invalid-argument", f"there is no node {number}")
 
     def kill(self, number: int) -> float:
         """kill -9; returns the monotonic time just before the signal."""
@@ -260,9 +337,8 @@ class LocalCluster:
             _wait_or_kill(pid)
         for node in self.nodes:
             node.process = None
-        for ports in (self._ports, self._kafka_ports):
-            if ports is not None:
-                ports.release()
+        for ports in self._reserved:
+            ports.release()
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
@@ -282,38 +358,38 @@ class LocalCluster:
             raise CorgiError("invalid-argument", f"node {number} does not run")
         return process
 
-    def _settle_identity(self) -> None:
-        """The cluster that the folder holds, or a new one written there before any node starts."""
-        path = self.options.folder / IDENTITY_FILE
-        wanted = {"nodes": self.options.nodes, "groups": self.options.groups}
-        if not path.exists():
+    def _settle_identity(self) -> list[int]:
+        """The cluster that the folder holds, or a new one; returns the ids of its nodes."""
+        options = self.options
+        held = stored(options.folder)
+        if held is None:
             self.cluster_id = new_cluster_id()
-            self._write_identity()
-            return
-        try:
-            held = json.loads(path.read_text(encoding="utf-8"))
-            self.cluster_id = str(held["cluster"])
-            self._made = bool(held["made"])
-            found = {key: int(held[key]) for key in wanted}
-        except (ValueError, KeyError, TypeError):
-            raise CorgiError("invalid-configuration", f"{path} does not describe a local cluster") from None
-        if found != wanted:
-            told = ", ".join(f"{key} {value}" for key, value in found.items())
-            raise CorgiError(
-                "invalid-configuration",
-                f"the folder {self.options.folder} holds a cluster with {told}",
-                hint="ask for the same numbers, or give another folder",
-            )
+            return list(range(1, options.nodes + 1))
+        if held.groups != options.groups:
+            what = f"the folder {options.folder} holds a cluster with {held.groups} groups"
+            raise CorgiError("invalid-configuration", what, hint="ask for the same number, or give another folder")
+        self.cluster_id, self._made = held.cluster, held.made
+        return held.members
 
     def _note_made(self) -> None:
-        if not self._made:
-            self._made = True
-            self._write_identity()
+        if self._made:
+            return
+        if 0 < self.options.replicas < len(self.nodes):
+            self._ask(lambda mq: mq.nodes.set_replicas(self.options.replicas))
+            self.settle()
+        self._made = True
+        self._write_identity()
+
+    def _write_files(self) -> None:
+        self._write_identity()
+        for node in self.nodes:
+            replace_file(node.config, self._config_of(node).encode())
 
     def _write_identity(self) -> None:
         identity = {
             "cluster": self.cluster_id,
-            "nodes": self.options.nodes,
+            "nodes": len(self.nodes),
+            "members": [node.node for node in self.nodes],
             "groups": self.options.groups,
             "made": self._made,
         }
@@ -366,6 +442,40 @@ class LocalCluster:
                 start_new_session=True,  # Ctrl-C is for the parent, which stops its nodes in order
                 env=self.options.environment,
             )
+
+
+@dataclass(frozen=True, slots=True)
+class Stored:
+    """The cluster that a folder holds. ``made``: all its first nodes were bootstrapped."""
+
+    cluster: str
+    members: list[int]
+    groups: int
+    made: bool
+
+
+def stored(folder: Path) -> Stored | None:
+    """What an earlier run has left in a folder. Raises CorgiError "invalid-configuration"."""
+    path = folder / IDENTITY_FILE
+    try:
+        held = json.loads(path.read_text(encoding="utf-8"))
+        founders = range(1, min(int(held["nodes"]), FOUNDERS_MAX) + 1)
+        members = [int(node) for node in held.get("members", founders)]
+        return Stored(str(held["cluster"]), members, int(held["groups"]), bool(held["made"]))
+    except (FileNotFoundError, NotADirectoryError):
+        return None
+    except (OSError, ValueError, KeyError, TypeError):
+        raise CorgiError("invalid-configuration", f"{path} does not describe a local cluster") from None
+
+
+async def _wait_until_settled(mq: Corgi, timeout_s: float) -> None:
+    deadline = time.monotonic() + timeout_s
+    while (plan := await mq.nodes.plan()).moves:
+        if plan.paused:
+            raise CorgiError("invalid-argument", "moves are paused", hint="corgi cluster resume")
+        if time.monotonic() > deadline:
+            raise CorgiError("timeout", f"{len(plan.moves)} replicas have yet to move", hint="see: corgi cluster plan")
+        await asyncio.sleep(MOVES_POLL_S)
 
 
 def _wait_until_ready(node: LocalNode, deadline: float) -> None:

@@ -3,7 +3,8 @@
 A record's key is NUL, a kind, and what it is of; its value a msgpack array, or null. Nobody is recorded as long as the
 cluster has only the nodes that its configuration lists.
 
-Invariants: a node id is given once, for ever; who was let in used a word that nobody else used.
+Invariants: a node id is given once, for ever; a word lets no more nodes in than it was made for; what was decided from
+one version of the records is refused behind another.
 """
 
 from __future__ import annotations
@@ -23,15 +24,17 @@ from corgi.base.replica_sets import REPLICAS_MAX
 
 INVITES_MAX = 1000
 _MARK = b"\0"
-_NODE, _INVITE, _PLACE, _COPIES = "node", "invite", "place", "copies"
+_NODE, _INVITE, _PLACE, _POLICY, _VERSION = "node", "invite", "place", "policy", "version"
 
 _Text = Annotated[str, Meta(max_length=300)]
 _Port = Annotated[int, Meta(ge=1, le=65535)]
+_Nodes = tuple[Annotated[NodeId, Meta(ge=1, le=65535)], ...]
 
 
 class NodeRecord(msgspec.Struct, frozen=True, array_like=True):
     """One node. ``host`` and ``port``: where the others reach it; ``advertised``: where clients do, also Kafka's by the
-    names of their listeners; ``incarnation`` names its disk. ``leaving``: it is to hold nothing any more."""
+    names of their listeners; ``incarnation`` names its disk. ``leaving``: it is to hold nothing any more;
+    ``replaced``: and is removed then."""
 
     host: _Text
     port: _Port
@@ -40,27 +43,35 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True):
     label: _Text = ""
     kafka: dict[_Text, tuple[_Text, _Port]] = {}
     leaving: bool = False
+    replaced: bool = False
 
 
 class Invite(msgspec.Struct, frozen=True, array_like=True):
-    """A word that lets one node in, known by its hash, until log time ``until_ms``."""
+    """A word that lets ``count`` more nodes in, known by its hash, until log time ``until_ms``. ``replaces``: the node
+    that leaves when one comes."""
 
     until_ms: Annotated[int, Meta(ge=0, le=2**63 - 1)]
+    count: Annotated[int, Meta(ge=1, le=65535)] = 1
+    replaces: NodeId = NodeId(0)
 
 
 class Place(msgspec.Struct, frozen=True, array_like=True):
-    """The nodes on which a group is wanted, of which the first prefers to lead it."""
+    """The ``nodes`` on which a group is wanted now, of which the first prefers to lead it. ``goal``: where it is to lie
+    in the end, if these are a step on the way."""
 
-    nodes: Annotated[tuple[Annotated[int, Meta(ge=1, le=65535)], ...], Meta(min_length=1, max_length=REPLICAS_MAX)]
-
-
-class Copies(msgspec.Struct, frozen=True, array_like=True):
-    """On so many nodes each group is to lie."""
-
-    count: Annotated[int, Meta(ge=1, le=REPLICAS_MAX - 1)]
+    nodes: Annotated[_Nodes, Meta(min_length=1, max_length=REPLICAS_MAX)]
+    goal: Annotated[_Nodes, Meta(max_length=REPLICAS_MAX)] = ()
 
 
-Value = NodeRecord | Invite | Place | Copies
+class Policy(msgspec.Struct, frozen=True, array_like=True):
+    """What the operator wants of placement: ``replicas`` of each group (0: nobody has said); ``paused``: no move
+    begins."""
+
+    replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX - 1)] = 0
+    paused: bool = False
+
+
+Value = NodeRecord | Invite | Place | Policy
 Change = tuple[str, str, Value | None]  # kind, of what, and what is true of it from here on
 
 
@@ -71,7 +82,8 @@ class View(NamedTuple):
     invites: dict[str, Invite]
     places: dict[GroupId, Place]
     highest: NodeId
-    copies: int = 0  # 0: nobody has said how many
+    policy: Policy = Policy()
+    version: int = 0  # how many batches have changed it
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -79,7 +91,7 @@ _FORMS: dict[str, msgspec.msgpack.Decoder[Value]] = {
     _NODE: msgspec.msgpack.Decoder(NodeRecord),
     _INVITE: msgspec.msgpack.Decoder(Invite),
     _PLACE: msgspec.msgpack.Decoder(Place),
-    _COPIES: msgspec.msgpack.Decoder(Copies),
+    _POLICY: msgspec.msgpack.Decoder(Policy),
 }
 
 
@@ -95,8 +107,13 @@ def place_change(group: GroupId, place: Place | None) -> Change:
     return _PLACE, str(group), place
 
 
-def copies_change(count: int) -> Change:
-    return _COPIES, "0", Copies(count)
+def policy_change(policy: Policy) -> Change:
+    return _POLICY, "0", policy
+
+
+def unchanged_since(view: View) -> Change:
+    """Has its batch refused as "unsettled" if anything has changed behind this view."""
+    return _VERSION, str(view.version), None
 
 
 def encode_changes(changes: list[Change], timestamp_ms: int) -> bytes:
@@ -128,15 +145,18 @@ class Nodes:
     def stage(self, batch: Buffer) -> View:
         """What is true behind a batch. Raises CorgiError, the same on every replica."""
         nodes, invites, places = dict(self.view.nodes), dict(self.view.invites), dict(self.view.places)
-        view = self.view._replace(nodes=nodes, invites=invites, places=places)
+        view = self.view._replace(nodes=nodes, invites=invites, places=places, version=self.view.version + 1)
         for record in decode_batch(batch):
             kind, what, value = _decoded(record.key or b"", record.value)
             if kind == _NODE:
                 view = _change_node(view, NodeId(int(what)), value)
             elif kind == _INVITE:
                 _change_invite(view, what, value)
-            elif kind == _COPIES:
-                view = view._replace(copies=value.count if isinstance(value, Copies) else 0)
+            elif kind == _POLICY:
+                view = view._replace(policy=value if isinstance(value, Policy) else Policy())
+            elif kind == _VERSION:
+                if int(what) != self.view.version:
+                    raise CorgiError("unsettled", "nodes or places have changed meanwhile")
             else:
                 _change_place(view, GroupId(int(what)), value)
         return view
@@ -150,7 +170,8 @@ class Nodes:
 def _decoded(key: bytes, value: bytes | None) -> Change:
     kind, slash, what = key.removeprefix(_MARK).decode("utf-8", "replace").partition("/")
     named = bool(what) and len(what) <= 100 and (kind == _INVITE or (what.isascii() and what.isdigit()))
-    if not slash or kind not in _FORMS or not named or not key.startswith(_MARK):
+    known = kind in _FORMS or (kind == _VERSION and value is None)
+    if not slash or not known or not named or not key.startswith(_MARK):
         raise CorgiError("invalid-argument", "a record of __meta does not decode")
     try:
         return kind, what, None if value is None else _FORMS[kind].decode(value)
@@ -182,7 +203,7 @@ def _change_invite(view: View, digest: str, invite: object) -> None:
             raise CorgiError("authentication-failed", "nobody was invited by this word, or somebody has used it")
         return
     assert isinstance(invite, Invite)
-    if len(view.invites) >= INVITES_MAX:
+    if digest not in view.invites and len(view.invites) >= INVITES_MAX:
         raise CorgiError("invalid-argument", f"{INVITES_MAX} words are waiting for nodes")
     view.invites[digest] = invite
 

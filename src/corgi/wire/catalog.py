@@ -22,7 +22,7 @@ REQUESTS: dict[int, type[m.WireMessage]] = {
         q.Work, q.SettleMessages, q.StopWork, q.StillWorking, q.FindQueues,
         q.FindHotQueues,
         d.PublishLater, d.CancelTimer, d.ListTimers, FindTogether,
-        n.ListNodes, n.InviteNode, n.JoinCluster, n.DrainNode, n.RemoveNode, n.SetCopies,
+        n.ListNodes, n.InviteNode, n.JoinCluster, n.DrainNode, n.RemoveNode, n.SetReplicas, n.PauseMoves,
     )
 }  # fmt: skip
 REPLIES: dict[int, type[m.WireMessage]] = {

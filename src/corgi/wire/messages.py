@@ -266,13 +266,15 @@ class GroupStatus(WireMessage, frozen=True, array_like=True, gc=False):
     group: int
     leader: NodeId
     term: int
-    role: str  # "leader", "follower", "candidate", "recovering"
+    role: str  # "leader", "follower", "candidate", "recovering"; "learner": it copies the group; "absent"
     prefix: int  # chosen
     applied: int
     open_slots: int
     pending: int
     leadership_changes: int
     digest: int = 0  # over all values applied and their outcomes; 0: not told
+    replicas: tuple[NodeId, ...] = ()  # who votes; nobody: not told, so all nodes
+    live_bytes: int = 0  # of its values that lie on this node
 
 
 class StatusReply(WireMessage, frozen=True, array_like=True, gc=False):

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from corgi.base.errors import CorgiError
+from corgi.base.limits import NODES_MAX
 from corgi.base.replica_sets import REPLICAS_MAX
 from corgi.wire import node_messages as n
 from corgi.wire.messages import WireMessage
@@ -25,10 +26,17 @@ def _node(message: Any) -> None:
     _timeout(message)
 
 
+def _list(message: n.ListNodes) -> None:
+    check_range("nodes to drain", len(message.drain), 0, NODES_MAX)
+    _timeout(message)
+
+
 def _invite(message: n.InviteNode) -> None:
     if len(message.digest) != 64 or not set(message.digest) <= set("0123456789abcdef"):
         raise CorgiError("invalid-argument", "a word is told by its SHA-256, as 64 hex digits")
     check_range("valid_ms", message.valid_ms, 1, VALID_MS_MAX)
+    check_range("replaces", message.replaces, 0, 65535)
+    check_range("count", message.count, 1, 1 if message.replaces else NODES_MAX)
     _timeout(message)
 
 
@@ -43,16 +51,17 @@ def _join(message: n.JoinCluster) -> None:
     _timeout(message)
 
 
-def _copies(message: n.SetCopies) -> None:
-    check_range("copies", message.copies, 1, REPLICAS_MAX - 1)
+def _replicas(message: n.SetReplicas) -> None:
+    check_range("replicas", message.replicas, 1, REPLICAS_MAX - 1)
     _timeout(message)
 
 
 NODE_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {
-    n.ListNodes: _timeout,
+    n.ListNodes: _list,
     n.InviteNode: _invite,
     n.JoinCluster: _join,
     n.DrainNode: _node,
     n.RemoveNode: _node,
-    n.SetCopies: _copies,
+    n.SetReplicas: _replicas,
+    n.PauseMoves: _timeout,
 }

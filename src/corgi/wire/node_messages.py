@@ -6,17 +6,18 @@ from typing import ClassVar
 
 import msgspec
 
-from corgi.base.ids import NodeId
+from corgi.base.ids import GroupId, NodeId
 from corgi.wire.messages import WireMessage
 
 Place = tuple[str, int]  # host, port
 
 
 class ListNodes(WireMessage, frozen=True, array_like=True, gc=False):
-    """All nodes and where the groups lie, confirmed through the log."""
+    """All nodes and where the groups lie, confirmed through the log. ``drain``: as if these nodes were to leave."""
 
     TYPE: ClassVar[int] = 50
     timeout_ms: int = 10_000
+    drain: tuple[NodeId, ...] = ()
 
 
 class ClusterNode(WireMessage, frozen=True, array_like=True, gc=False):
@@ -32,12 +33,23 @@ class ClusterNode(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class GroupPlace(WireMessage, frozen=True, array_like=True, gc=False):
-    """Who votes in a group now, and who is to: the first prefers to lead. ``leader`` 0: unknown."""
+    """Who votes in a group now, and who is to in the end: the first prefers to lead. ``leader`` 0: unknown."""
 
     group: int
     leader: NodeId
     present: tuple[NodeId, ...]
     wanted: tuple[NodeId, ...]
+    replicas: int
+
+
+class ReplicaMove(WireMessage, frozen=True, array_like=True, gc=False):
+    """A replica that is to go from ``source`` (0: it is one more) to ``target`` (0: it is one less)."""
+
+    group: GroupId
+    source: NodeId
+    target: NodeId
+    reason: str
+    begun: bool
 
 
 class ListNodesReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -46,15 +58,22 @@ class ListNodesReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
     nodes: tuple[ClusterNode, ...] = ()
     groups: tuple[GroupPlace, ...] = ()
+    moves: tuple[ReplicaMove, ...] = ()
+    replicas: int = 0
+    paused: bool = False
+    move_bytes_per_s: int = 0
 
 
 class InviteNode(WireMessage, frozen=True, array_like=True, gc=False):
-    """Whoever knows the word with this SHA-256 (hex digits) may join as a node, once, within ``valid_ms``."""
+    """Whoever knows the word with this SHA-256 (hex digits) may join as a node, ``count`` times, within ``valid_ms``.
+    ``replaces``: the node that is drained and removed when one has."""
 
     TYPE: ClassVar[int] = 51
     digest: str
     valid_ms: int
     timeout_ms: int = 10_000
+    count: int = 1
+    replaces: NodeId = NodeId(0)
 
 
 class JoinCluster(WireMessage, frozen=True, array_like=True, gc=False):
@@ -96,12 +115,14 @@ class JoinClusterReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class DrainNode(WireMessage, frozen=True, array_like=True, gc=False):
-    """Have a node hold nothing any more, or (``stay``) as much as others again."""
+    """Have a node hold nothing any more, or (``stay``) as much as others again. ``force``: also if groups have fewer
+    replicas then than are wanted."""
 
     TYPE: ClassVar[int] = 53
     node: NodeId
     stay: bool = False
     timeout_ms: int = 10_000
+    force: bool = False
 
 
 class RemoveNode(WireMessage, frozen=True, array_like=True, gc=False):
@@ -112,16 +133,24 @@ class RemoveNode(WireMessage, frozen=True, array_like=True, gc=False):
     timeout_ms: int = 10_000
 
 
-class SetCopies(WireMessage, frozen=True, array_like=True, gc=False):
+class SetReplicas(WireMessage, frozen=True, array_like=True, gc=False):
     """Have each group lie on so many nodes, or on all if there are fewer."""
 
     TYPE: ClassVar[int] = 55
-    copies: int
+    replicas: int
+    timeout_ms: int = 10_000
+
+
+class PauseMoves(WireMessage, frozen=True, array_like=True, gc=False):
+    """Have no further move begin, or (not ``paused``) have them go on."""
+
+    TYPE: ClassVar[int] = 56
+    paused: bool
     timeout_ms: int = 10_000
 
 
 class NodesReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """Of InviteNode, DrainNode, RemoveNode and SetCopies."""
+    """Of InviteNode, DrainNode, RemoveNode, SetReplicas and PauseMoves."""
 
     TYPE: ClassVar[int] = 179
     error: int

@@ -4,7 +4,7 @@ A node joins, as a story: (1) an operator has a word made, whose hash is a recor
 the word to any node, and where it is reached; (3) one command takes the word back and records the node under an id that
 was never given; (4) all others apply the record and connect to it; (5) groups move there (``movers``).
 
-Invariant: a word lets one node in, whoever is asked and however often.
+Invariant: what is recorded was decided from the records as they are then, whoever else is asked at the same time.
 """
 
 from __future__ import annotations
@@ -13,12 +13,15 @@ import hashlib
 from collections.abc import Callable, Mapping
 from functools import partial
 
+from msgspec.structs import replace
+
 from corgi.base import errors, levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import META, GroupId, NodeId
 from corgi.base.levels import Level
 from corgi.base.ports import ClientSession
+from corgi.broker.nodes.movers import SUBMIT_S, Movers
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
@@ -28,10 +31,11 @@ from corgi.state.nodes import (
     Invite,
     NodeRecord,
     View,
-    copies_change,
     encode_changes,
     invite_change,
     node_change,
+    policy_change,
+    unchanged_since,
 )
 from corgi.state.outcomes import Outcome
 from corgi.wire.node_messages import (
@@ -45,8 +49,9 @@ from corgi.wire.node_messages import (
     ListNodes,
     ListNodesReply,
     NodesReply,
+    PauseMoves,
     RemoveNode,
-    SetCopies,
+    SetReplicas,
 )
 
 META_GROUP = GroupId(0)
@@ -61,12 +66,13 @@ class Membership(Service):
     """``incarnations``: of the disks of peers, as far as they have connected. ``rising_to``: the feature level that the
     cluster is about to have."""
 
-    __slots__ = ("_barriers", "_host", "_incarnations", "_look_at", "_rising", "_rising_to")
+    __slots__ = ("_barriers", "_host", "_incarnations", "_look_at", "_movers", "_own", "_rising", "_rising_to")
 
     def __init__(
         self,
         host: ServiceHost,
         barriers: Barriers,
+        movers: Movers,
         incarnations: Mapping[NodeId, bytes],
         rising_to: Callable[[], Level],
     ) -> None:
@@ -76,6 +82,9 @@ class Membership(Service):
         self._rising_to = rising_to
         self._rising: list[tuple[float, Callable[[], None]]] = []  # until when they wait for it
         self._look_at = 0.0
+        self._movers = movers
+        own = host.options.node
+        self._own = self._configured(own) if own in host.options.reached else None  # until it is known to be recorded
 
     def handlers(self) -> Mapping[type, Handler]:
         return {
@@ -84,7 +93,8 @@ class Membership(Service):
             JoinCluster: plain(self._join),
             DrainNode: plain(self._drain),
             RemoveNode: plain(self._remove),
-            SetCopies: plain(self._set_copies),
+            SetReplicas: plain(self._set_replicas),
+            PauseMoves: plain(self._pause),
         }
 
     @property
@@ -98,7 +108,7 @@ class Membership(Service):
             if failed:
                 client.reply(correlation, ListNodesReply(next(iter(failed.values())), "the log does not answer"))
             else:
-                client.reply(correlation, ListNodesReply(errors.OK, "", self._nodes(), self._places()))
+                client.reply(correlation, self._listed(message.drain))
 
         self._barriers.confirm(client, (META_GROUP,), timeout_s(message.timeout_ms), confirmed)
 
@@ -108,7 +118,9 @@ class Membership(Service):
         def make(view: View) -> list[Change]:
             now_ms = self._host.wall_ms()
             over = [invite_change(digest, None) for digest, old in view.invites.items() if old.until_ms < now_ms]
-            return [*over, invite_change(message.digest, Invite(until_ms))]
+            if message.replaces:
+                _known(self._recorded(view), message.replaces)
+            return [*over, invite_change(message.digest, Invite(until_ms, message.count, message.replaces))]
 
         self._change(client, message.timeout_ms, make, _answer(client, correlation))
 
@@ -122,9 +134,19 @@ class Membership(Service):
             invite = view.invites.get(digest)
             if invite is None or invite.until_ms < self._host.wall_ms():
                 raise _uninvited()
-            founders = [] if view.nodes else self._founders()
-            node = NodeId(1 + max(view.highest, *self._host.options.members))
-            return [invite_change(digest, None), *founders, node_change(node, record)]
+            known = self._recorded(view)
+            for other, one in known.items():
+                if (one.host, one.port) == message.place and other != invite.replaces:
+                    what = f"node {other} has the address {one.host}:{one.port}; take another one, or its place"
+                    raise CorgiError("invalid-argument", f"{what}: corgi node replace {other}")
+            node = NodeId(1 + max(view.highest, *known))
+            left = replace(invite, count=invite.count - 1) if invite.count > 1 else None
+            changes = [invite_change(digest, left), *self._founders(view)]
+            old = known.get(invite.replaces)
+            if old is None:
+                return [*changes, node_change(node, record)]
+            goes = node_change(invite.replaces, replace(old, leaving=True, replaced=True))
+            return [*changes, goes, node_change(node, replace(record, label=record.label or old.label))]
 
         def then(error: int, text: str) -> None:
             node = self._node_of(self._view, message.incarnation)
@@ -139,29 +161,35 @@ class Membership(Service):
             staying = [node for node, one in known.items() if node != message.node and not one.leaving]
             if not message.stay and not staying:
                 raise CorgiError("invalid-argument", f"node {message.node} is the last one that stays")
-            changed = NodeRecord(
-                record.host, record.port, record.advertised, record.incarnation, record.label, record.kafka,
-                leaving=not message.stay,
-            )  # fmt: skip
-            known = {**known, message.node: changed}
-            return [node_change(node, one) for node, one in known.items() if node == message.node or not view.nodes]
+            wanted = max(self._movers.replicas_of(group.id) for group in self._host.groups)
+            if len(staying) < wanted and not (message.stay or message.force or record.leaving):
+                raise _too_few(message.node, len(staying), wanted)
+            changed = replace(record, leaving=not message.stay, replaced=record.replaced and not message.stay)
+            return [*self._founders(view), node_change(message.node, changed)]
 
         self._change(client, message.timeout_ms, make, _answer(client, correlation))
 
     def _remove(self, client: ClientSession, correlation: int, message: RemoveNode) -> None:
         def make(view: View) -> list[Change]:
-            _known(view.nodes, message.node)
-            held = [place.group for place in self._places() if message.node in (*place.present, *place.wanted)]
-            if held:
-                what = f"node {message.node} still holds {len(held)} groups: have it drained first"
+            if message.node <= view.highest and message.node not in view.nodes:
+                return []  # it asks again: the answer may have gone with the node
+            _known(self._recorded(view), message.node)
+            if held := self._movers.holds(message.node):
+                what = f"node {message.node} still holds {held} groups: have it drained first"
                 raise CorgiError("invalid-argument", what)
             return [node_change(message.node, None)]
 
         self._change(client, message.timeout_ms, make, _answer(client, correlation))
 
-    def _set_copies(self, client: ClientSession, correlation: int, message: SetCopies) -> None:
+    def _set_replicas(self, client: ClientSession, correlation: int, message: SetReplicas) -> None:
         def make(view: View) -> list[Change]:
-            return [*([] if view.nodes else self._founders()), copies_change(message.copies)]
+            return [*self._founders(view), policy_change(replace(view.policy, replicas=message.replicas))]
+
+        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+
+    def _pause(self, client: ClientSession, correlation: int, message: PauseMoves) -> None:
+        def make(view: View) -> list[Change]:
+            return [policy_change(replace(view.policy, paused=message.paused))]
 
         self._change(client, message.timeout_ms, make, _answer(client, correlation))
 
@@ -186,6 +214,8 @@ class Membership(Service):
     def advance(self, now: float) -> None:
         """A cluster that was just made rises in its first second: who asks before waits for that. This is called with
         the heartbeats, which is often enough."""
+        if self._own is not None and now >= self._look_at and self._host.options.node in self._view.nodes:
+            self._register(self._own)
         if not self._rising or now < self._look_at:
             return
         self._look_at = now + RISING_LOOK_S
@@ -195,6 +225,25 @@ class Membership(Service):
                 decide()  # or time is up
             else:
                 self._rising.append((until, decide))
+
+    def _register(self, own: NodeRecord) -> None:
+        """Have the node's record tell the addresses and the label that it was started with; once in a life."""
+
+        def decided(outcome: Outcome) -> None:
+            if outcome.error:
+                self._own, self._look_at = own, self._host.clock.now() + RISING_LOOK_S
+
+        self._own = None
+        node = self._host.options.node
+        old = self._view.nodes[node]
+        new = replace(old, host=own.host, port=own.port, advertised=own.advertised, kafka=own.kafka)
+        new = replace(new, label=own.label or old.label)
+        if new != old:
+            self._submit([node_change(node, new)], SUBMIT_S, decided)
+
+    def _submit(self, changes: list[Change], patience_s: float, decided: Callable[[Outcome], None]) -> None:
+        body = encode_data([(META, 0, encode_changes([unchanged_since(self._view), *changes], self._host.wall_ms()))])
+        self._host.submit(META_GROUP, CommandKind.DATA, body, decided, timeout_s=patience_s, makes_room=True)
 
     def _decide(self, client: ClientSession, until: float, make: Make, then: Then) -> None:
         rounds = 0
@@ -212,8 +261,7 @@ class Membership(Service):
             if not changes:
                 then(errors.OK, "")
                 return
-            body = encode_data([(META, 0, encode_changes(changes, self._host.wall_ms()))])
-            self._host.submit(META_GROUP, CommandKind.DATA, body, decided, timeout_s=left_s, makes_room=True)
+            self._submit(changes, left_s, decided)
 
         def decided(outcome: Outcome) -> None:
             nonlocal rounds
@@ -225,25 +273,23 @@ class Membership(Service):
 
         self._barriers.confirm(client, (META_GROUP,), max(until - self._host.clock.now(), 0.001), attempt)
 
-    def _founders(self) -> list[Change]:
-        return [node_change(node, record) for node, record in self._recorded(self._view).items()]
+    def _founders(self, view: View) -> list[Change]:
+        """What records the nodes of the configuration, if nobody is recorded yet."""
+        return [] if view.nodes else [node_change(node, record) for node, record in self._recorded(view).items()]
 
     def _recorded(self, view: View) -> dict[NodeId, NodeRecord]:
         """The nodes as they are recorded, or would be."""
-        if view.nodes:
-            return view.nodes
+        return view.nodes or {node: self._configured(node) for node in sorted(self._host.options.members)}
+
+    def _configured(self, node: NodeId) -> NodeRecord:
         options = self._host.options
-        own = {options.node: options.incarnation}
-        return {
-            node: NodeRecord(
-                *options.reached.get(node, options.addresses[node]),
-                options.addresses[node],
-                own.get(node) or self._incarnations.get(node, bytes(16)),
-                options.labels.get(node, ""),
-                {name: told[node] for name, told in options.kafka.items() if node in told},
-            )
-            for node in sorted(options.members)
-        }
+        return NodeRecord(
+            *options.reached.get(node, options.addresses[node]),
+            options.addresses[node],
+            options.incarnation if node == options.node else self._incarnations.get(node, bytes(16)),
+            options.labels.get(node, ""),
+            {name: told[node] for name, told in options.kafka.items() if node in told},
+        )
 
     # -- answers ----------------------------------------------------------------------------------------------------
 
@@ -259,25 +305,20 @@ class Membership(Service):
         facts = (options.cluster.hex(), node, options.groups, options.memory_groups)
         return JoinClusterReply(errors.OK, "", *facts, options.first_replicas, members)
 
-    def _nodes(self) -> tuple[ClusterNode, ...]:
-        connected = {node for node, up, _, _ in self._host.peer_status() if up} | {self._host.options.node}
-        recorded = bool(self._view.nodes)
-        return tuple(
-            ClusterNode(node, *record.advertised, record.label, node in connected, record.leaving, recorded)
-            for node, record in self._recorded(self._view).items()
-        )
-
-    def _places(self) -> tuple[GroupPlace, ...]:
-        wanted = self._view.places
-        return tuple(
-            GroupPlace(
-                group.id,
-                group.replica.leader,
-                group.replica.replicas,
-                tuple(map(NodeId, wanted[group.id].nodes)) if group.id in wanted else group.replica.replicas,
-            )
-            for group in self._host.groups
-        )
+    def _listed(self, drain: tuple[NodeId, ...]) -> ListNodesReply:
+        view, movers = self._view, self._movers
+        known = self._recorded(view)
+        plan = movers.plan(known, drain)
+        nodes = [
+            ClusterNode(node, *record.advertised, record.label, movers.is_there(node), record.leaving, bool(view.nodes))
+            for node, record in known.items()
+        ]
+        groups = [
+            GroupPlace(number, self._host.groups[number].replica.leader, one.present, plan.goals[number], one.replicas)
+            for number, one in plan.facts.groups.items()
+        ]
+        policy = (movers.replicas, view.policy.paused, self._host.options.move_bytes_per_s)
+        return ListNodesReply(errors.OK, "", tuple(nodes), tuple(groups), tuple(plan.moves), *policy)
 
 
 def _known(nodes: Mapping[NodeId, NodeRecord], node: NodeId) -> NodeRecord:
@@ -285,6 +326,14 @@ def _known(nodes: Mapping[NodeId, NodeRecord], node: NodeId) -> NodeRecord:
     if found is None:
         raise CorgiError("invalid-argument", f"there is no node {node}", hint="see: corgi node ls")
     return found
+
+
+def _too_few(node: NodeId, staying: int, wanted: int) -> CorgiError:
+    return CorgiError(
+        "invalid-argument",
+        f"without node {node} only {staying} of {wanted} replicas would be left: have another node join first, ask for "
+        "fewer (corgi cluster replicas), or force it (--force)",
+    )
 
 
 def _too_early() -> CorgiError:

@@ -1,98 +1,164 @@
-"""Groups move to where they should lie: one node decides the places, and each group's leader goes there in steps.
+"""Groups move to where they should lie: one node records the next places, and each group's leader goes there.
 
-Who leads the group of `__meta` looks which nodes there are and records better places (``placement``). Each leader
-compares its group with its place: it takes one node in, as soon as that has caught up, then lets another one go. As
+Who leads the group of `__meta` looks which nodes there are and how they do, and records the next steps (``plan``). Each
+leader compares its group with its place: it takes a node in as soon as that has caught up, then lets another one go. As
 long as only the configuration tells of nodes, nothing moves.
 
-Invariant: a group never has fewer copies on its way than before or behind it.
+Invariant: a replica that lives is not let go while one that is to stay is away.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+import math
+from collections.abc import Callable, Collection, Mapping, Sequence
 
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import META, GroupId, NodeId
-from corgi.broker.nodes.placement import Places, place
+from corgi.base.replica_sets import REPLICAS_MAX
+from corgi.broker.nodes.plan import REASONS, Facts, GroupFacts, Plan
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
-from corgi.state.nodes import Place, View, encode_changes, place_change
+from corgi.state.nodes import (
+    Change,
+    NodeRecord,
+    Place,
+    View,
+    encode_changes,
+    node_change,
+    place_change,
+    unchanged_since,
+)
 
 META_GROUP = GroupId(0)
+REPLICAS = 3
 LOOK_S = 0.5
+MOVING_LOOK_S = 0.05  # while something moves
 SUBMIT_S = 5.0
-COPIES = 3
+AWAY_S = 5.0  # without a sign of a node, and what was on its way there goes elsewhere
+STILL_S = 2.0  # without a leader, and a group is not waited for
+QUIET_S = 3.0  # behind a node that has come, only what is urgent moves: more may be coming
+URGENT = ("missing", "drain", "surplus")
 
 ChangeSet = Callable[[GroupId, Sequence[NodeId]], None]
+OfNode = Callable[[NodeId], bool]
 
 
 class Movers(Service):
-    """``change_set``: as ``ReplicaSets.change``. ``linked``: whether a node is in touch."""
+    """``change_set``: as ``ReplicaSets.change``. ``linked``: whether a node is in touch; ``full``: its disk."""
 
-    __slots__ = ("_away_since", "_change_set", "_deciding", "_host", "_linked", "_look_at")
-
-    def __init__(self, host: ServiceHost, change_set: ChangeSet, linked: Callable[[NodeId], bool]) -> None:
+    def __init__(self, host: ServiceHost, change_set: ChangeSet, linked: OfNode, full: OfNode) -> None:
         self._host = host
         self._change_set = change_set
         self._linked = linked
+        self._full = full
         self._look_at = 0.0
+        self._looked = self._view
         self._deciding = False
-        self._away_since: dict[NodeId, float] = {}
+        self._plan = Plan(Facts({}, {}))
+        self._watching_since = math.inf
+        self._seen_at: dict[NodeId, float] = {}
+        self._led_at: dict[GroupId, float] = {}
+        self._came_at = -math.inf
 
     @property
     def _view(self) -> View:
         return self._host.meta.nodes.view
 
+    @property
+    def replicas(self) -> int:
+        """How many a group is to have that has no number of its own."""
+        founders = len(self._host.options.first_replicas)
+        most = REPLICAS_MAX - 1 if self._view.nodes else founders  # a move takes one more
+        return self._view.policy.replicas or max(REPLICAS, min(founders, most))
+
+    def replicas_of(self, group: GroupId) -> int:
+        """How many this group is to have."""
+        return self.replicas
+
+    def plan(self, records: Mapping[NodeId, NodeRecord], drain: Collection[NodeId] = ()) -> Plan:
+        """By what this node sees of these nodes; ``drain``: as if those were to leave."""
+        now, options = self._host.clock.now(), self._host.options
+        absent_s = {node: now - self._seen_at.get(node, now) for node in records if not self.is_there(node)}
+        facts = Facts(
+            {group.id: self._facts_of(group) for group in self._host.groups},
+            {node: record.label for node, record in records.items()},
+            leaving=frozenset(node for node, record in records.items() if record.leaving or node in drain),
+            full=frozenset(filter(self._full, records)),
+            away=frozenset(node for node, s in absent_s.items() if s > min(AWAY_S, options.replace_after_s)),
+            lost=frozenset(node for node, s in absent_s.items() if s > options.replace_after_s),
+        )
+        if facts != self._plan.facts:
+            self._plan = Plan(facts)
+        return self._plan
+
+    def is_there(self, node: NodeId) -> bool:
+        return node == self._host.options.node or self._linked(node)
+
+    def holds(self, node: NodeId) -> int:
+        """How many groups lie on a node, or are on their way there."""
+        return sum(node in (*one.present, *one.place.nodes) for one in map(self._facts_of, self._host.groups))
+
     def advance(self, now: float) -> None:
         """With the heartbeats: that is often enough."""
-        if now < self._look_at:
+        if now < self._look_at and self._view is self._looked:
             return
-        self._look_at = now + LOOK_S
+        self._look_at, self._looked = now + LOOK_S, self._view
         if not self._view.nodes:
             return
         self._notice(now)
         if self._host.groups[META_GROUP].replica.leading and not self._deciding:
-            self._decide(self.wanted(now))
+            self._decide(now)
         for group in self._host.groups:
-            target = self._view.places.get(group.id)
-            if target is not None and group.replica.leading:
-                self._step(group, tuple(map(NodeId, target.nodes)))
+            place = self._view.places.get(group.id)
+            if place is not None and {*place.nodes} != {*group.replica.replicas}:
+                self._look_at = now + MOVING_LOOK_S
+                if group.replica.leading:
+                    self._step(group, place.nodes)
 
     # -- where to -----------------------------------------------------------------------------------------------------
 
+    def _facts_of(self, group: PaxosGroup) -> GroupFacts:
+        present = group.replica.replicas
+        place = self._view.places.get(group.id) or Place(present)
+        return GroupFacts(present, place, self.replicas_of(group.id), self._host.options.is_memory(group.id))
+
     def _notice(self, now: float) -> None:
+        """Who is there, and which groups are led. A node that is cut off itself learns nothing about the others."""
+        for group in self._host.groups:
+            if self._is_led(group) or group.id not in self._led_at:
+                self._led_at[group.id] = now
+        if now < self._watching_since or now - self._led_at[META_GROUP] > STILL_S:
+            self._watching_since = now
+            self._seen_at.clear()
         for node in self._view.nodes:
-            if node == self._host.options.node or self._linked(node):
-                self._away_since.pop(node, None)
-            else:
-                self._away_since.setdefault(node, now)
+            if self.is_there(node) or node not in self._seen_at:
+                if now - self._seen_at.get(node, -math.inf) > AWAY_S:
+                    self._came_at = now
+                self._seen_at[node] = now
 
-    def wanted(self, now: float) -> Places:
-        """Where the groups should lie by what this node sees."""
-        options, view = self._host.options, self._view
-        staying = {node: record.label for node, record in view.nodes.items() if not record.leaving}
-        copies = view.copies or max(COPIES, len(options.first_replicas))
-        given_up = [node for node, since in self._away_since.items() if now - since > options.replace_after_s]
-        others = {node: label for node, label in staying.items() if node not in given_up}
-        present = {
-            group.id: view.places[group.id].nodes if group.id in view.places else group.replica.replicas
-            for group in self._host.groups
-        }
-        nodes = others if len(others) >= min(copies, len(staying)) else staying
-        return place({group: tuple(map(NodeId, found)) for group, found in present.items()}, nodes, copies)
+    def _is_led(self, group: PaxosGroup) -> bool:
+        replica = group.replica
+        return replica.leading or (replica.leader != 0 and self._linked(replica.leader))
 
-    def _decide(self, wanted: Places) -> None:
-        places = self._view.places
-        changes = [
-            place_change(group, Place(nodes))
-            for group, nodes in wanted.items()
-            if group not in places or tuple(places[group].nodes) != nodes
-        ]
+    def _decide(self, now: float) -> None:
+        view = self._view
+        ready = set(filter(self.is_there, view.nodes))
+        if view.places and len(ready) < len(view.nodes) and now - self._watching_since <= AWAY_S:
+            return  # whether the others are away for more than a moment is not known yet
+        plan = self.plan(view.nodes)
+        still = {group for group, at in self._led_at.items() if now - at > STILL_S}
+        reasons = () if view.policy.paused else URGENT if now - self._came_at < QUIET_S else REASONS
+        steps = plan.steps(ready, still, reasons)
+        changes = [place_change(group, step) for group, step in steps.items() if step != view.places.get(group)]
+        replaced = [node for node, record in view.nodes.items() if record.replaced and not self.holds(node)]
+        self._record(changes or [node_change(node, None) for node in replaced])
+
+    def _record(self, changes: list[Change]) -> None:
         if not changes:
             return
         self._deciding = True
-        body = encode_data([(META, 0, encode_changes(changes, self._host.wall_ms()))])
+        body = encode_data([(META, 0, encode_changes([unchanged_since(self._view), *changes], self._host.wall_ms()))])
         self._host.submit(META_GROUP, CommandKind.DATA, body, self._decided, timeout_s=SUBMIT_S, makes_room=True)
 
     def _decided(self, _: object) -> None:
@@ -103,19 +169,20 @@ class Movers(Service):
     def _step(self, group: PaxosGroup, target: tuple[NodeId, ...]) -> None:
         present = group.replica.replicas
         missing = [node for node in target if node not in present]
-        extra = [node for node in present if node not in target]
-        if missing and len(present) <= len(target):
+        if missing and len(present) <= len(target) and self._view.nodes.keys() >= {*present}:
             steps = [[*present, node] for node in missing]
         else:
-            steps = [[node for node in present if node != gone] for gone in self._least_missed(extra)]
+            steps = [[node for node in present if node != gone] for gone in self._may_go(present, target)]
         for nodes in steps:
             try:
-                self._change_set(group.id, nodes)
+                self._change_set(group.id, sorted(nodes, key=lambda node: node != target[0]))
             except CorgiError:
                 continue  # another one may be ready, or this one at the next look
             return
 
-    def _least_missed(self, extra: Sequence[NodeId]) -> list[NodeId]:
+    def _may_go(self, present: Sequence[NodeId], target: Sequence[NodeId]) -> list[NodeId]:
         """Who is away goes first, this node last: it has to hand over."""
-        own = self._host.options.node
-        return sorted(extra, key=lambda node: (node == own, self._linked(node), node))
+        extra = [node for node in present if node not in target]
+        if not all(map(self.is_there, present)):
+            return [node for node in extra if not self.is_there(node)]
+        return sorted(extra, key=lambda node: (node == self._host.options.node, node))

@@ -1,98 +1,184 @@
 """On which nodes each Paxos group should lie, and who should lead it: a pure function of what there is now.
 
-It moves as little as it can: what lies well stays. Copies of one group lie under different labels as long as there are
-enough of those. Invariant: the same facts give the same places, whoever asks.
+What counts, in this order: enough replicas; under different labels; as many on each node as on others, durable groups
+and memory groups each for themselves; few moves; few pairs of nodes that share a group, because only those exchange
+heartbeats and values. The last two are sought greedily.
+
+Invariants: the same facts give the same places, whoever asks; what was placed stays where it is.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping
+from itertools import groupby, islice
+from typing import NamedTuple
 
 from corgi.base.ids import GroupId, NodeId
 
+CHOICES = 4000  # divided by the number of groups: of so many moves the best is taken, so that no turn is long
+CHOICES_MIN = 8
+
 Places = dict[GroupId, tuple[NodeId, ...]]  # who prefers to lead comes first
+_Move = tuple[GroupId, NodeId, NodeId]  # from, to
 
 
-def place(present: Mapping[GroupId, Sequence[NodeId]], labels: Mapping[NodeId, str], copies: int) -> Places:
-    """``labels`` are those of the nodes that may hold something, by node; ``copies`` of each group are wanted, or as
-    many as there are nodes."""
-    if not labels:
-        return {group: tuple(nodes) for group, nodes in present.items()}
-    plan = _Plan(labels, min(copies, len(labels)))
-    for group, nodes in sorted(present.items()):
-        plan.keep(group, nodes)
-    for group in sorted(present):
-        plan.fill(group)
-    plan.level()
-    return plan.led()
+class Wish(NamedTuple):
+    """A group that lies on ``nodes`` and is to have so many ``replicas``. ``also``: who has its data besides."""
+
+    nodes: tuple[NodeId, ...]
+    replicas: int
+    memory: bool = False
+    also: tuple[NodeId, ...] = ()
 
 
-class _Plan:
-    """Places that are being made."""
+def place(wishes: Mapping[GroupId, Wish], labels: Mapping[NodeId, str], closed: Collection[NodeId] = ()) -> Places:
+    """``labels`` are those of the nodes that may hold something, by node; the ``closed`` ones get nothing that they do
+    not have. A group has fewer replicas than it wishes where there are too few nodes."""
+    pairs: dict[NodeId, Counter[NodeId]] = {node: Counter() for node in labels}
+    places: Places = {}
+    for memory in (False, True):
+        kind = {group: wish for group, wish in sorted(wishes.items()) if wish.memory == memory}
+        sets = _Layout(kind, labels, closed, pairs).make()
+        places.update(_led(sets, kind))
+    return dict(sorted(places.items()))
 
-    def __init__(self, labels: Mapping[NodeId, str], copies: int) -> None:
+
+def alike(node: NodeId, nodes: Iterable[NodeId], labels: Mapping[NodeId, str]) -> int:
+    """How many others of ``nodes`` have the node's label. A node without one is like no other."""
+    label = labels.get(node)
+    return sum(other != node and labels.get(other) == label for other in nodes) if label else 0
+
+
+class _Layout:
+    """Replica sets of one kind of groups that are being made. ``pairs``: how many groups two nodes share, of any kind;
+    a node shares all of its own with itself."""
+
+    def __init__(
+        self,
+        wishes: Mapping[GroupId, Wish],
+        labels: Mapping[NodeId, str],
+        closed: Collection[NodeId],
+        pairs: Mapping[NodeId, Counter[NodeId]],
+    ) -> None:
+        self._wishes = wishes
         self._labels = labels
-        self._copies = copies
-        self._load: Counter[NodeId] = Counter(dict.fromkeys(labels, 0))
-        self._groups: dict[GroupId, list[NodeId]] = {}
+        self._open = {node for node in labels if node not in closed}
+        self._pairs = pairs
+        self._has = {group: {*wish.nodes, *wish.also} for group, wish in wishes.items()}
+        self._sets: dict[GroupId, list[NodeId]] = {group: [] for group in wishes}
+        self._on: dict[NodeId, dict[GroupId, None]] = {node: {} for node in sorted(labels)}
 
-    def keep(self, group: GroupId, nodes: Sequence[NodeId]) -> None:
-        """What may stay where it is."""
-        stays = [node for node in nodes if node in self._labels]
-        while len(stays) > self._copies:
-            stays.remove(max(stays, key=lambda node: (self._alike(node, stays), self._load[node], stays.index(node))))
-        self._groups[group] = stays
-        self._load.update(stays)
+    def make(self) -> dict[GroupId, list[NodeId]]:
+        for group in self._wishes:
+            self._keep(group)
+        for group in self._wishes:
+            self._fill(group)
+        while moves := self._evening_moves():
+            group, source, target = min(moves, key=self._cost)
+            self._take(group, source)
+            self._put(group, target)
+        return self._sets
 
-    def fill(self, group: GroupId) -> None:
-        """Copies that are missing go where least lies."""
-        nodes = self._groups[group]
-        while len(nodes) < self._copies:
-            others = [node for node in self._labels if node not in nodes]
-            chosen = min(others, key=lambda node: (self._alike(node, nodes), self._load[node], node))
-            nodes.append(chosen)
-            self._load[chosen] += 1
+    def _keep(self, group: GroupId) -> None:
+        """What stays without question."""
+        wish = self._wishes[group]
+        stays = [node for node in wish.nodes if node in self._labels]
+        if len(stays) <= wish.replicas:
+            for node in stays:
+                if not alike(node, stays, self._labels):
+                    self._put(group, node)
 
-    def level(self) -> None:
-        """Move copies from the fullest nodes to the emptiest ones, while that makes them more alike."""
-        while (step := self._step()) is not None:
-            group, source, target = step
-            nodes = self._groups[group]
-            nodes[nodes.index(source)] = target
-            self._load[source] -= 1
-            self._load[target] += 1
+    def _fill(self, group: GroupId) -> None:
+        wish, nodes = self._wishes[group], self._sets[group]
 
-    def _step(self) -> tuple[GroupId, NodeId, NodeId] | None:
-        order = sorted(self._labels, key=lambda node: (self._load[node], node))
-        for target in order:
-            for source in reversed(order):
-                if self._load[source] - self._load[target] < 2:
+        def cost(node: NodeId) -> tuple[int, ...]:
+            moved = (node not in wish.nodes, node not in self._has[group], node not in self._open)
+            strangers = sum(not self._pairs[node][other] for other in nodes)
+            even = (len(self._on[node]), strangers, self._pairs[node][node])
+            return alike(node, nodes, self._labels), *moved, *even, node
+
+        while len(nodes) < wish.replicas:
+            able = [node for node in self._on if node not in nodes and (node in self._open or node in wish.nodes)]
+            if not able:
+                return
+            self._put(group, min(able, key=cost))
+
+    def _evening_moves(self) -> list[_Move]:
+        """Moves from the fullest nodes to the emptiest ones between which there are any that make them more alike."""
+        loads = sorted((len(groups), node) for node, groups in self._on.items())
+        tiers = [(load, [node for _, node in tier]) for load, tier in groupby(loads, key=lambda one: one[0])]
+        for least, targets in tiers:
+            for most, sources in reversed(tiers):
+                if most - least < 2:
                     break
-                for group, nodes in self._groups.items():
-                    rest = [node for node in nodes if node != source]
-                    if (
-                        source in nodes
-                        and target not in nodes
-                        and self._alike(target, rest) <= self._alike(source, rest)
-                    ):
-                        return group, source, target
-        return None
+                choices = max(CHOICES_MIN, CHOICES // len(self._wishes))
+                if moves := list(islice(self._moves(sources, targets), choices)):
+                    return moves
+        return []
 
-    def led(self) -> Places:
-        """Each node prefers to lead as many groups as others, if it can be; who leads now goes on where it may."""
-        leads: Counter[NodeId] = Counter()
-        most = -(-len(self._groups) // len(self._labels))
-        places: Places = {}
-        for group, nodes in self._groups.items():
-            first = (
-                nodes[0] if leads[nodes[0]] < most else min(nodes, key=lambda node: (leads[node], nodes.index(node)))
-            )
-            leads[first] += 1
-            places[group] = (first, *(node for node in nodes if node != first))
-        return places
+    def _moves(self, sources: Iterable[NodeId], targets: Iterable[NodeId]) -> Iterator[_Move]:
+        """Group 0 comes last: its leader decides about all the others."""
+        able, labels = [node for node in targets if node in self._open], self._labels
+        for source in sources if able else ():
+            for group in reversed(self._on[source]):
+                rest = [node for node in self._sets[group] if node != source]
+                for target in able:
+                    if target not in rest and alike(target, rest, labels) <= alike(source, rest, labels):
+                        yield group, source, target
 
-    def _alike(self, node: NodeId, nodes: Sequence[NodeId]) -> int:
-        """How many others of them have the node's label."""
-        label = self._labels[node]
-        return sum(other != node and bool(label) and self._labels.get(other) == label for other in nodes)
+    def _cost(self, move: _Move) -> tuple[int, int, int]:
+        """How many more replicas are copied, how many more pairs there are, and what the target holds in all."""
+        group, source, target = move
+        has, old, new = self._has[group], self._pairs[source], self._pairs[target]
+        pairs = sum((not new[node]) - (old[node] == 1) for node in self._sets[group] if node != source)
+        return (source in has) - (target in has), pairs, new[target]
+
+    def _put(self, group: GroupId, node: NodeId) -> None:
+        self._share(group, node, 1)
+        self._sets[group].append(node)
+        self._on[node][group] = None
+
+    def _take(self, group: GroupId, node: NodeId) -> None:
+        self._sets[group].remove(node)
+        del self._on[node][group]
+        self._share(group, node, -1)
+
+    def _share(self, group: GroupId, node: NodeId, more: int) -> None:
+        self._pairs[node][node] += more
+        for other in self._sets[group]:
+            self._pairs[node][other] += more
+            self._pairs[other][node] += more
+
+
+def _led(sets: Mapping[GroupId, list[NodeId]], wishes: Mapping[GroupId, Wish]) -> Places:
+    """Each node prefers to lead as many groups as others, as far as can be; who does now goes on where it may."""
+    places: Places = {}
+    leads: dict[NodeId, list[GroupId]] = {node: [] for nodes in sets.values() for node in nodes}
+    for group, nodes in sets.items():
+        before = [node for node in wishes[group].nodes if node in nodes]
+        places[group] = tuple(dict.fromkeys((*before, *nodes)))
+        if nodes:
+            leads[places[group][0]].append(group)
+    while any(_pass_on(node, leads, places) for node in sorted(leads, key=lambda node: (-len(leads[node]), node))):
+        pass
+    return places
+
+
+def _pass_on(first: NodeId, leads: Mapping[NodeId, list[GroupId]], places: Places) -> bool:
+    """Hand leaderships along the shortest chain of nodes from ``first`` to one that has two less, if there is one."""
+    chains: dict[NodeId, list[_Move]] = {first: []}
+    reached = [first]
+    for node in reached:
+        if len(leads[node]) + 2 <= len(leads[first]):
+            for group, source, target in chains[node]:
+                leads[source].remove(group)
+                leads[target].append(group)
+                places[group] = tuple(dict.fromkeys((target, *places[group])))
+            return True
+        for group in reversed(leads[node]):
+            for other in places[group]:
+                if other not in chains:
+                    chains[other] = [*chains[node], (group, node, other)]
+                    reached.append(other)
+    return False

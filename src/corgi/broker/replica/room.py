@@ -15,7 +15,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from corgi.base.command import Buffer, CommandKind, decode_data, iter_commands, iter_data, peek_command
-from corgi.base.ids import DELAY, FIRST_USER_TOPIC, TopicId
+from corgi.base.ids import DELAY, FIRST_USER_TOPIC, NodeId, TopicId
 
 if TYPE_CHECKING:
     from corgi.broker.node import Node
@@ -51,6 +51,11 @@ class Room:
     def for_messages(self) -> bool:
         """Messages may be proposed here."""
         return not self.restricted and (not self.full or self._left() > MESSAGES_SHARE * self._node.wal.segment_bytes)
+
+    def is_full(self, node: NodeId) -> bool:
+        """Whether the disk of this node or another one is full, as far as is known here."""
+        view = self._node.detector.peers.get(node)
+        return self.full if node == self._node.options.node else view is not None and view.full
 
     def for_copies(self, length: int = 0) -> bool:
         """Values may be written down that are chosen already: moved, learned, or missing."""

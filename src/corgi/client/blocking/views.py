@@ -11,7 +11,7 @@ from corgi.client.arguments import Duration, Time
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.groups import GroupDescription, GroupSummary, ResetTo
 from corgi.client.messages import Message, NodeDescription, TopicDescription
-from corgi.client.nodes import INVITE_S, ClusterNode
+from corgi.client.nodes import INVITE_S, ClusterNode, Plan
 from corgi.client.queues import QueueDescription, QueueList, QueueRates
 from corgi.client.timers import Timer as AsyncTimer
 from corgi.client.topics import TopicSettings
@@ -142,11 +142,26 @@ class Nodes:
     def list(self) -> tuple[ClusterNode, ...]:
         return self._thread.call(self._nodes.list)
 
-    def invite(self, *, valid: Duration = INVITE_S) -> str:
-        return self._thread.call(lambda: self._nodes.invite(valid=valid))
+    def plan(self, *, drain: Sequence[int] = ()) -> Plan:
+        return self._thread.call(lambda: self._nodes.plan(drain=drain))
 
-    def drain(self, node: int, *, stay: bool = False) -> None:
-        self._thread.call(lambda: self._nodes.drain(node, stay=stay))
+    def set_replicas(self, replicas: int) -> None:
+        self._thread.call(lambda: self._nodes.set_replicas(replicas))
+
+    def pause(self) -> None:
+        self._thread.call(self._nodes.pause)
+
+    def resume(self) -> None:
+        self._thread.call(self._nodes.resume)
+
+    def invite(self, *, valid: Duration = INVITE_S, count: int = 1) -> str:
+        return self._thread.call(lambda: self._nodes.invite(valid=valid, count=count))
+
+    def replace(self, node: int, *, valid: Duration = INVITE_S) -> str:
+        return self._thread.call(lambda: self._nodes.replace(node, valid=valid))
+
+    def drain(self, node: int, *, stay: bool = False, force: bool = False) -> None:
+        self._thread.call(lambda: self._nodes.drain(node, stay=stay, force=force))
 
     def remove(self, node: int) -> None:
         self._thread.call(lambda: self._nodes.remove(node))

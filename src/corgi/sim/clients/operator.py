@@ -6,9 +6,9 @@ from corgi.base.ids import NodeId
 from corgi.sim.clients.client import Client
 from corgi.sim.clients.context import RunContext
 from corgi.wire.messages import WireMessage
-from corgi.wire.node_messages import DrainNode, NodesReply, SetCopies
+from corgi.wire.node_messages import DrainNode, NodesReply, SetReplicas
 
-COPIES = 3
+REPLICAS = 3
 TIMEOUT_MS = 1_500
 
 
@@ -31,14 +31,14 @@ class Operator(Client):
             return
         self.world.after(self._pace_s * (0.5 + self.chance.random()), self._tick)
         if not self._spread:
-            self.ask(SetCopies(COPIES, TIMEOUT_MS), b"", self._told_copies)
+            self.ask(SetReplicas(REPLICAS, TIMEOUT_MS), b"", self._told_replicas)
         elif self._leaving is not None:
             self.ask(DrainNode(self._leaving, stay=True, timeout_ms=TIMEOUT_MS), b"", self._told_back)
         else:
             node = self.chance.choice(self.context.nodes)
             self.ask(DrainNode(node, timeout_ms=TIMEOUT_MS), b"", lambda reply, _: self._told_away(node, reply))
 
-    def _told_copies(self, reply: WireMessage | None, _: bytes) -> None:
+    def _told_replicas(self, reply: WireMessage | None, _: bytes) -> None:
         self._spread = _done(reply)
 
     def _told_away(self, node: NodeId, reply: WireMessage | None) -> None:
