@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from functools import partial
 
 import msgspec
@@ -18,7 +19,7 @@ from corgi.base import errors, levels
 from corgi.base.command import Buffer, CommandKind, encode_command, encode_value, iter_commands
 from corgi.base.errors import CorgiError, check
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, TopicId, make_origin
-from corgi.base.limits import ECHO_APART_S, UNWRITTEN_BYTES_MAX
+from corgi.base.limits import ECHO_APART_S, GROUPS_MAX, UNWRITTEN_BYTES_MAX
 from corgi.base.ports import (
     ClientSession,
     Clock,
@@ -34,6 +35,7 @@ from corgi.base.ports import (
 )  # fmt: skip
 from corgi.base.replica_sets import may_change_set
 from corgi.broker.options import NodeOptions
+from corgi.broker.replica.announcements import Announcements
 from corgi.broker.replica.applying import Applying
 from corgi.broker.replica.beats import Beats
 from corgi.broker.replica.catch_up import CatchUp
@@ -43,6 +45,7 @@ from corgi.broker.replica.group import Group
 from corgi.broker.replica.holdings import Holdings
 from corgi.broker.replica.identity import Identity
 from corgi.broker.replica.leadership import Leadership
+from corgi.broker.replica.meta_sync import OF_NODES, MetaSync
 from corgi.broker.replica.outgoing import Outgoing
 from corgi.broker.replica.overdue import Overdue
 from corgi.broker.replica.peers import PeerDispatch
@@ -62,7 +65,7 @@ from corgi.broker.service.steps import Steps
 from corgi.broker.services import Services
 from corgi.broker.status import status_reply
 from corgi.paxos.messages import PEER_VERSION, Heartbeat, PeerMessage
-from corgi.paxos.quorum import Members
+from corgi.paxos.quorum import NOBODY, Members
 from corgi.paxos.replica import Replica
 from corgi.state.catalog import Catalog
 from corgi.state.machine import Machine
@@ -93,6 +96,7 @@ class Node:
         self.counters: dict[str, float] = {}
         self._started_at = clock.now()
         self.events: deque[tuple[float, str, int, str]] = deque(maxlen=EVENTS_MAX)
+        self.started = False
         self.stopped = False
         self.stopping = False
         self.turns_ended = 0  # what was submitted under one number leaves together
@@ -104,22 +108,13 @@ class Node:
         self.repairs = Repairs(self)
         self.values = Values(options.all_groups, wal, options.tail_bytes_max, self.repairs.want)
         self.catch_up = CatchUp(self.values, network, options.chunk_bytes)
+        self.group_added: Callable[[Group], None] = lambda _: None  # for whoever watches the groups
         self.incarnations: dict[NodeId, bytes] = {}
-        members = Members(options.first_replicas)
-        self.groups: list[Group] = []
-        for number in range(options.all_groups):
-            group = GroupId(number)
-            self.groups.append(
-                Group(
-                    group,
-                    Replica(group, options.node, members, self, options.members),
-                    Machine(group, options.all_groups),
-                    Proposals(group, self.origin, self.count, options.value_bytes_max),
-                    self.values,
-                )
-            )
-            self.groups[-1].replica.acceptor.chunk_bytes = options.chunk_bytes
+        self.groups = [self._new_group(GroupId(number), options.first_replicas) for number in range(options.all_groups)]
         self.meta = Catalog(self.groups[META_GROUP].machine)
+        self.meta_sync = MetaSync(self)
+        self.holdings = Holdings(self)
+        self.announcements = Announcements(self)
         self.identity = Identity(self)
         self.levels = FeatureLevels(self)
         self.replay = Replay(self)
@@ -133,7 +128,6 @@ class Node:
         self.outgoing = Outgoing(self)
         self.leadership = Leadership(self)
         self.roster = Roster(self)
-        self.holdings = Holdings(self)
         self.snapshots = Snapshotting(self, snapshots)
         self.durable_to = self._written_to = 0  # position of the last record on a group; NODE ones tell of other logs
         self._recovering = True
@@ -146,6 +140,31 @@ class Node:
         self._beats = Beats(self)
         self._overdue = Overdue(self)
 
+    def _new_group(self, number: GroupId, founders: tuple[NodeId, ...]) -> Group:
+        options = self.options
+        replica = Replica(number, options.node, Members(founders or (NOBODY,)), self)
+        replica.acceptor.chunk_bytes = options.chunk_bytes
+        replica.acceptor.lazy = options.is_memory(number)
+        replica.learner.far_slots = options.far_slots
+        replica.proposer.followers.window_bytes = 2 * options.flight_bytes_max
+        replica.proposer.followers.hold(founders)
+        proposals = Proposals(number, self.origin, self.count, options.value_bytes_max)
+        group = Group(number, replica, Machine(number, options.first_groups), proposals, self.values)
+        group.founders = founders
+        return group
+
+    def add_groups(self, count: int) -> None:
+        """Have so many groups at least: `__meta`, a snapshot or the log tells of further ones."""
+        for number in map(GroupId, range(len(self.groups), count)):
+            self.options = replace(self.options, further_groups=self.options.further_groups + 1)
+            self.values.add_group()
+            self.groups.append(self._new_group(number, ()))
+            self.groups[number].replica.learner.damaged = self.groups[META_GROUP].replica.learner.damaged
+            self.snapshots.add_group(number)
+            self.identity.peer_marks.add_group()
+            self.identity.added(number)
+            self.group_added(self.groups[number])
+
     # -- recovery -------------------------------------------------------------------------------------------------
 
     def recover(self, record: LogRecord | Hole) -> None:
@@ -156,12 +175,17 @@ class Node:
         if isinstance(record, FaultyRecord):
             self.count("damaged_records")
         if record.kind is RecordKind.NODE:
-            self.identity.recover(record)
+            (self.meta_sync if record.group == OF_NODES else self.identity).recover(record)
         elif record.kind is not RecordKind.CLOSE:
             self.durable_to = max(self.durable_to, record.position)
+            if len(self.groups) <= record.group < GROUPS_MAX and self.options.level >= levels.REPLICA_SETS:
+                self.add_groups(record.group + 1)
             if not 0 <= record.group < len(self.groups):
                 what = f"the log tells of group {record.group}, this node has {len(self.groups)}"
                 raise CorgiError("log-damaged", what)
+            if self.groups[record.group].absent or 0 <= record.position < self.snapshots.void_before[record.group]:
+                self.groups[record.group].replica.recover_promise(record)
+                return
             if record.kind is RecordKind.STORE:
                 self.snapshots.stored(record)
                 return
@@ -170,10 +194,7 @@ class Node:
             self.groups[record.group].replica.recover(record)
 
     def start(self) -> None:
-        """The scan is over: begin to take part. Raises CorgiError "log-damaged"."""
-        for group in self.groups:
-            if group.replica.learner.gap is not None:
-                raise group.replica.learner.gap
+        """The scan is over: begin to take part."""
         self._recovering = False
         self.applying.flush()
         for group in self.groups:
@@ -183,8 +204,10 @@ class Node:
                 self.outgoing.renew_origin(own.origin)
         self._applied.clear()
         self.meta.follow()
+        self.roster.look_at_groups()
         self.roster.look()
         self.holdings.start()
+        self.started = True
         self.identity.start()
         self.snapshots.start()
         self.repairs.start()
@@ -193,7 +216,8 @@ class Node:
 
     def group_states(self) -> list[LogRecord]:
         """What a new WAL segment has to know: a state record per group, and what the node knows of disks."""
-        return [*(group.replica.state_record() for group in self.groups), *self.identity.records()]
+        states = [group.replica.state_record() for group in self.groups]
+        return [*states, *self.identity.records(), *self.meta_sync.records()]
 
     # -- facts ----------------------------------------------------------------------------------------------------
 
@@ -203,6 +227,7 @@ class Node:
             return  # it was removed just now
         self.incarnations[peer] = incarnation
         self.detector.connected(peer)
+        self.announcements.tell(peer)
         self.identity.peer_connected(peer)
         self.repairs.peer_connected(peer, version)
         self.levels.peer_connected(peer, version)
@@ -242,10 +267,10 @@ class Node:
         if message.asks:
             self.beat_soon(ECHO_APART_S)
         for lead in message.leads:
-            if lead.group in self.holdings.absent:
-                news |= self.holdings.heard_of(peer, self.groups[lead.group], lead)
-            elif 0 <= lead.group < len(self.groups):
+            if 0 <= lead.group < len(self.groups) and lead.group not in self.holdings.absent:
                 replica = self.groups[lead.group].replica
+                if lead.learner and replica.acceptor.lazy:
+                    continue  # it may know what the members have given up
                 if replica.heard_of(peer, lead.ballot, lead.prefix, lives=self.detector.fresh(lead.quorum_age_ms)):
                     news = True
                 if self.groups[lead.group].proposals.queued:  # a leader that was out of touch may serve again
@@ -260,7 +285,7 @@ class Node:
         self.durable_to = max(self.durable_to, self._written_to)
         for record in records:
             if record.kind is RecordKind.NODE:
-                self.identity.durable(record)
+                (self.meta_sync if record.group == OF_NODES else self.identity).durable(record)
                 continue
             self.durable_to = max(self.durable_to, record.position)
             if record.kind is RecordKind.STORE:
@@ -275,7 +300,8 @@ class Node:
             self._took_place(record)
 
     def _took_place(self, record: LogRecord) -> None:
-        if not self.holdings.tells(record.group):
+        if record.group in self.holdings.unmarked:
+            self.groups[record.group].replica.acceptor.durable(record)
             return  # it is of before the group was given up
         if self.values.placed(record):
             self.snapshots.moved(record.group)
@@ -326,11 +352,13 @@ class Node:
             self.outgoing.retry_forwards(now)
             self.leadership.check(now)
             self.levels.look(now)
-            self.holdings.advance(now)
+            if self.announcements.spread:
+                self.announcements.advance(now)
+                self.holdings.advance(now)
         if now >= self._wake:
             self._wake = float("inf")
             for group in self.groups:
-                if group.held:
+                if not group.absent:
                     group.replica.tick(now)
                 if len(group.proposals):
                     reason = errors.NO_QUORUM if group.replica.route() == 0 else errors.TIMEOUT
@@ -369,7 +397,8 @@ class Node:
         if self.applying:
             self._submitted = True  # who waited for that goes out in the next turn
         self.applying.flush()
-        self._tell_afar()
+        if self.announcements.spread:
+            self._tell_remote()
         later, self._later = self._later, []
         for call in later:
             call()
@@ -377,18 +406,16 @@ class Node:
             applied, self._applied = self._applied, set()
             if META_GROUP in applied:
                 self.roster.look()
-                if not self.holdings.informed:
-                    self.later(self.holdings.look)
             for number in sorted(applied):
                 self.requests.applied(self.groups[number])
         self.requests.flush()
         self._more = self.snapshots.flush()
 
-    def _tell_afar(self) -> None:
+    def _tell_remote(self) -> None:
         """What became of commands of nodes that do not hold their groups."""
-        for group in self.groups:
-            if group.afar:
-                for peer, told in group.afar.take(group.id, group.machine):
+        for group in self.holdings.here:
+            if group.remote:
+                for peer, told in group.remote.take(group.id, group.machine):
                     self.network.send(peer, told)
 
     @property
@@ -418,7 +445,7 @@ class Node:
         proposals = self.groups[group].proposals
         self._submitted = True
         error = errors.OK
-        if self.room.restricted and not (makes_room and self.room.any):
+        if group in self.room.restricted and not (makes_room and self.room.any):
             error = errors.DISK_FULL
         elif proposals.full:
             error = errors.OVERLOADED
@@ -434,7 +461,7 @@ class Node:
         proposals = self.groups[group].proposals
         gathering = proposals.gathering
         if gathering is None or not gathering.takes(timeout_s):
-            if self.room.restricted or proposals.full:  # refused there
+            if group in self.room.restricted or proposals.full:  # refused there
                 self.submit(group, CommandKind.DATA, b"", partial(taker.appended, at=0), timeout_s=timeout_s)
                 return
             self._submitted = True
@@ -501,23 +528,23 @@ class Node:
         self.values.applied(group, slot, machine.stored, machine.take_dropped())
         self.snapshots.work.applied(group, len(outcomes))
         if may_change_set(value):
-            found.look_at_set(self.options.first_replicas)
-            self.later(partial(self.holdings.look_at, found))
+            found.look_at_set()
+            self.announcements.spread = True
         if machine.level > levels.NEWEST:
             what = f"group {group} is at feature level {machine.level}, this release knows {levels.NEWEST}"
             raise CorgiError("unsupported-version", what, hint="start the newer release of this node again")
         if self._recovering:
             return
         if group == META_GROUP:
-            self.meta.follow()
+            self.meta_sync.applied()
         own = machine.windows.get(self.options.node)
         if own is not None and own.origin > self.origin:
             self.outgoing.renew_origin(own.origin)
         self._applied.add(group)
         origin = self.origin
         settle = found.proposals.settle
-        if found.afar:
-            found.afar.applied(outcomes)
+        if self.announcements.spread and found.remote:
+            found.remote.applied(outcomes)
         for outcome in outcomes:
             if outcome.origin == origin:
                 settle(outcome)
@@ -525,6 +552,10 @@ class Node:
                 found.foreign.applied(outcome.origin, outcome.counter)
         if machine.epoch != epoch:
             self._epoch_applied(found, value)
+
+    def meta_changed(self) -> None:
+        """Another node has told of topics or nodes."""
+        self._applied.add(META_GROUP)
 
     def state_replaced(self, group: Group) -> None:
         """The group's state is that of a peer's snapshot."""
@@ -535,12 +566,14 @@ class Node:
     def _epoch_applied(self, group: Group, value: Buffer) -> None:
         for command in iter_commands(value):
             if command.kind == CommandKind.EPOCH:
-                group.afar.new_leader()
+                if group.replica.tenure is None:
+                    group.remote.forget()
                 _, ballot = msgspec.msgpack.decode(command.body, type=tuple[int, int])
                 group.proposals.new_leader(Ballot(ballot))
         self._later.append(lambda: self._leader_changed(group))
 
     def _leader_changed(self, group: Group) -> None:
+        self.announcements.look()
         self.identity.epoch_applied(group.id)
         self.requests.leader_changed(group)
 

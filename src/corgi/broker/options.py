@@ -49,7 +49,7 @@ class NodeOptions:
     reached: Mapping[NodeId, tuple[str, int]] = field(default_factory=dict)  # where nodes reach each other
     kafka: Mapping[str, Mapping[NodeId, tuple[str, int]]] = field(default_factory=dict)  # clients reach, by listener
     replace_after_s: float = 600.0  # a node that is away for so long is given up where others can take its place
-    move_bytes_per_s: int = 32 * MIB  # that a node takes in of groups that move to it
+    move_bytes_per_s: int = 32 * MIB  # of older values that this node copies of groups that move to it
     labels: Mapping[NodeId, str] = field(default_factory=dict)
     window_slots: int = WINDOW_SLOTS
     tail_bytes_max: int = TAIL_BYTES_MAX

@@ -129,6 +129,13 @@ class SlotTable:
             block.live = block.missing = 0
         self.missing = 0
 
+    def clear(self) -> None:
+        """No slot is known any more."""
+        self.release_all()
+        self._blocks.clear()
+        self._singles.clear()
+        self.last = Slot(0)
+
     def position(self, slot: Slot) -> Position:
         """Where the value begins; -1 if unknown or not yet written."""
         found = self._find(slot)

@@ -17,7 +17,7 @@ import crc32c
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
-from corgi.base.ids import Ballot, GroupId, Slot
+from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.limits import MIB
 from corgi.base.ports import SnapshotName
 from corgi.log.slots import Run
@@ -25,12 +25,14 @@ from corgi.log.slots import Run
 MAGIC = b"CORGISNP"
 FORMAT_VERSION = 1
 SLOTS = 16  # section kind: where slots lie, little-endian columns; of the node that wrote the file
+HOLDING = 17  # section kind: whether the group lies on that node, and from where on its log counts
 END = 0xFFFF  # section kind: the number of sections before it
 
 _HEADER = struct.Struct(">8sHHQQI")
 _SECTION = struct.Struct(">HHQI")  # kind, version, bytes of the body, CRC of these and the body
 _SECTION_START = struct.Struct(">HHQ")
 _RUN = struct.Struct("<QII")
+_HOLDING = struct.Struct(">?Q")
 _COUNT = struct.Struct(">Q")
 _NAME = re.compile(r"([0-9a-f]{4})-([0-9a-f]{16})-([0-9a-f]{16})")
 
@@ -83,6 +85,20 @@ def encode_run(run: Run) -> list[Buffer]:
     return encode_section(
         SLOTS, [_RUN.pack(run.first, len(run.positions), 0), *(memoryview(column).cast("B") for column in columns)]
     )
+
+
+def encode_holding(void_before: Position, *, absent: bool) -> list[Buffer]:
+    """The section of a group that does not lie on this node, or once did not: its records before that position are of
+    no account."""
+    return encode_section(HOLDING, [_HOLDING.pack(absent, void_before)])
+
+
+def decode_holding(body: Buffer) -> tuple[bool, Position]:
+    """Whether the group is absent, and the position. Raises CorgiError "snapshot-damaged"."""
+    if len(body) != _HOLDING.size:
+        raise _damaged("what tells whether the group lies here has the wrong size")
+    absent, void_before = _HOLDING.unpack(body)
+    return absent, void_before
 
 
 def decode_run(body: Buffer) -> Run:

@@ -46,6 +46,11 @@ class TailCache:
         if value is not None:
             self._bytes -= len(value) + ENTRY_BYTES
 
+    def drop(self, group: GroupId) -> None:
+        """Forget all values of a group."""
+        for key in [key for key in self._values if key[0] == group]:
+            self.discard(*key)
+
     def __len__(self) -> int:
         return len(self._values)
 

@@ -15,6 +15,7 @@ from corgi.base.errors import check
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, ballot_node
 from corgi.base.limits import LINK_BYTES_S, PROMISE_CHUNK_BYTES
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
+from corgi.base.replica_sets import may_change_set
 from corgi.paxos.host import Host
 from corgi.paxos.messages import Accepted, Promise
 
@@ -98,7 +99,8 @@ class Acceptor:
             self.highest = slot
         release = None if leader == self.me else (leader, Accepted(self.group, ballot, slot))
         kind = RecordKind.ACCEPT
-        self.host.persist(LogRecord(kind, self.group, ballot, slot, prefix, value, release, lazy=self.lazy))
+        lazy = self.lazy and not may_change_set(value)  # no loss of power brings a set back whose nodes have let go
+        self.host.persist(LogRecord(kind, self.group, ballot, slot, prefix, value, release, lazy=lazy))
 
     def durable(self, record: LogRecord) -> None:
         """A record of this group is on disk; its release message has left."""

@@ -95,6 +95,7 @@ class Followers:
         """This node leads: nobody has been sent anything yet."""
         self._tenure = tenure
         self._told = Slot(0)
+        self.hold((*self._followers, *tenure.members.nodes))
         for peer, follower in self._followers.items():
             follower.begin()
             follower.bit = tenure.members.bit.get(peer, 0)

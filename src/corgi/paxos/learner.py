@@ -35,7 +35,6 @@ class Learner:
         self.known = Slot(0)  # somebody knows this much chosen
         self.claimed = Slot(0)  # a prefix that the log tells behind everything that makes it up
         self.damaged = False  # the log of this node has lost records
-        self.gap: CorgiError | None = None  # what the scan did not find, unless it finds that it does not count
         self.no_snapshot_until = 0.0  # one could not be had: values are asked for, however many they are
         self.far_slots = FAR_SLOTS
         self._asked: NodeId | None = None
@@ -76,7 +75,6 @@ class Learner:
         self.claimed = min(self.claimed, slot)
         self._committed = (Ballot(0), Slot(0))
         self.damaged = True
-        self.gap = None
         self.acceptor.forget_faulty()
 
     def commit(self, ballot: Ballot, index: Slot, source: NodeId, *, ahead: bool = False) -> None:
@@ -215,7 +213,6 @@ class Learner:
     def recover_hole(self, *, alone: bool = False) -> None:
         """Records are lost here in the log. A member that is ``alone`` proposed nothing else where it had voted."""
         self.damaged = True
-        self.gap = None  # what explained it may be lost
         if not alone:
             self.acceptor.recover_hole()
 
@@ -224,8 +221,10 @@ class Learner:
             slot = Slot(self.prefix + 1)
             vote = self.acceptor.votes.get(slot)
             if vote is None and not self.damaged and not self.acceptor.lazy:
-                what = f"group {self.group}: slot {slot} is known chosen up to {bound}, but its value is missing"
-                self.gap = self.gap or CorgiError("log-damaged", what)
+                raise CorgiError(
+                    "log-damaged",
+                    f"group {self.group}: slot {slot} is known chosen up to {bound}, but its value is missing",
+                )
             if vote is None or vote.value is None or vote.doubtful:
                 self.choose_unread(slot)
             else:

@@ -9,7 +9,7 @@ from typing import ClassVar
 
 import msgspec
 
-from corgi.base.ids import Ballot, GroupId, NodeId, Origin, Slot
+from corgi.base.ids import Ballot, GroupId, LeaderEpoch, NodeId, Offset, Origin, Slot
 from corgi.base.replica_sets import ReplicaSet
 
 
@@ -121,19 +121,60 @@ class ForwardRefused(PeerMessage, frozen=True, array_like=True, gc=False):
 
 class Outcomes(PeerMessage, frozen=True, array_like=True, gc=False):
     """What became of forwarded commands, as the group's state has it: of each its counter, error, appends (error,
-    offset), log time and detail. ``origin`` is the last one that the group knows of the receiver."""
+    offset), log time and detail. ``origin`` is the last one that the group knows of the receiver;
+    ``meta_end``: so far the receiver has to know `__meta/0` before it tells anybody."""
 
     TYPE: ClassVar[int] = 94
     group: GroupId
     origin: Origin
     outcomes: tuple[tuple[int, int, tuple[tuple[int, int], ...], int, str], ...]
+    meta_end: Offset = Offset(0)
+
+
+class Announcement(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The sender has begun to lead ``group`` in ``ballot``, with these ``members``; ``learners`` are to copy it.
+
+    ``lives``: it still leads, with a majority. ``whole``: a majority of the members holds all of the group, so that
+    others may give it up. ``restricted``: too few of them have room for messages.
+    """
+
+    group: GroupId
+    ballot: Ballot
+    epoch: LeaderEpoch
+    members: ReplicaSet
+    learners: tuple[NodeId, ...]
+    lives: bool
+    whole: bool
+    restricted: bool
+
+
+class Announce(PeerMessage, frozen=True, array_like=True, gc=False):
+    """What the sender leads, and how far it knows `__meta/0`."""
+
+    TYPE: ClassVar[int] = 81
+    groups: tuple[Announcement, ...]
+    meta_end: Offset
+
+
+class AskMeta(PeerMessage, frozen=True, array_like=True, gc=False):
+    """Ask for what has changed in `__meta/0` from offset ``end`` on."""
+
+    TYPE: ClassVar[int] = 82
+    end: Offset
+
+
+class MetaUpdate(PeerMessage, frozen=True, array_like=True, gc=False):
+    """Changes of topics and nodes (payload: ``state.catalog.Update``)."""
+
+    TYPE: ClassVar[int] = 83
 
 
 class Learn(PeerMessage, frozen=True, array_like=True, gc=False):
     """Ask for chosen values from ``first`` on, at most up to ``last``.
 
     ``lean``: the asker has hardly room, and takes a snapshot of a later slot as well. ``far``: it lags so much that a
-    snapshot may be less work for both.
+    snapshot may be less work for both. ``arrives``: it has nothing of the group, and takes only a snapshot that covers
+    ``first``.
     """
 
     TYPE: ClassVar[int] = 73
@@ -142,6 +183,7 @@ class Learn(PeerMessage, frozen=True, array_like=True, gc=False):
     last: Slot
     lean: bool = False
     far: bool = False
+    arrives: bool = False
 
 
 class Learned(PeerMessage, frozen=True, array_like=True, gc=False):
@@ -183,6 +225,7 @@ class Remembered(PeerMessage, frozen=True, array_like=True, gc=False):
     yet; ask again. Neither trusted nor a ``reason``: my disk is in doubt, so I cannot tell. ``promised``: what I have
     promised, group by group; ballots that I prepare are among it. ``latest``: I know of no vote in a higher ballot than
     those you have, so no later disk of yours has voted. ``sets``: the last replica set that I know, group by group.
+    ``absent``: of these groups I hold nothing, and remember no vote.
     """
 
     TYPE: ClassVar[int] = 77
@@ -193,16 +236,18 @@ class Remembered(PeerMessage, frozen=True, array_like=True, gc=False):
     another: bool = False
     latest: bool = False
     sets: tuple[ReplicaSet, ...] = ()
+    absent: tuple[GroupId, ...] = ()
 
 
 class Rejoin(PeerMessage, frozen=True, array_like=True, gc=False):
     """An acceptor in doubt asks for a fresh ballot above ``above`` that it takes no part in; ``nonce`` names this
-    question."""
+    question. ``arrives``: its disk is sound, and the group comes to it."""
 
     TYPE: ClassVar[int] = 78
     group: GroupId
     nonce: int
     above: Ballot = Ballot(0)
+    arrives: bool = False
 
 
 class Rejoined(PeerMessage, frozen=True, array_like=True, gc=False):
@@ -321,14 +366,14 @@ class Answer(PeerMessage, frozen=True, array_like=True, gc=False):
 
 class Lead(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """What a heartbeat tells of one group: the ballot that its sender leads or follows, its chosen prefix, and how long
-    ago that ballot's leader last had a majority, as far as the sender knows (ms; -1: no live leader is seen here). A
-    leader tells its ``members``, if they have ever changed."""
+    ago that ballot's leader last had a majority, as far as the sender knows (ms; -1: no live leader is seen here).
+    ``learner``: the sender is not of the replica set."""
 
     group: GroupId
     ballot: Ballot
     prefix: Slot
     quorum_age_ms: int
-    members: tuple[NodeId, ...] = ()
+    learner: bool = False
 
 
 class Heartbeat(PeerMessage, frozen=True, array_like=True, gc=False):
@@ -374,9 +419,9 @@ PEER_TYPES: dict[int, type[PeerMessage]] = {
     for message in (
         Prepare, Promise, Refuse, LeaderLives, Accept, Accepted, Commit, Forward, ForwardRefused, Learn, Learned,
         Handover, Recall, Remembered, Rejoin, Rejoined, ReadSlot, SlotRead, SnapshotOffer, AskSnapshot, SnapshotPart,
-        ReadSlots, SlotsRead, FeatureLevel, Question, Answer, Outcomes, Heartbeat, PeerHello,
+        ReadSlots, SlotsRead, FeatureLevel, Question, Answer, Outcomes, Announce, AskMeta, MetaUpdate,
+        Heartbeat, PeerHello,
     )
 }  # fmt: skip
-PEER_VERSION = (
-    4  # 2: ReadSlots and SlotsRead; 3: FeatureLevel; 4: Question, Outcomes; who does not know a type cuts the link
-)
+# 2: ReadSlots and SlotsRead; 3: FeatureLevel; 4: all other types. Who does not know a type cuts the link.
+PEER_VERSION = 4

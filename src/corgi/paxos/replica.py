@@ -93,11 +93,6 @@ class Replica:
         return tenure is not None and tenure.proposes
 
     @property
-    def behind(self) -> bool:
-        """Others know more chosen than this node."""
-        return self.learner.known > self.learner.prefix
-
-    @property
     def replicas(self) -> tuple[NodeId, ...]:
         """Who votes, in the order in which they lead."""
         return self.members.order(self.group)
@@ -184,6 +179,16 @@ class Replica:
             self.acceptor.highest = max(self.acceptor.highest, record.slot)
         self.proposer.saw(self.acceptor.promised)
         self.learner.claimed = self.prefix
+
+    def recover_promise(self, record: LogRecord) -> None:
+        """Of a record from before the group was given up only this counts."""
+        self.acceptor.promised = self.acceptor.promised_durable = max(self.acceptor.promised, record.ballot)
+        self.proposer.saw(self.acceptor.promised)
+
+    def give_up(self) -> None:
+        """The group goes from this node, which is about to forget what it knows chosen."""
+        self.proposer.step_down("the group lies elsewhere")
+        self._undecided, self._leads_on = Slot(0), None
 
     def state_record(self) -> LogRecord:
         """What a new segment must know of this group before anything else in it.

@@ -24,6 +24,7 @@ from corgi.sim.network import NetworkOptions, SimNetwork
 from corgi.sim.process import Computer, Process
 from corgi.sim.world import SimClock, World
 from corgi.state.fingerprint import fingerprint
+from corgi.state.nodes import Nodes, View
 
 RETENTION_INTERVAL_S = 0.3
 COMPACTION_INTERVAL_S = 0.5
@@ -63,6 +64,8 @@ class ClusterOptions:
     chunk_bytes: int = PROMISE_CHUNK_BYTES
     far_slots: int = FAR_SLOTS
     rise_after_s: float = 0.0  # all nodes know the newest feature level: from then on
+    replace_after_s: float = NEVER_S
+    move_bytes_per_s: int = 1024 * 1024
     rewrite_below: float = 0.25
     scrub_bytes_s: int = 0
     compaction_bytes_min: int = 1
@@ -90,19 +93,22 @@ class Image:
     freed: set[int]  # segments that the node had deleted
 
 
-def _settled(group: Sequence[Group]) -> bool:
-    """Who holds the group is its replica set, or all nodes are; and all hold the same."""
-    held = [one for one in group if one.held]
-    leaders = [one.replica.replicas for one in held if one.replica.leading]
-    there = len(held) in (len(group), *map(len, leaders))
-    return there and len({(one.replica.prefix, one.machine.digest) for one in held}) == 1
+def _settled(copies: Sequence[Group], view: View) -> bool:
+    """The group lies where it is wanted and nowhere else, and all hold the same."""
+    here = [one for one in copies if not one.absent]
+    members, place = set(here[0].replica.replicas), view.places.get(copies[0].id)
+    if view.nodes and (members != {one.replica.me for one in here} or (place and members != set(place.nodes))):
+        return False
+    return len({(one.replica.prefix, one.machine.digest) for one in here}) == 1
 
 
-def _stands_still(replicas: Mapping[NodeId, Group]) -> bool:
-    """No majority of the group's replica set votes."""
-    members = next(iter(replicas.values())).replica.members.nodes
-    voting = [node for node in members if replicas[node].replica.acceptor.voting]
-    return 2 * len(voting) <= len(members)
+def _in_doubt(copies: Mapping[NodeId, Group]) -> list[NodeId]:
+    """The members of a memory group that take no part, if no majority of them votes."""
+    latest = max(copies.values(), key=lambda one: (not one.absent, one.machine.replica_set.slot))
+    acceptors = {node: copies[node].replica.acceptor for node in latest.replica.members.nodes if node in copies}
+    if sum(acceptor.voting for acceptor in acceptors.values()) >= latest.replica.members.majority:
+        return []
+    return [node for node, acceptor in acceptors.items() if not acceptor.answers]
 
 
 class Cluster:
@@ -112,10 +118,13 @@ class Cluster:
         self.world = world
         self.options = options
         self.findings = Findings(world)
-        self.ledger = Ledger(self.findings, options.founders or options.nodes, options.groups)
+        self.ledger = Ledger(self.findings, options.founders or options.nodes, options.groups, options.memory_groups)
         self.log_starts = LogStarts(self.findings.violate)
         self.network = SimNetwork(world, options.network, self.ledger.messages.sent)
         self.members = tuple(NodeId(number) for number in range(1, options.nodes + 1))
+        self.founders = self.members[: options.founders or None]
+        self.sets_change = False
+        self._recorded = (0, Nodes().view)
         self.coverage: Counter[str] = Counter()
         self.on_exit: list[Callable[[Process], None]] = []
         self.on_turn: Callable[[Process], None] | None = None  # a trap of the faults
@@ -135,7 +144,7 @@ class Cluster:
         stream = self.world.stream(f"disk/{node}")
         disk = SimDisk(stream, LogIdentity(CLUSTER, node), self.options.segment_bytes)
         disk.groups = self.options.groups + self.options.memory_groups
-        return Computer(node, clock, disk, incarnation=self._fresh_incarnation())
+        return Computer(node, clock, disk, self._fresh_incarnation(), self.members)
 
     def _fresh_incarnation(self) -> bytes:
         return self._chance.getrandbits(128).to_bytes(16, "big")
@@ -161,7 +170,30 @@ class Cluster:
         process = self.process_of(node)
         if process is None or process.paused:
             return False
-        return all(group.replica.role != "recovering" for group in process.node.groups)
+        own = [group for group in process.node.groups if group.replica.votes or not group.absent]
+        return process.node.identity.voting and all(group.replica.role != "recovering" for group in own)
+
+    def recorded(self) -> View:
+        """The last that any node was seen to know of the nodes."""
+        for computer in self.computers.values():
+            if computer.process is not None and (meta := computer.process.node.meta).nodes_end > self._recorded[0]:
+                self._recorded = (meta.nodes_end, meta.nodes.view)
+        return self._recorded[1]
+
+    def join(self, node: NodeId, incarnation: bytes) -> None:
+        """A machine was let in."""
+        self.members = (*self.members, node)
+        computer = self.computers[node] = self._computer(node)
+        computer.incarnation, computer.level = incarnation, levels.REPLICA_SETS
+        self.count("nodes_joined")
+        self.start(node)
+
+    def retire(self, node: NodeId) -> None:
+        """A machine was removed."""
+        self.count("dead_nodes_replaced" if self.computers[node].dead else "nodes_removed")
+        self.computers[node].dead = True
+        self.kill(node)
+        self.members = tuple(other for other in self.members if other != node)
 
     # ---- lives
 
@@ -174,7 +206,7 @@ class Cluster:
     def start(self, node: NodeId) -> None:
         """Boot a node from what its disk holds."""
         computer = self.computers[node]
-        if computer.process is not None:
+        if computer.process is not None or computer.dead:
             return
         computer.boot = next_boot(computer.boot, computer.clock.wall_ms(), self._chance)
         computer.starts += 1
@@ -187,14 +219,14 @@ class Cluster:
             cluster=CLUSTER,
             incarnation=computer.incarnation,
             boot=computer.boot,
-            members=self.members,
-            founders=self.members[: self.options.founders],
+            members=computer.members,
+            founders=self.founders if self.founders != computer.members else (),
             groups=self.options.groups,
             memory_groups=self.options.memory_groups,
             recovering=computer.recovering,
             memory_lost=computer.memory_lost,
             accept_lost_memory=computer.accepts_loss,
-            addresses={other: address_of(other) for other in self.members},
+            addresses={other: address_of(other) for other in computer.members},
             labels={other: f"host-{other}" for other in self.members},
             window_slots=self.options.window_slots,
             apply_per_turn=self.options.apply_per_turn,
@@ -204,6 +236,8 @@ class Cluster:
             far_slots=self.options.far_slots,
             level=computer.level,
             rise_after_s=self.options.rise_after_s,
+            replace_after_s=self.options.replace_after_s,
+            move_bytes_per_s=self.options.move_bytes_per_s,
             rewrite_below=self.options.rewrite_below,
             rewrite_bytes_per_s=REWRITE_BYTES_PER_S,
             retention_interval_s=RETENTION_INTERVAL_S,
@@ -227,13 +261,10 @@ class Cluster:
         """The operator looks every second: where no majority of the memory groups votes for long, although all nodes
         run, those in doubt are started anew with the loss accepted."""
         first = self.options.groups
-        groups = {node: p.node.groups[first:] for node in self.up() if (p := self.process_of(node)) is not None}
-        doubtful = [
-            node for node, found in groups.items() if not all(group.replica.acceptor.answers for group in found)
-        ]
-        all_run = len(groups) == len(self.members)
-        each = range(self.options.memory_groups if all_run and doubtful else 0)
-        now_stuck = any(_stands_still({node: found[i] for node, found in groups.items()}) for i in each)
+        groups = {node: p.node.groups for node in self.up() if (p := self.process_of(node)) is not None}
+        each = range(first, first + self.options.memory_groups) if len(groups) == len(self.members) else ()
+        doubtful = sorted({node for i in each for node in _in_doubt({n: found[i] for n, found in groups.items()})})
+        now_stuck = bool(doubtful)
         if stuck and now_stuck:
             for node in doubtful:
                 self.kill(node)
@@ -337,9 +368,10 @@ class Cluster:
         return tuple(self.computers[other].starts for other in self.members if other != node)
 
     def outdated(self, node: NodeId, image: Image) -> bool:
-        """Every peer has written down that the node's log was longer than this image of it."""
-        peers = (self.computers[other].memory for other in self.members if other != node)
-        return all(memory.marks.get(node, 0) > image.durable_to for memory in peers)
+        """Every neighbour has written down that the node's log was longer than this image of it."""
+        process = self.process_of(node)
+        peers = [self.computers[other].memory for other in (process.node.holdings.neighbours if process else ())]
+        return bool(peers) and all(memory.marks.get(node, 0) > image.durable_to for memory in peers)
 
     def wipe(self, node: NodeId) -> None:
         """The disk of a node that is down is lost; the operator makes the node anew with --rejoin."""
@@ -348,6 +380,7 @@ class Cluster:
         self.world.note("cluster", f"wipe the disk of node {node}")
         computer.disk.wipe()
         computer.memory = DiskMemory()
+        computer.members = self.members
         computer.incarnation = self._fresh_incarnation()
         computer.boot = 0
         computer.level = levels.FIRST
@@ -394,15 +427,10 @@ class Cluster:
         if not all(acceptor.voting for acceptor in acceptors if acceptor.lazy):
             return False  # the operator may yet start a node anew
         nodes = [process.node for process in processes if process is not None]
-        places = nodes[0].roster.places
-        groups = list(zip(*(node.groups for node in nodes), strict=True))
-        moving = any(
-            set(one.replica.replicas) != set(places[one.id].nodes)
-            for group in groups
-            for one in group
-            if one.replica.leading and one.id in places
-        )
-        return not moving and all(map(_settled, groups))
+        if len({node.meta.end for node in nodes}) > 1:
+            return False
+        groups = zip(*(node.groups for node in nodes), strict=True)
+        return all(_settled(copies, nodes[0].meta.nodes.view) for copies in groups)
 
     def rest_compaction(self) -> bool:
         """Have no node begin to compact any more; whether none is about to. Left alone it may go on for long: clocks
@@ -419,11 +447,11 @@ class Cluster:
 
     def compare_states(self) -> None:
         """What replicas hold is the same to the last producer; the digest tells only of values and outcomes."""
-        for group in range(self.options.groups + self.options.memory_groups):
+        for group in range(self.options.groups + self.options.memory_groups + len(self.recorded().further)):
             prints = {}
             for node in self.members:
                 process = self.process_of(node)
-                if process is not None and process.node.groups[group].held:
+                if process is not None and any(one.id == group for one in process.node.holdings.here):
                     machine = process.node.groups[group].machine
                     prints[node] = (machine.applied, fingerprint(machine))
             if len(set(prints.values())) > 1:
@@ -441,6 +469,6 @@ class Cluster:
                 r = group.replica
                 ballot = f"{r.ballot >> 16}.{r.ballot & 0xFFFF}"
                 state = f"{r.role} leader {r.leader} ballot {ballot} prefix {r.prefix} open {r.open_slots}"
-                held = f"of {r.replicas}" if group.held else "elsewhere"
+                held = f"of {r.replicas}{', elsewhere' if group.absent else ''}"
                 lines.append(f"node {node} group {group.id}: {state} {held}{' paused' if process.paused else ''}")
         return lines

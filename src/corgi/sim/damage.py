@@ -67,7 +67,7 @@ class Damage:
             record = self._chance.choice(records)
             key = (record.group, record.slot)
             others = sum(contents[other].lacks(key) for other in members if other != node)
-            if others + 1 > (len(members) - 1) // 2:
+            if others + 1 > (1 if self._cluster.sets_change else (len(members) - 1) // 2):
                 continue
             contents[node].damaged.add(key)
             self._flip(node, record.position + self._chance.randrange(len(record.payload)))
@@ -167,9 +167,10 @@ class Damage:
         """A hole was made, and the node has not been started and recovered since, nor found it while it ran."""
         for node, (starts, settled) in list(self._doubtful.items()):
             computer = self._cluster.computers[node]
-            if computer.memory.settled != settled or (computer.starts > starts and self._cluster.trusted(node)):
+            started = computer.starts > starts and self._cluster.trusted(node)
+            if computer.memory.settled != settled or started or node not in self._cluster.members:
                 del self._doubtful[node]
-        return bool(self._doubtful)
+        return bool(self._doubtful) or any(self._cluster.computers[node].dead for node in self._cluster.members)
 
     def _content(self, node: NodeId) -> Content:
         computer = self._cluster.computers[node]

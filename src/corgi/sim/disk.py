@@ -144,7 +144,7 @@ class SimDisk:
     def scan_from(self) -> int:
         """The segment at which a scan begins."""
         first = {name.group: name.first_segment for name in sorted(self.snapshots, key=lambda name: name.slot)}
-        return min(first.values()) if len(first) == self.groups else 1
+        return min(first.values()) if first.keys() >= set(range(self.groups)) else 1
 
     def repair(self, position: Position, payload: bytes) -> CorgiError | None:
         """As ``runtime.segments.repair_record`` does."""

@@ -93,6 +93,7 @@ class Faults:
             disk.slow = disk.stuck_until = 0.0
             disk.on_write = None
             disk.full = disk.fails_next_sync = False
+            self.cluster.computers[node].dead = False  # not replaced by now: another one takes its id, by --rejoin
             self.cluster.start(node)
 
     def _restart_stopped(self, process: Process) -> None:
@@ -403,6 +404,8 @@ class Faults:
             return False
         node = self.chance.choice(self.cluster.members)
         self._lose(node, lambda: self.cluster.wipe(node))
+        if len(self.cluster.recorded().nodes) > 3 and self.chance.random() < 0.5:
+            self.cluster.computers[node].dead = True
         return True
 
     def _bit_flip(self) -> bool:

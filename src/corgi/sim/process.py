@@ -19,9 +19,11 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.levels import Level
+from corgi.base.limits import GROUPS_MAX
 from corgi.base.ports import Hole, LogRecord, Message, SnapshotName
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
+from corgi.broker.replica.group import Group
 from corgi.paxos.messages import Accepted, Heartbeat, PeerMessage, Rejoined
 from corgi.runtime.drive import LATE_S
 from corgi.sim.checks.disk_memory import DiskMemory
@@ -35,6 +37,7 @@ from corgi.wire.messages import DeleteRecords
 if TYPE_CHECKING:
     from corgi.sim.cluster import Cluster
 
+ALL_SLOTS = Slot(2**62)
 TURN_DELAY_S = 0.000_02  # from the first fact to the turn that handles it
 TURN_COST_S = 0.000_05
 FACT_COST_S = 0.000_02
@@ -59,6 +62,8 @@ class Computer:
     clock: SimClock
     disk: SimDisk
     incarnation: bytes
+    members: tuple[NodeId, ...] = ()  # as its configuration lists them
+    dead: bool = False  # nobody starts it
     boot: int = 0
     starts: int = 0
     recovering: bool = False  # as told in node.json
@@ -106,19 +111,27 @@ class Process:
         chance = self.world.stream(f"node/{self.id}/{computer.starts}")
         self.snapshots = SimSnapshots(self.world, computer.disk, self)
         self.node = Node(options, self.clock, chance, self.wal, _Port(self), self.snapshots)
+        self.seen: list[int] = []  # chosen prefixes that the ledger has checked
+        self.held: set[GroupId] = set()  # when the last turn ended
         for group in self.node.groups:
-            apply = cluster.log_starts.watched(self.id, group.machine)
-            setattr(group.machine, "apply", self._counted(apply))  # noqa: B010 - it looks, and changes nothing
+            self._watch(group)
+        self.node.group_added = self._watch
+        self.node.roster.met = lambda peer, _: cluster.network.cut(self.id, peer)  # it was refused until now
         self.node.identity.recovered = self._recovered
         self.node.identity.unsynced_votes.recovered = self._memory_recovered
         self.node.levels.note = self._level_noted
-        self.seen = [0] * options.all_groups  # chosen prefixes that the ledger has checked
+
+    def _watch(self, group: Group) -> None:
+        apply = self.cluster.log_starts.watched(self.id, group.machine)
+        setattr(group.machine, "apply", self._counted(apply))  # noqa: B010 - it looks, and changes nothing
+        self.seen.append(0)
 
     def start(self) -> bool:
         """Recover from the disk, then live; False if that fails."""
         try:
             first_segment = self.node.snapshots.restore(self.snapshots.names(), self.snapshots.content, self._damaged)
-            covered = [group.replica.prefix for group in self.node.groups]
+            covered = [ALL_SLOTS if group.absent else group.replica.prefix for group in self.node.groups]
+            covered += [Slot(0)] * GROUPS_MAX  # of which the log may tell
             self.cluster.count("snapshot_restarts", any(covered))
             if any(number >= first_segment for number in self.computer.disk.freed):
                 text = f"node {self.id} scans from segment {first_segment}, and has freed {self.computer.disk.freed}"
@@ -215,7 +228,7 @@ class Process:
     def peer_losses(self, peer: NodeId, group: GroupId) -> tuple[NodeId, int]:
         """How often a peer has lost what it knew of the group, for the ledger."""
         computer = self.cluster.computers[peer]
-        return peer, computer.doubted + (computer.forgotten if group >= self.node.options.groups else 0)
+        return peer, computer.doubted + (computer.forgotten if self.node.options.is_memory(group) else 0)
 
     # ---- turns
 

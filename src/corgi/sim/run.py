@@ -32,6 +32,7 @@ from corgi.sim.years import Years
 REST_S = 2.0  # no log start moves any more
 SETTLE_S = 15.0  # after that every operation must have ended and every replica be equal
 QUEUES_SETTLE_S = 40.0  # … and so much later with queues: one message after the other, and some kill several workers
+MOVES_SETTLE_S = 30.0  # … or where groups move, one after the other
 DRAIN_S = 10.0
 OPERATIONS_PER_S = 20
 SPREAD_SHARE = 0.6  # of the runs in which replica sets change: groups lie on some of the nodes
@@ -167,11 +168,21 @@ class _Run:
         sets = sets_wanted(self.world, options.sets) and shape.nodes != 1
         if queues or sets:  # they need the newest feature level
             shape = replace(shape, rise_after_s=0.0)
-        if sets:
+        spread = sets and self.world.stream("spread").random() < SPREAD_SHARE
+        if spread:
+            chance = self.world.stream("spread shape")
+            shape = replace(
+                shape,
+                nodes=options.nodes or chance.choice((3, 3, 4, 5)),
+                replace_after_s=chance.choice((1.5, 1.5, 600.0)),
+                move_bytes_per_s=chance.choice((300_000, 8_000_000)),
+            )
+        elif sets:
             chance = self.world.stream("sets shape")
             nodes = options.nodes or chance.choice((4, 5, 5))
             shape = replace(shape, nodes=nodes, founders=chance.choice((0, 3)))
         self.cluster = Cluster(self.world, shape)
+        self.cluster.sets_change = sets
         self.connections = Connections(self.cluster)
         self.history = History()
         self.context = RunContext(
@@ -189,7 +200,6 @@ class _Run:
         self.memory_topic = MemoryTopicWriter(self.context, lambda group: group in ledger.restarted)
         self.years = Years(self.cluster, self.context, wanted=options.years)
         self.faults = Faults(self.cluster, self.connections, only=options.faults, until=self.phases.heal_at_s)
-        spread = sets and self.world.stream("spread").random() < SPREAD_SHARE
         self.set_changes = SetChanges(self.cluster) if sets and not spread else None
         self.operator = Operator(self.context, self.phases.heal_at_s) if spread else None
         self.violations = self.cluster.findings.violations
@@ -280,6 +290,8 @@ class _Run:
         limit, rest = self.phases.stop_at_s + SETTLE_S, self.phases.stop_at_s + REST_S
         if self.workload.queues is not None:
             limit += QUEUES_SETTLE_S
+        if self.operator is not None:
+            limit += MOVES_SETTLE_S
         if self._run_until(
             limit,
             lambda: (

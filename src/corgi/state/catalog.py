@@ -94,9 +94,12 @@ class Catalog:
 
     def take_nodes(self, view: View, end: Offset) -> None:
         """The nodes as of this offset."""
-        if end > self.nodes_end and view is not self.nodes.view and view != self.nodes.view:
+        if end > self.nodes_end and view is not self.nodes.view:
             self.nodes.commit(view)
             self.nodes_end = end
+            self.topics.groups = self._state.groups + len(view.further)
+            if view.nodes:
+                self.level = max(self.level, levels.REPLICA_SETS)
 
     def take_topic_changes(self) -> list[str]:
         """Names of topics created, changed or deleted since last asked."""

@@ -74,7 +74,7 @@ class GroupState:
         self.group = group
         self.groups = groups
         self.applied = Slot(0)
-        self.level = levels.FIRST  # whose rules hold
+        self.level = levels.FIRST if group < groups else levels.REPLICA_SETS  # whose rules hold
         self.log_time_ms = 0
         self.log_time_was_ms = 0  # the highest from which it was ever set back
         self.timeline = Timeline()
@@ -288,7 +288,6 @@ class GroupState:
                 log.close()
                 self.moved(log)
         self.partitions = {}
-        self.held = {}
 
     def set_time_back(self, log_time_ms: int) -> None:
         """Log time ran ahead: it, and all that was noted by it, is no later than this from now on."""

@@ -24,7 +24,7 @@ from corgi.base.replica_sets import REPLICAS_MAX
 
 INVITES_MAX = 1000
 _MARK = b"\0"
-_NODE, _INVITE, _PLACE, _POLICY, _VERSION = "node", "invite", "place", "policy", "version"
+_NODE, _INVITE, _PLACE, _POLICY, _VERSION, _FURTHER = "node", "invite", "place", "policy", "version", "further"
 
 _Text = Annotated[str, Meta(max_length=300)]
 _Port = Annotated[int, Meta(ge=1, le=65535)]
@@ -84,12 +84,14 @@ class View(NamedTuple):
     highest: NodeId
     policy: Policy = Policy()
     version: int = 0  # how many batches have changed it
+    further: tuple[Place, ...] = ()  # the founders of the groups that were made later: so many replicas each has
 
 
 _encode = msgspec.msgpack.Encoder().encode
 _FORMS: dict[str, msgspec.msgpack.Decoder[Value]] = {
     _NODE: msgspec.msgpack.Decoder(NodeRecord),
     _INVITE: msgspec.msgpack.Decoder(Invite),
+    _FURTHER: msgspec.msgpack.Decoder(Place),
     _PLACE: msgspec.msgpack.Decoder(Place),
     _POLICY: msgspec.msgpack.Decoder(Policy),
 }
@@ -114,6 +116,11 @@ def policy_change(policy: Policy) -> Change:
 def unchanged_since(view: View) -> Change:
     """Has its batch refused as "unsettled" if anything has changed behind this view."""
     return _VERSION, str(view.version), None
+
+
+def further_change(index: int, founders: Place) -> Change:
+    """Another group; ``index`` counts those that were made after the bootstrap."""
+    return _FURTHER, str(index), founders
 
 
 def encode_changes(changes: list[Change], timestamp_ms: int) -> bytes:
@@ -150,6 +157,8 @@ class Nodes:
             kind, what, value = _decoded(record.key or b"", record.value)
             if kind == _NODE:
                 view = _change_node(view, NodeId(int(what)), value)
+            elif kind == _FURTHER:
+                view = _add_group(view, int(what), value)
             elif kind == _INVITE:
                 _change_invite(view, what, value)
             elif kind == _POLICY:
@@ -195,6 +204,14 @@ def _change_node(view: View, node: NodeId, record: object) -> View:
         raise CorgiError("invalid-argument", f"a cluster has at most {NODES_MAX} nodes")
     view.nodes[node] = record
     return view._replace(highest=max(view.highest, node))
+
+
+def _add_group(view: View, index: int, founders: object) -> View:
+    if not isinstance(founders, Place) or len(set(founders.nodes)) != len(founders.nodes) or index >= GROUPS_MAX:
+        raise CorgiError("invalid-argument", "a group names each founder once, and stays for ever")
+    if index != len(view.further) or not view.nodes.keys() >= set(founders.nodes):
+        raise CorgiError("unsettled", "groups or nodes have changed meanwhile")
+    return view._replace(further=(*view.further, founders))
 
 
 def _change_invite(view: View, digest: str, invite: object) -> None:

@@ -93,10 +93,10 @@ def encode_topic_record(name: str, record: TopicRecord | None, timestamp_ms: int
 class Topics:
     """All topics by name and id. ``end`` is the end offset of `__meta/0` that this view has seen."""
 
-    __slots__ = ("_groups", "_watches", "by_id", "by_name", "end")
+    __slots__ = ("_watches", "by_id", "by_name", "end", "groups")
 
     def __init__(self, groups: int) -> None:
-        self._groups = groups
+        self.groups = groups
         self._watches: list[dict[TopicId, str]] = []
         self.by_name: dict[str, Topic] = {}
         self.by_id: dict[TopicId, Topic] = {}
@@ -119,7 +119,7 @@ class Topics:
         if found is None:
             if topic not in SYSTEM_TOPIC_NAMES:
                 raise CorgiError("unknown-topic", f"no topic has the id {topic}")
-            if not 0 <= partition < self._groups:
+            if not 0 <= partition < self.groups:
                 raise CorgiError("unknown-partition", f"{SYSTEM_TOPIC_NAMES[topic]} has no partition {partition}")
             return GroupId(partition)
         if not 0 <= partition < found.partitions:

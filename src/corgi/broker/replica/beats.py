@@ -34,8 +34,10 @@ class Beats:
         """One to every connected peer."""
         node = self._node
         detector = node.detector
-        ages_ms = {members: detector.quorum_age_ms(members) for members in {g.replica.members for g in node.groups}}
-        leads = tuple([self._lead(group, ages_ms[group.replica.members]) for group in node.groups if group.held])
+        ages_ms = {
+            members: detector.quorum_age_ms(members) for members in {g.replica.members for g in node.holdings.here}
+        }
+        leads = tuple([self._lead(group, ages_ms[group.replica.members]) for group in node.holdings.here])
         number = detector.next_beat()
         disk_age_ms = int(detector.own_disk_age_s * 1000)
         leadership = node.leadership
@@ -59,5 +61,5 @@ class Beats:
         prefix = replica.learner.prefix if self._node.identity.unsynced_votes.tells(group.id) else Slot(0)
         ballot = replica.view.ballot
         if replica.proposer.tenure is not None and ballot_node(ballot) == self._node.options.node:
-            return Lead(group.id, ballot, prefix, own_age_ms, group.machine.replica_set.nodes)
-        return Lead(group.id, ballot, prefix, self._node.leader_age_ms(group) if ballot else -1)
+            return Lead(group.id, ballot, prefix, own_age_ms)
+        return Lead(group.id, ballot, prefix, self._node.leader_age_ms(group) if ballot else -1, not group.held)

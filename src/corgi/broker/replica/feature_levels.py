@@ -25,7 +25,6 @@ from corgi.state.commands import encode_feature_level
 
 if TYPE_CHECKING:
     from corgi.broker.node import Node
-    from corgi.broker.replica.group import Group
 
 LOOK_S = 1.0
 SUBMIT_TIMEOUT_S = 5.0
@@ -79,7 +78,7 @@ class FeatureLevels:
                 self._want(levels.NEWEST, ())
         elif all(self._noted.get(peer, levels.FIRST) >= self.noted for peer in self._peers(self.gone)):
             self._propose()
-        if now >= self._tell_at and any(group.machine.level < self.noted for group in self._held):
+        if now >= self._tell_at and any(group.level < self.noted for group in self._node.groups):
             self._tell_all()  # somebody may not have heard it
 
     def awaited(self, gone: Iterable[NodeId]) -> list[NodeId]:
@@ -107,15 +106,11 @@ class FeatureLevels:
             waited_s = self._node.clock.now() - self._complete_since
             rises_in_s = max(0.0, self._node.options.rise_after_s - waited_s)
         return {
-            "feature_level": float(min(group.machine.level for group in self._held)),
+            "feature_level": float(min(group.level for group in self._node.groups)),
             "feature_level_noted": float(self.noted),
             "feature_level_known": float(levels.NEWEST),
             "feature_level_rises_in_s": round(rises_in_s, 1),
         }
-
-    @property
-    def _held(self) -> list[Group]:
-        return [group for group in self._node.groups if group.held]
 
     def _peers(self, gone: Iterable[NodeId]) -> list[NodeId]:
         options = self._node.options
@@ -153,7 +148,7 @@ class FeatureLevels:
 
     def _propose(self) -> None:
         """Put the record into the logs of the groups that this node leads."""
-        for group in self._held:
+        for group in self._node.groups:
             if group.machine.level < self.noted and group.replica.leading and group.id not in self._proposed:
                 self._proposed.add(group.id)
                 self._node.submit(

@@ -1,153 +1,159 @@
-"""Which Paxos groups lie on this node, and what it knows of the others: who leads them.
+"""Which Paxos groups lie on this node: it takes one on, or gives it up, as the group's leader announces.
 
-The group of `__meta` lies on all nodes, and so do the others until a node joins or leaves. From then on a node holds
-the groups of whose replica set it is, and those whose place names it: these it learns, to be taken in later. A node
-that is new, or whose disk is, learns of places first.
+A group goes (rule 29, a group that was given up comes back like a lost disk): (1) its leader names this node neither
+as a member nor as a learner, and the members hold all of it; (2) the state is dropped, and from here on nothing is
+voted for, learned or told; (3) a record behind all that the group has written becomes durable; (4) an empty snapshot
+says that the log before that record does not count. A crash before (4) finds the group as it was.
 
-A node gives a group up, as a story: (1) it has learned the change that took it out, and no place names it; (2) that
-the group is given up is written down, so that no later start takes what is left of its log for the group's; (3) its
-state is an empty one, and what lay there is freed like all that nobody names.
+A group comes: (1) its leader names this node; (2) ``identity`` has it prepare a fresh ballot; (3) a snapshot from
+behind that ballot's epoch record is installed; (4) the node follows the log, and fetches older values in the
+background; (5) the leader takes it into the replica set.
 
-Invariant: a group that is not held is neither voted for, nor learned, nor told of.
+Invariant: a group that is absent is neither voted for, nor learned, nor told of.
 """
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable
+from functools import partial
 from typing import TYPE_CHECKING
 
-from corgi.base.ids import GroupId, NodeId, ballot_node
-from corgi.broker.replica.node_records import NodeRecord
-from corgi.broker.replica.unsynced_votes import A_HOLE
-from corgi.paxos.messages import Lead
-from corgi.paxos.quorum import Members
+from corgi.base.ids import Ballot, GroupId, NodeId, Position
+from corgi.paxos.messages import Learn
 
 if TYPE_CHECKING:
     from corgi.broker.node import Node
     from corgi.broker.replica.group import Group
 
-META_GROUP = GroupId(0)
-LOOK_S = 1.0
+LOOK_S = 0.1
 
 
 class Holdings:
-    """``absent``: the groups that do not lie here; ``came``: those that did not at some time of this life, and do."""
+    """``here``: the groups that lie on this node; ``absent``: the numbers of the others; ``neighbours``: the other
+    nodes of the groups that lie here, or are about to."""
 
     def __init__(self, node: Node) -> None:
         self._node = node
-        options = node.options
+        self.here = list(node.groups)
         self.absent: set[GroupId] = set()
-        self.came: set[GroupId] = set()
-        self._emptying: Counter[GroupId] = Counter()  # on its way to the disk
+        self.neighbours = frozenset(node.options.members) - {node.options.node}
+        self.unmarked: set[GroupId] = set()  # given up, and what they wrote last may not be on the disk yet
+        self._copy_of: dict[GroupId, Ballot] = {}  # under whose lead groups came, in this life
         self._look_at = 0.0
-        self._informed = options.node in options.first_replicas and not options.recovering
 
     def start(self) -> None:
-        """The log is read: what this node has begun to hold it holds on."""
+        """The log is read."""
         for group in self._node.groups:
-            new = not self._informed and group.id != META_GROUP and not group.replica.prefix
-            if new or not group.machine.partitions:  # it was given up
-                self._is_held(group, held=False)
-        self.look()
+            self.added(group)
+            if group.machine.replica_set.slot:
+                self._node.announcements.spread = True
+        self.neighbours = self._neighbours()
+
+    def added(self, group: Group) -> None:
+        """A group of which the disk knows nothing lies here if this node is one of its founders."""
+        replica = group.replica
+        unknown = not replica.prefix and not replica.acceptor.votes
+        foreign = unknown and bool(group.founders) and not replica.votes and self._node.snapshots.possible
+        self.set_absent(group, absent=group.absent or foreign)
+
+    def set_absent(self, group: Group, *, absent: bool) -> None:
+        group.absent = absent
+        group.look_at_held()
+        (self.absent.add if absent else self.absent.discard)(group.id)
+        self.here = [one for one in self._node.groups if not one.absent]
+        if absent:
+            self._node.announcements.spread = True
+            group.replica.acceptor.voting, group.replica.acceptor.lossy = False, 0
 
     def advance(self, now: float) -> None:
-        """What could not be given up yet, because more of it was known chosen than was here, may be now."""
-        if now >= self._look_at:
-            self._look_at = now + LOOK_S
-            self.look()
-
-    def look(self) -> None:
-        """Nodes or places have changed, or `__meta` is known further."""
-        meta = self._node.groups[META_GROUP].replica
-        if not self._informed:
-            self._informed = meta.leader != 0 and meta.prefix > 0 and not meta.behind
+        """With the heartbeats, in a cluster whose groups do not all lie everywhere."""
+        if now < self._look_at:
+            return
+        self._look_at = now + LOOK_S
         for group in self._node.groups:
             self.look_at(group)
-
-    @property
-    def neighbours(self) -> frozenset[NodeId]:
-        """The other nodes that hold a group which lies here too, or are to."""
-        node, found = self._node, set[NodeId]()
-        for group in node.groups:
-            if group.held:
-                place = node.roster.places.get(group.id)
-                found.update(group.replica.members.nodes, map(NodeId, place.nodes if place else node.options.members))
-        return frozenset(found - {node.options.node})
-
-    @property
-    def informed(self) -> bool:
-        """Where the groups should lie is known."""
-        return self._informed
+        self.look_at_neighbours()
 
     def look_at(self, group: Group) -> None:
-        """Begin to hold the group, or give it up; and let its leader send it to all who hold it."""
-        if not self._informed:
-            return
-        options, replica = self._node.options, group.replica
-        place = self._node.roster.places.get(group.id)
-        wanted = options.members if place is None or group.id == META_GROUP else tuple(map(NodeId, place.nodes))
-        if options.node in wanted and not group.held:
-            self._is_held(group, held=True)
-            self.came.add(group.id)
-            self._begin_from_nothing(group)
-            self._node.note("group-comes", group.id)
-        elif options.node not in wanted and group.held and not replica.votes and not replica.behind:
-            self._give_up(group)
-        if group.held:
-            replica.proposer.followers.hold((*replica.members.nodes, *wanted))
-        elif options.node in replica.members.bit:
-            replica.members = Members(wanted, wanted[0])  # until its leader tells
+        """Do what the last announcement asks for."""
+        if not group.absent:
+            if not group.held and self._goes(group):
+                self._give_up(group)
+        elif group.wanted and not self.is_leaving(group.id):
+            self._node.identity.arrive(group.id)
+            self._ask_for_snapshot(group)
 
-    def _is_held(self, group: Group, *, held: bool) -> None:
-        group.held = held
-        (self.absent.discard if held else self.absent.add)(group.id)
+    def look_at_neighbours(self) -> None:
+        before, self.neighbours = self.neighbours, self._neighbours()
+        for peer in self.neighbours - before:
+            self._node.identity.peer_marks.forget_length(peer)
+
+    def _neighbours(self) -> frozenset[NodeId]:
+        node, found = self._node, set[NodeId]()
+        for group in node.groups:
+            if not group.absent or group.wanted:
+                found.update(group.replica.members.nodes, node.identity.members(group.id).nodes)
+                if group.announced is not None:
+                    found.update(group.announced.learners)
+        return frozenset(found.intersection(node.options.members) - {node.options.node})
+
+    # -- going ------------------------------------------------------------------------------------------------------
+
+    def _goes(self, group: Group) -> bool:
+        told, snapshots = group.announced, self._node.snapshots
+        if told is None or not group.left_out or not snapshots.possible or snapshots.busy:
+            return False
+        if not group.wanted:
+            return told.whole or not group.replica.prefix
+        return not group.replica.prefix or self._may_differ(group, told.ballot)
+
+    def _may_differ(self, group: Group, ballot: Ballot) -> bool:
+        """The members of a memory group may have gone on without what this learner has applied, after a loss of power.
+        They would have done so in another ballot."""
+        return group.replica.acceptor.lazy and self._copy_of.get(group.id) != ballot
+
+    def unfit(self) -> list[GroupId]:
+        """Groups of which this node has a copy that must not be taken in."""
+        return [g.id for g in self.here if not g.replica.votes and self._may_differ(g, g.replica.ballot)]
 
     def _give_up(self, group: Group) -> None:
         node = self._node
         node.note("group-goes", group.id)
         node.count("groups_given_up")
-        self._is_held(group, held=False)
+        group.replica.give_up()
+        self.set_absent(group, absent=True)
+        self.unmarked.add(group.id)
         group.machine.leave()
-        self._begin_from_nothing(group, left=True)
-        group.machine.leave()
-
-    def _begin_from_nothing(self, group: Group, *, left: bool = False) -> None:
-        """What the log tells of the group until here counts no more."""
-        node = self._node
-        void = tuple([(group.id, slot) for slot in node.snapshots.begin_from_nothing(group)])
+        node.values.drop(group.id)
+        node.snapshots.begin_from_nothing(group)
+        node.repairs.drop(group.id)
         node.replay.overtaken(group)
+        node.identity.left(group.id)
         node.state_replaced(group)
-        self._emptying[group.id] += 1
-        node.identity.persist(NodeRecord(0, node.options.incarnation, memory=A_HOLE, emptied=void, left=left))
+        node.announcements.follow(group)
+        node.meta_sync.write_down(partial(self._marked, group.id))
 
-    def is_emptying(self, number: GroupId) -> bool:
-        """That the group began from nothing is not durable yet."""
-        return self._emptying[number] > 0
+    def _marked(self, number: GroupId, position: Position) -> None:
+        self.unmarked.discard(number)
+        self._node.snapshots.void_before[number] = position
+        self._node.snapshots.demand(number)
 
-    def tells(self, number: GroupId) -> bool:
-        """Votes of this node in the group that become durable now may be told: they are not of before it was left."""
-        return number not in self.absent and not self.is_emptying(number)
+    def is_leaving(self, number: GroupId) -> bool:
+        """It was given up, and a restart would find it here again."""
+        snapshots = self._node.snapshots
+        return number in self.unmarked or (snapshots.void_before[number] > 0 and snapshots.durable[number] is None)
 
-    def emptied(self, groups: Iterable[GroupId]) -> None:
-        """What the log told of them before is durably of no account."""
-        for group in groups:
-            self._emptying[group] = max(0, self._emptying[group] - 1)
+    # -- coming -----------------------------------------------------------------------------------------------------
 
-    def heard_of(self, sender: NodeId, group: Group, lead: Lead) -> bool:
-        """A heartbeat's line on a group that does not lie here: only whom to ask. Whether that is another one now."""
-        view = group.replica.view
-        lives = self._node.detector.fresh(lead.quorum_age_ms)
-        if lives and ballot_node(lead.ballot) == sender and lead.ballot >= view.ballot:
-            if lead.members and lead.members != group.replica.replicas:
-                group.replica.members = Members(lead.members, lead.members[0])
-            changed = lead.ballot > view.ballot or view.leader != sender
-            if changed:
-                view.set(sender, lead.ballot)
-                group.proposals.new_leader(lead.ballot)
-                self._node.requests.leader_changed(group)
-            view.heard_at = self._node.clock.now()
-            return changed
-        if not lives and view.leader == sender:
-            view.leader = NodeId(0)
-        return False
+    def _ask_for_snapshot(self, group: Group) -> None:
+        node = self._node
+        fresh, leader = node.identity.fresh_ballot(group.id), group.replica.route()
+        if fresh is not None and leader:
+            node.network.send(leader, Learn(group.id, fresh[1], fresh[1], arrives=True))
+
+    def arrived(self, group: Group) -> None:
+        """The snapshot is installed."""
+        self._copy_of[group.id] = Ballot(group.machine.leader_ballot)
+        self.set_absent(group, absent=False)
+        self._node.note("group-comes", group.id)
+        self._node.count("groups_taken_on")
+        self._node.beat_soon()

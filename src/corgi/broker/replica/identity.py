@@ -25,16 +25,19 @@ from typing import TYPE_CHECKING
 
 import msgspec
 
+from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError, check
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import Hole, LogRecord, RecordKind
 from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.replica.node_records import NodeRecord, log_record
 from corgi.broker.replica.peer_marks import PeerMarks
+from corgi.broker.replica.roster import META_GROUP
 from corgi.broker.replica.unsynced_votes import MemoryDoubt
 from corgi.paxos.leader import Tenure
 from corgi.paxos.messages import Recall, Rejoin, Rejoined, Remembered
-from corgi.paxos.quorum import Members
+from corgi.paxos.quorum import NOBODY, Members
+from corgi.state.outcomes import Outcome
 
 if TYPE_CHECKING:
     from corgi.broker.node import Node
@@ -43,6 +46,7 @@ REJOIN_RETRY_S = 0.5
 STANDOFF_S = 5.0  # for which peers that know another disk of this node have not found out whether theirs is the old one
 RECALL_PATIENCE_S = 0.15  # how long a peer that has not answered yet may still object
 ACCEPTED_MAX = 100  # accepted losses that are carried along in the log
+CONFIRM_S = 2.0
 REAFFIRM_RETRY_S = 1.0
 
 
@@ -75,7 +79,9 @@ class Identity:
         self._latest_by: set[NodeId] = set()  # those of them that know of no later vote
         self._unsure: set[NodeId] = set()  # peers that know another disk of this node, or have an old one themselves
         self._patience_until = self._standoff_until = float("inf")
-        self._sets = [ReplicaSet()] * options.all_groups  # the last that anybody asked knows
+        self._sets: dict[int, ReplicaSet] = {}  # the last that anybody asked knows
+        self._holds: dict[NodeId, set[int]] = {}  # the groups of those who were asked
+        self._confirming = self._confirmed = False  # that this node knows of all groups in which it may have voted
         self._told: dict[NodeId, tuple[Ballot, ...]] = {}  # what peers had promised since this process began
         self._nonces: dict[GroupId, int] = {}  # of the groups that recover
         self._beginnings = 0  # of recoveries, on their way to the disk
@@ -107,7 +113,6 @@ class Identity:
     def start(self) -> None:
         self.unsynced_votes.start()
         self._found = self._recall_of()
-        self._learn_sets([group.machine.replica_set for group in self._node.groups])
         if self._doubted and self._alone and self._node.options.accept_lost_votes:
             self._accept(self._doubted)
         elif self._doubted:
@@ -127,7 +132,7 @@ class Identity:
         if found.accepted:
             self.remember_accepted(found.accepted)
         elif found.memory:
-            self.unsynced_votes.recover(found)
+            self.unsynced_votes.recover(found, record.position)
         elif found.peer == 0:
             if found.recovering:
                 self._doubted = self._doubted or "a recovery was interrupted"
@@ -169,21 +174,24 @@ class Identity:
                 group.replica.acceptor.promised_durable,
                 max(group.replica.acceptor.highest, group.replica.prefix),
             )
-            for group in self._node.groups
+            for group in self._node.holdings.here
             if group.id not in self._nonces  # of those in doubt nothing is claimed
-            and group.replica.votes
         )
         voted = tuple([group.replica.acceptor.highest_ballot for group in self._node.groups])
         return Recall(self._node.options.incarnation, marks, self._node.durable_to, voted)
 
     def on_remembered(self, sender: NodeId, message: Remembered) -> None:
-        if len(message.promised) == len(self._node.groups):
+        if len(message.promised) >= self._node.options.first_groups:
             self._told.setdefault(sender, message.promised)
+        self._holds[sender] = set(range(max(len(message.sets), self._node.options.first_groups))) - set(message.absent)
         self._learn_sets(message.sets)
         self._heard_all()
         self._finish_groups()
         if self.state != Standing.ASKING:
             return
+        if not message.trusted and not any(sender in self.members(group).bit for group in self._own_groups()):
+            self._unsure.discard(sender)
+            return  # it hears no heartbeats of this node, and may have missed a recovery
         if not message.sure:
             self._unsure.add(sender)
             self._trusted_by.discard(sender)
@@ -204,23 +212,41 @@ class Identity:
 
     def _heard_all(self) -> None:
         """What the lost disk had promised is known, as far as anybody knows it."""
-        if self.state != Standing.ASKING and len(self._told) == len(self.peer_marks.of):
+        options = self._node.options
+        members = [self.members(group) for group in options.memory if group in self._nonces]
+        needed = {peer for one in members if options.node in one.bit for peer in one.others(options.node)}
+        if self.state != Standing.ASKING and needed <= self._told.keys():
             self.unsynced_votes.asked(self._nonces, self._told.values())
 
     def _learn_sets(self, told: Sequence[ReplicaSet]) -> None:
         """An old disk names a replica set of old; so does who has heard of no later one."""
-        for group, one in enumerate(told[: len(self._sets)]):
-            self._sets[group] = max(self._sets[group], one)
+        for group, one in enumerate(told):
+            self._sets[group] = max(self._sets.get(group, one), one)
 
-    def _members(self, group: int) -> Members:
-        """Who votes in the group, as far as anybody asked knows."""
-        return Members(self._sets[group].nodes or self._node.options.first_replicas)
+    def members(self, number: int) -> Members:
+        """Who votes in the group, as far as anybody knows who was asked or has announced it."""
+        told = self._sets.get(number, ReplicaSet())
+        if number >= len(self._node.groups):
+            return Members(told.nodes or (NOBODY,))
+        group = self._node.groups[number]
+        newest = max(told, group.newest_set)
+        known = newest.slot == group.machine.replica_set.slot and group.founders
+        return group.replica.members if known or not newest.nodes else Members(newest.nodes)
+
+    def _own_groups(self) -> list[int]:
+        """Those in which this node may vote when its disk is trusted, also if it has yet to hear of them."""
+        node = self._node
+        unknown = [g for g, told in self._sets.items() if g >= len(node.groups) and node.options.node in told.nodes]
+        return [*(group.id for group in node.holdings.here), *unknown]
 
     def _are_enough(self, peers: set[NodeId]) -> bool:
-        """With this node they are a majority in every group."""
-        known = peers | {self._node.options.node}
-        every = {self._members(group).nodes for group in range(self._node.options.groups)}
-        return all(2 * len(known.intersection(nodes)) > len(nodes) for nodes in every)
+        """With this node they are a majority in each of its groups; only who holds a group counts there."""
+        for group in self._own_groups():
+            nodes = self.members(group).nodes
+            known = {self._node.options.node, *(peer for peer in peers if group in self._holds[peer])}
+            if 2 * len(known.intersection(nodes)) <= len(nodes):
+                return False
+        return True
 
     def _trust(self) -> None:
         self._become(Standing.VOTING)
@@ -229,7 +255,7 @@ class Identity:
 
     def _set_voting(self, voting: bool) -> None:
         for group in self._node.groups:
-            group.replica.acceptor.voting = voting and group.id not in self._nonces
+            group.replica.acceptor.voting = voting and group.id not in self._nonces and not group.absent
 
     # -- answering ------------------------------------------------------------------------------------------------
 
@@ -243,15 +269,17 @@ class Identity:
         promised = tuple([group.replica.acceptor.promised for group in self._node.groups])
         told = "" if another and self.state == Standing.RECOVERING else reason
         sure = not another or self.state != Standing.ASKING
-        latest = not reason and self.voting and self._knows_no_later_vote(message)
-        sets = tuple([group.machine.replica_set for group in self._node.groups])
-        self._node.network.send(sender, Remembered(not reason, told, promised, sure, another, latest, sets))
+        latest = not reason and self.voting and self._knows_no_later_vote(sender, message)
+        sets = tuple([group.newest_set for group in self._node.groups])
+        absent = tuple(sorted(self._node.holdings.absent))
+        self._node.network.send(sender, Remembered(not reason, told, promised, sure, another, latest, sets, absent))
 
-    def _knows_no_later_vote(self, told: Recall) -> bool:
-        groups = self._node.groups[: self._node.options.groups]
-        return len(told.voted) >= len(groups) and all(
-            max(group.replica.acceptor.highest_ballot, group.machine.leader_ballot) <= voted
-            for group, voted in zip(groups, told.voted, strict=False)
+    def _knows_no_later_vote(self, sender: NodeId, told: Recall) -> bool:
+        return all(
+            group.id < len(told.voted)
+            and max(group.replica.acceptor.highest_ballot, group.machine.leader_ballot) <= told.voted[group.id]
+            for group in self._node.holdings.here
+            if sender in group.replica.members.bit and not group.replica.acceptor.lazy
         )
 
     # -- recovering -----------------------------------------------------------------------------------------------
@@ -267,7 +295,7 @@ class Identity:
         if another:
             self.unsynced_votes.replaced()
         self.unsynced_votes.doubt(reason)
-        self.begin(range(self._node.options.groups), NodeRecord(0, self._node.options.incarnation, recovering=True))
+        self.begin(self._node.options.durable, NodeRecord(0, self._node.options.incarnation, recovering=True))
         self._heard_all()
 
     def begin(self, groups: Iterable[int], told: NodeRecord) -> None:
@@ -276,6 +304,32 @@ class Identity:
             self._nonces[GroupId(number)] = self._nonce()
             self._node.groups[number].replica.acceptor.voting = False
         self._begins(told)
+
+    def added(self, number: GroupId) -> None:
+        """A further group is known: a disk in doubt may have voted in it."""
+        if self.state == Standing.RECOVERING:
+            self._nonces[number] = self._nonce()
+        self._node.groups[number].replica.acceptor.voting = self.voting
+
+    def arrive(self, number: GroupId) -> None:
+        """An absent group is to come: it recovers, since this node has forgotten whatever it voted for there."""
+        if number not in self._nonces and self.state != Standing.ASKING:
+            self._nonces[number] = self._nonce()
+            self._rejoin_at = 0.0
+
+    def fresh_ballot(self, number: GroupId) -> tuple[Ballot, Slot] | None:
+        """Of an absent group that may come now: the ballot, durably promised, and the slot of its epoch record."""
+        group, target = self._node.groups[number], self._targets.get(number)
+        if target is None or self._node.holdings.is_leaving(number) or not self._above_old_promises(number, target[0]):
+            return None
+        return target if group.replica.acceptor.promised_durable >= target[0] else None
+
+    def left(self, number: GroupId) -> None:
+        """The group was given up."""
+        self._targets.pop(number, None)
+        if number in self._nonces:
+            self._nonces[number] = self._nonce()
+        self.peer_marks.forget_group(number)
 
     def _begins(self, told: NodeRecord) -> None:
         self._beginnings += 1
@@ -360,18 +414,25 @@ class Identity:
             if peer not in self._told:
                 self._recall(peer)
         for group, nonce in self._nonces.items():
-            if group not in self._targets and self._node.groups[group].held:
+            found = self._node.groups[group]
+            if group not in self._targets and (found.wanted or not found.absent):
+                above = max(self._promised(group), found.replica.acceptor.promised if found.absent else Ballot(0))
                 for peer in self.peer_marks.of:
-                    above = max((told[group] for told in self._told.values()), default=Ballot(0))
-                    self._node.network.send(peer, Rejoin(group, nonce, above))
+                    self._node.network.send(peer, Rejoin(group, nonce, above, found.absent and self.voting))
+
+    def _promised(self, group: GroupId) -> Ballot:
+        """The highest ballot that a peer had promised when this process asked."""
+        return max((told[group] for told in self._told.values() if group < len(told)), default=Ballot(0))
 
     def on_rejoined(self, sender: NodeId, message: Rejoined) -> None:
         if self.state == Standing.ASKING or message.nonce != self._nonces.get(message.group):
             return
-        self.unsynced_votes.give_up(message.group)
+        absent = self._node.groups[message.group].absent
+        if not absent:
+            self.unsynced_votes.give_up(message.group)
         self._targets[message.group] = (message.ballot, message.slot)
         replica = self._node.groups[message.group].replica
-        if replica.prefix < message.slot:
+        if replica.prefix < message.slot and not absent:
             replica.learner.ask(sender, message.slot)
         self._finish_groups()
 
@@ -384,20 +445,23 @@ class Identity:
         itself before all, when asked by this process. If all the others made the majority for it, it is. Where this
         node does not vote, nobody counts what it has promised.
         """
-        members = self._members(group)
+        found = self._node.groups[group]
+        if found.absent and (found.announced is None or found.announced.ballot < ballot):
+            return False  # who votes in that ballot is not known yet
+        members = self.members(group)
         others = members.others(self._node.options.node)
         if len(others) in (members.majority, len(members.nodes)):
             return True
         if any(peer not in self._told for peer in others):
             return False
-        if any(ballot < told[group] for told in self._told.values()):
+        if ballot < self._promised(group):
             del self._targets[group]
             self._nonces[group] = self._nonce()
             return False
         return True
 
     def _finish_groups(self) -> None:
-        if not self._nonces or self.state == Standing.ASKING:
+        if (not self._nonces and self.state == Standing.VOTING) or self.state == Standing.ASKING:
             return
         self._look_at_own_ballots()
         for group_id, (ballot, slot) in list(self._targets.items()):
@@ -405,24 +469,54 @@ class Identity:
             acceptor = replica.acceptor
             if not self._above_old_promises(group_id, ballot):
                 continue
+            if group_id in self._node.holdings.absent:
+                if acceptor.promised < ballot:
+                    acceptor.promise(ballot, replica.prefix)
+                continue
             first = Slot(replica.prefix + 1)
             if replica.prefix >= slot or (acceptor.lossy and acceptor.holds(ballot, first, slot)):
                 if acceptor.promised < ballot:
                     acceptor.promise(ballot, replica.prefix)
                 acceptor.voting, acceptor.lossy = True, 0
                 del self._nonces[group_id], self._targets[group_id]
-        own = self._node.options.incarnation
-        if self.state == Standing.RECOVERING and not any(map(self._is_awaited, self._nonces)):
+        self._finish_node()
+
+    def _finish_node(self) -> None:
+        """A doubt ends when no group is left that it concerns."""
+        options, own = self._node.options, self._node.options.incarnation
+        awaited = list(filter(self._is_awaited, list(self._nonces)))
+        if self.state == Standing.RECOVERING and all(map(options.is_memory, awaited)) and self._knows_all_groups():
             self._become(Standing.VOTING)
             self._node.note("recovered", GroupId(0), "")
             self.persist(NodeRecord(0, own, recovering=False))
-        if not any(group >= self._node.options.groups for group in self._nonces):
+        if not any(map(options.is_memory, awaited)):
             self.unsynced_votes.finish()
 
-    def _is_awaited(self, group: GroupId) -> bool:
-        """The group has to recover before this node votes anywhere. One that does not lie here does so if it comes."""
-        holdings = self._node.holdings
-        return group < self._node.options.groups and not (holdings.informed and group in holdings.absent)
+    def _is_awaited(self, number: GroupId) -> bool:
+        """Whether a group in doubt has yet to recover. One that lies elsewhere does so if it ever comes."""
+        group = self._node.groups[number]
+        if not group.absent or self._node.holdings.is_leaving(number):
+            return True
+        self.unsynced_votes.suspects.discard(number)
+        heard = group.announced is not None or any(number in groups for groups in self._holds.values())
+        if not heard or self._node.options.node in self.members(number).bit:
+            return True
+        if not group.wanted and not self._node.snapshots.busy:  # nor is it about to be installed
+            del self._nonces[number]
+            self._targets.pop(number, None)
+        return False
+
+    def _knows_all_groups(self) -> bool:
+        """Of a group that it hears of later, a founder takes for granted that it has never voted there."""
+        if self._confirmed or not self._node.announcements.spread:
+            return True
+        if not self._confirming:
+            self._confirming = True
+            self._node.submit(META_GROUP, CommandKind.BARRIER, b"", self._confirm, timeout_s=CONFIRM_S, makes_room=True)
+        return False
+
+    def _confirm(self, outcome: Outcome) -> None:
+        self._confirming, self._confirmed = False, not outcome.error
 
     def _look_at_own_ballots(self) -> None:
         """A ballot of this node, promised by all or by a majority besides it, leaves it nothing to learn from others:
@@ -435,7 +529,6 @@ class Identity:
     def durable(self, record: LogRecord) -> None:
         """A NODE record is on disk; the last one of a recovery lets the folder forget its doubt."""
         found = msgspec.msgpack.decode(record.payload, type=NodeRecord)
-        self._node.holdings.emptied(group for group, _ in found.emptied)
         if found.peer != 0 or found.accepted or found.cut or found.emptied:
             return
         if found.recovering:
@@ -469,10 +562,10 @@ class Identity:
         memory = self.peer_marks.of[sender]
         if incarnation != memory.incarnation:
             self.peer_marks.take_disk(sender, incarnation)
-        if message.group < self._node.options.groups:
-            memory.durable_to = 0  # its log is another one, or a shorter one
-            if memory.marked_to:
-                self.peer_marks.mark(sender, memory)
+        if not message.arrives and not self._node.options.is_memory(message.group):
+            self.peer_marks.forget_length(sender)
+        if message.group in self._node.holdings.absent:
+            return
         replica = self._node.groups[message.group].replica
         key = (message.group, sender)
         if replica.tenure is not None and replica.tenure.lossy.get(sender) == message.nonce:

@@ -23,7 +23,7 @@ from corgi.base.limits import KIB, UNWRITTEN_BYTES_MAX
 from corgi.base.ports import Snapshots
 from corgi.broker.replica.values import Faulty
 from corgi.log.slots import Run
-from corgi.log.snapshot import HEADER_BYTES, SLOTS, SectionReader, decode_header, decode_run
+from corgi.log.snapshot import HEADER_BYTES, HOLDING, SLOTS, SectionReader, decode_header, decode_run
 from corgi.paxos.messages import AskSnapshot, SnapshotOffer, SnapshotPart
 from corgi.state.machine import Machine
 from corgi.state.snapshot import Restorer
@@ -43,6 +43,7 @@ BACKFILL_VALUES = 1024  # on their way from peers
 SLOT_WORTH_BYTES = KIB  # of a snapshot: to read, send, learn and apply the value of a slot costs about as much
 NO_SNAPSHOT_S = 10.0  # none is asked for, instead of values, after one could not be had
 
+MOVE_BURST_S = 0.1  # of the bandwidth for moves, what may be used at once
 NOWHERE = Position(-1)
 
 
@@ -89,7 +90,7 @@ class _Fetch:
             kind, body, at = found
             if kind == SLOTS:
                 self.runs.append(decode_run(body))
-            else:
+            elif kind != HOLDING:
                 self.restorer.take(kind, body)
         self.rest = bytes(content[at:])
         if self.reader.ended:
@@ -105,8 +106,8 @@ class Installs:
         self._node = node
         self._snapshots = snapshots
         self._port = port
-        for group in node.groups:
-            group.replica.learner.far_slots = node.options.far_slots
+        self._move_bytes = 0.0  # that may be asked for now, of groups that move here
+        self._move_since = node.clock.now()
         self._fetch: _Fetch | None = None
         self._offers: dict[GroupId, tuple[NodeId, SnapshotOffer]] = {}  # the last one of each other group
         self._serving: set[tuple[NodeId, GroupId, int]] = set()
@@ -141,10 +142,18 @@ class Installs:
         self._node.count("snapshots_preferred", int(offered))
         return offered
 
+    def offer_fresh(self, peer: NodeId, group: Group, slot: Slot) -> None:
+        """The group is to come to ``peer``, by a snapshot that covers this slot. Until there is one it asks again."""
+        name = self._snapshots.durable[group.id]
+        if name is not None and name.slot >= slot:
+            self._node.network.send(peer, SnapshotOffer(group.id, name.slot, self._snapshots.sizes[group.id]))
+        elif group.machine.applied >= slot:
+            self._snapshots.demand(group.id)
+
     def on_ask(self, sender: NodeId, message: AskSnapshot, group: Group) -> None:
         name = self._snapshots.durable[group.id]
         key = (sender, group.id, message.offset)
-        if not group.held:  # any more: it was offered before
+        if group.absent:  # it was offered before it went
             self._node.network.send(sender, SnapshotPart(group.id, message.slot, message.offset))
             return
         if name is None or self._port is None or key in self._serving or len(self._serving) >= READS_MAX:
@@ -172,16 +181,17 @@ class Installs:
         """Groups of which this node does not hold all values that others may hold."""
         if self._port is not None and self._node.values.counting:
             return [group.id for group in self._node.groups]
+        unfit = self._node.holdings.unfit() if self._node.announcements.spread else ()
         if not self._unasked and not self._node.repairs.wanted:
-            return ()
-        return sorted(self._unasked | self._node.repairs.hopeful_groups)
+            return unfit
+        return sorted(self._unasked.union(self._node.repairs.hopeful_groups, unfit))
 
     # -- taking -------------------------------------------------------------------------------------------------------
 
     def on_offer(self, sender: NodeId, message: SnapshotOffer, group: Group) -> None:
         """Begin to fetch, unless this node is as far, or is fetching something."""
         fetch = self._fetch
-        if self._port is None or message.slot <= group.machine.applied or message.size < 0:
+        if self._port is None or not self._is_of_use(group, message.slot) or message.size < 0:
             return
         if fetch is not None and not (fetch.group is group and fetch.peer == sender and message.slot > fetch.slot):
             if fetch.group is not group:
@@ -189,9 +199,15 @@ class Installs:
             return
         if fetch is not None and fetch.whole:
             return  # it is being written
-        self._fetch = _Fetch(sender, group, self._node.options.all_groups, message.slot, message.size)
+        self._fetch = _Fetch(sender, group, self._node.options.first_groups, message.slot, message.size)
         self._node.note("snapshot-wanted", group.id, f"slot {message.slot} of node {sender}, {message.size} bytes")
         self._ask(self._fetch)
+
+    def _is_of_use(self, group: Group, slot: Slot) -> bool:
+        if not group.absent:
+            return slot > group.machine.applied
+        fresh = self._node.identity.fresh_ballot(group.id)
+        return fresh is not None and slot >= fresh[1]
 
     def peer_connected(self, peer: NodeId) -> None:
         """What was on its way from there is lost: ask for it again."""
@@ -250,7 +266,10 @@ class Installs:
             group_id, (peer, offer) = self._offers.popitem()
             if self._node.linked(peer):
                 self.on_offer(peer, offer, self._node.groups[group_id])
-        for group in self._node.groups:
+        per_s = self._node.options.move_bytes_per_s
+        self._move_bytes = min(self._move_bytes + (now - self._move_since) * per_s, per_s * MOVE_BURST_S)
+        self._move_since = now
+        for group in self._node.holdings.here:
             self._unasked.discard(group.id)
             if group.slots.missing and not self._node.room.for_copies():
                 self._unasked.add(group.id)
@@ -260,6 +279,7 @@ class Installs:
     def forget(self, group: Group) -> None:
         """The group begins from nothing: what is on its way was asked for before."""
         self._offers.pop(group.id, None)
+        self._unasked.discard(group.id)
         if self._fetch is not None and self._fetch.group is group:
             self._fetch = None
 
@@ -289,10 +309,10 @@ class Installs:
     def _keep(self, fetch: _Fetch) -> None:
         """Write the state down, as soon as no other snapshot is being written."""
         group = fetch.group
-        if fetch.slot <= group.machine.applied:
+        if not self._is_of_use(group, fetch.slot):
             self._fetch = None  # the log got there first
-        elif not self._snapshots.busy and not self._node.holdings.is_emptying(group.id):
-            machine = Machine(group.id, self._node.options.all_groups)
+        elif not self._snapshots.busy:
+            machine = Machine(group.id, self._node.options.first_groups)
             fetch.restorer.adopt_into(machine)
             machine.take_appended()
             runs = self._places(fetch)
@@ -337,9 +357,11 @@ class Installs:
         node.values.begin_from(group.id, slot, index, votes, known=replica.prefix)
         lost = Ballot(0) if replica.proposer.tenure is None else replica.proposer.tenure.ballot
         replica.learner.begin_from(slot)
-        group.look_at_set(node.options.first_replicas)
+        if group.absent:
+            node.holdings.arrived(group)
+        group.look_at_set()
         node.replay.overtaken(group)
-        node.meta.follow()
+        node.meta_sync.applied()
         node.outgoing.state_replaced(group)
         node.state_replaced(group)
         replica.learned(lost)
@@ -351,7 +373,7 @@ class Installs:
         node.note("snapshot-installed", group.id, f"slot {slot}, {group.slots.missing} values to come")
 
     def _backfill(self, group: Group) -> None:
-        """Have some of the missing values fetched."""
+        """Have some of the missing values fetched; those of a group that moves here, within the bandwidth."""
         values = self._node.values
         faulty = values.faulty[group.id]
         room = BACKFILL_VALUES - self._node.repairs.hopeful
@@ -361,8 +383,11 @@ class Installs:
         for slot in group.slots.without_position(2 * BACKFILL_VALUES + len(faulty)):
             if slot in faulty or values.on_its_way(group.id, slot):
                 continue
-            if room <= 0:
+            if room <= 0 or (self._move_bytes <= 0 and not group.held):
                 self._unasked.add(group.id)
                 return
             room -= 1
+            if not group.held:
+                self._move_bytes -= group.slots.length(slot)
+                self._node.count("moved_bytes", group.slots.length(slot))
             values.absent(group.id, slot)

@@ -44,7 +44,9 @@ class Leadership:
         """Something else than its clock forbids this node to lead. One whose disk is full leads only when too few
         others could, and not if it cannot even take what is decided about topics: to make room somebody has to know."""
         node = self._node
-        has_room = not node.room.full or (node.room.restricted and node.room.any and not self._lacks(node.clock.now()))
+        has_room = not node.room.full or (
+            bool(node.room.restricted) and node.room.any and not self._lacks(node.clock.now())
+        )
         return node.stopping or not has_room or not node.identity.voting
 
     @property
@@ -67,7 +69,7 @@ class Leadership:
         return not self.barred and self._node.detector.clock_trusted(memory=self._is_memory(group))
 
     def _is_memory(self, group: GroupId) -> bool:
-        return group >= self._node.options.groups
+        return self._node.options.is_memory(group)
 
     def stop(self) -> None:
         """From now on lead nothing; give up waiting for heirs after STOP_PATIENCE_S."""
@@ -97,6 +99,8 @@ class Leadership:
     def _behind(self) -> bool:
         """Others know more of the group that holds the topics."""
         node = self._node
+        if not node.groups[META_GROUP].held:
+            return False
         leads = [view.leads.get(META_GROUP) for peer, view in node.detector.peers.items() if node.detector.linked(peer)]
         return any(lead is not None and lead.prefix > node.groups[META_GROUP].replica.prefix for lead in leads)
 
@@ -126,7 +130,7 @@ class Leadership:
     def _go_home(self, now: float) -> None:
         """Hand over the first group that another node should lead and can."""
         node = self._node
-        for group in node.groups:
+        for group in node.holdings.here:
             replica = group.replica
             home = node.roster.home(group)
             if home == self._node.options.node or not (replica.leading and replica.proposing):
@@ -140,7 +144,9 @@ class Leadership:
 
     def _ready(self, home: NodeId, group: Group, now: float) -> bool:
         detector = self._node.detector
-        view = detector.peers[home]
+        view = detector.peers.get(home)
+        if view is None:
+            return False
         lead = view.leads.get(group.id)
         return (
             detector.linked(home)

@@ -32,14 +32,12 @@ class Outgoing:
         self._node = node
         self.due = float("inf")  # when a slot may be opened that was refused in this turn
         self._first = -1  # the group for which there was no room, if any
-        for group in node.groups:
-            group.replica.proposer.followers.window_bytes = 2 * node.options.flight_bytes_max
 
     def move(self, group: Group) -> None:
         """The end of a turn in which the group has commands waiting."""
         tenure = group.replica.proposer.tenure
         room = self._node.room
-        if room.restricted or (tenure is not None and not room.for_messages):
+        if group.id in room.restricted or (tenure is not None and not room.for_messages):
             self._refuse_messages(group)
         if tenure is None:
             self._forward(group)

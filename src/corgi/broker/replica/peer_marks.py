@@ -66,6 +66,23 @@ class PeerMarks:
         """It was removed from the cluster."""
         self.of.pop(peer, None)
 
+    def add_group(self) -> None:
+        for memory in (*self.of.values(), *self._found.values()):
+            memory.ballots.append(Ballot(0))
+            memory.slots.append(Slot(0))
+
+    def forget_group(self, group: int) -> None:
+        """It lies here no more, so nothing is heard of who recovers in it."""
+        for memory in self.of.values():
+            memory.ballots[group], memory.slots[group] = Ballot(0), Slot(0)
+
+    def forget_length(self, peer: NodeId) -> None:
+        """Its log is another one, or a shorter one; or may have become so while it sent no heartbeats here."""
+        memory = self.of[peer]
+        memory.durable_to = 0
+        if memory.marked_to:
+            self.mark(peer, memory)
+
     def recover(self, told: NodeRecord) -> None:
         """A record on a peer, of the disk scan."""
         peer = NodeId(told.peer)

@@ -8,12 +8,14 @@ from typing import TYPE_CHECKING, Any
 from corgi.base.command import peek_command, split_commands
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
-from corgi.broker.replica.afar import outcomes_of
 from corgi.broker.replica.group import Group
+from corgi.broker.replica.remote_outcomes import outcomes_of
 from corgi.paxos.messages import (
     Accept,
     Accepted,
+    Announce,
     Answer,
+    AskMeta,
     AskSnapshot,
     Commit,
     FeatureLevel,
@@ -23,6 +25,7 @@ from corgi.paxos.messages import (
     LeaderLives,
     Learn,
     Learned,
+    MetaUpdate,
     Outcomes,
     PeerMessage,
     Prepare,
@@ -44,7 +47,10 @@ from corgi.paxos.messages import (
 if TYPE_CHECKING:
     from corgi.broker.node import Node
 
-_FROM_AFAR = (Forward, ForwardRefused, Outcomes, Question, AskSnapshot, ReadSlot, ReadSlots)
+_WHERE_ABSENT = frozenset({
+    Forward, ForwardRefused, Outcomes, Question, AskSnapshot, ReadSlot, ReadSlots, Rejoin, Rejoined, SnapshotOffer,
+    SnapshotPart,
+})  # fmt: skip
 SMALL_VALUE_BYTES = 4096  # below it a received value is copied, so that it does not keep a receive buffer alive
 
 
@@ -63,7 +69,7 @@ class PeerDispatch:
             LeaderLives: lambda sender, m, _: self._group(m.group).replica.on_leader_lives(sender, m),
             Forward: self._forward,
             ForwardRefused: self._forward_refused,
-            Learn: lambda sender, m, _: node.catch_up.on_learn(sender, m, self._group(m.group).replica.prefix),
+            Learn: self._learn,
             Learned: lambda sender, m, payload: self._group(m.group).replica.on_learned(sender, m, payload),
             Handover: lambda sender, m, _: self._group(m.group).replica.on_handover(sender, m),
             Recall: lambda sender, m, _: node.identity.on_recall(sender, m),
@@ -77,7 +83,10 @@ class PeerDispatch:
             SnapshotOffer: lambda sender, m, _: node.snapshots.installs.on_offer(sender, m, self._group(m.group)),
             AskSnapshot: lambda sender, m, _: node.snapshots.installs.on_ask(sender, m, self._group(m.group)),
             SnapshotPart: self._snapshot_part,
-            Outcomes: lambda _sender, m, _payload: self._outcomes(m),
+            Outcomes: self._outcomes,
+            Announce: lambda sender, m, _: node.announcements.on_announce(sender, m),
+            AskMeta: lambda sender, m, _: node.meta_sync.on_ask(sender, m),
+            MetaUpdate: lambda sender, _, payload: node.meta_sync.on_update(sender, payload),
             FeatureLevel: lambda sender, m, _: node.levels.on_feature_level(sender, m),
             Question: self._question,
             Answer: self._answer,
@@ -90,14 +99,22 @@ class PeerDispatch:
             raise CorgiError("malformed-frame", f"{type(message).__name__} does not belong on a data connection")
         if self._node.identity.unsynced_votes.reserved and not self._may_tell(message):
             return
-        if self._node.holdings.absent and not self._concerns(message):
+        if self._node.announcements.spread and not self._concerns(message):
             return
         handler(sender, message, payload)
 
     def _concerns(self, message: PeerMessage) -> bool:
-        """Of groups that do not lie here only clients' commands and questions do. Who asks for what was here before is
-        told that it is gone."""
-        return getattr(message, "group", None) not in self._node.holdings.absent or type(message) in _FROM_AFAR
+        """Of an absent group only commands and questions do, and what brings it here; who asks for what was here before
+        is told that it is gone. A further group may not be known here yet."""
+        group: int = getattr(message, "group", -1)
+        return type(message) in _WHERE_ABSENT if group in self._node.holdings.absent else group < len(self._node.groups)
+
+    def _learn(self, sender: NodeId, message: Learn, _: memoryview) -> None:
+        group = self._group(message.group)
+        if message.arrives:
+            self._node.snapshots.installs.offer_fresh(sender, group, message.first)
+        else:
+            self._node.catch_up.on_learn(sender, message, group.replica.prefix)
 
     def _may_tell(self, message: PeerMessage) -> bool:
         """Or it is of a group of which this node tells and takes nothing yet."""
@@ -144,7 +161,7 @@ class PeerDispatch:
         if tenure is not None and tenure.ballot == message.ballot:
             for command in split_commands(payload):
                 if message.tell:
-                    group.afar.expect(group.machine, *peek_command(command)[1:])
+                    group.remote.expect(group.machine, *peek_command(command)[1:])
                 if group.machine.knows(*peek_command(command)[1:]) or not group.foreign.put(
                     bytes(command), message.ballot
                 ):
@@ -173,13 +190,16 @@ class PeerDispatch:
     def _answer(self, sender: NodeId, message: Answer, payload: memoryview) -> None:
         self._node.services.questions.on_answer(sender, message, payload)
 
-    def _outcomes(self, message: Outcomes) -> None:
+    def _outcomes(self, sender: NodeId, message: Outcomes, _: memoryview) -> None:
         node, group = self._node, self._group(message.group)
         if message.origin > node.origin:
             node.outgoing.renew_origin(message.origin)
             return
-        if group.held:
-            return  # it has come meanwhile: what is confirmed here is applied here
+        if group.held or message.origin != node.origin:
+            return  # it has come meanwhile, and what is confirmed here is applied here; or they are of an earlier life
+        if message.meta_end > node.meta.end:
+            node.meta_sync.heard_of(sender, message.meta_end)
+            return  # the commands are forwarded again, and told of again
         for outcome in outcomes_of(node.origin, message.outcomes):
             group.proposals.settle(outcome, late=True)
 

@@ -87,8 +87,11 @@ class Repairs:
         self._peers = [other for other in self._peers if other != peer]
         for want in self._wants.values():
             want.denied.discard(peer)
-            if want.asked == peer:
-                want.asked = NodeId(0)
+
+    def drop(self, group: GroupId) -> None:
+        """The group lies here no more."""
+        for key, want in [item for item in self._wants.items() if item[0][0] == group]:
+            self._settle(key, want)
 
     @property
     def wanted(self) -> int:
@@ -315,7 +318,7 @@ class Repairs:
             if values.let_go(*key):
                 self._settle(key, want)
                 continue
-            peer = self._next_peer(want)
+            peer = self._next_peer(key[0], want)
             if peer:
                 want.asked, want.at = peer, now
                 want.length = values.faulty[key[0]][key[1]].length or UNKNOWN_BYTES
@@ -343,17 +346,24 @@ class Repairs:
             message = ReadSlot(group, asked[0], ballots[0]) if single else ReadSlots(group, asked, ballots)
             self._node.network.send(peer, message)
 
-    def _next_peer(self, want: _Want) -> NodeId:
-        """The next one in the ring that is linked and did not deny; 0 if there is none."""
-        at = self._peers.index(want.asked) + 1 if want.asked else 0
-        for peer in self._peers[at:] + self._peers[:at]:
+    def _members(self, group: GroupId) -> list[NodeId]:
+        members = self._node.identity.members(group).bit
+        return [peer for peer in self._peers if peer in members]
+
+    def _next_peer(self, group: GroupId, want: _Want) -> NodeId:
+        """The next member in the ring that is linked and did not deny, or else any node that may have the group yet; 0
+        if there is none."""
+        members = self._members(group)
+        at = members.index(want.asked) + 1 if want.asked in members else 0
+        others = [] if self._node.options.is_memory(group) else self._peers
+        for peer in (*members[at:], *members[:at], *others):
             if peer not in want.denied and self._node.linked(peer):
                 return peer
         return NodeId(0)
 
     def _rest(self, key: _Key, want: _Want, now: float) -> None:
         want.at = now + (LOST_RETRY_S if want.denied else ASK_RETRY_S)
-        if len(want.denied) == len(self._peers):
+        if want.denied.issuperset(self._members(key[0])):
             if not want.lost:
                 want.lost = True
                 self._node.values.give_up_vote(*key)
@@ -429,6 +439,8 @@ class Repairs:
         self._restored(key, want, value)
 
         def written(error: CorgiError | None) -> None:
+            if group.absent:
+                return
             if error is None:
                 self._node.count("repaired_in_place")
                 group.values.restored(*key, faulty.position, len(value))
@@ -468,6 +480,8 @@ class Repairs:
             self._node.network.send(peer, SlotRead(group, slot, True, ballot), value)
 
     def _note(self, name: str, key: _Key) -> None:
+        if not self._node.groups[key[0]].held:
+            return  # nothing is damaged: the group is being copied
         self._notes += 1
         if self._notes <= NOTES_MAX or name == "value-lost":
             self._node.note(name, key[0], f"slot {key[1]}")

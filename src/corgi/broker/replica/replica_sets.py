@@ -67,17 +67,29 @@ class ReplicaSets:
         if 2 * len(whole) <= len(nodes) and any(map(self._is_there, present.difference(nodes))):
             raise CorgiError("overloaded", f"of {sorted(nodes)} only {sorted(whole)} hold all of group {group.id}")
 
+    def is_whole(self, group: Group) -> bool:
+        """A majority of the members knows the present replica set and holds all values: nobody else is needed."""
+        members = group.replica.members
+        whole = [n for n in members.nodes if self._is_there(n) and not self._lacks(group, n) and self._knows(group, n)]
+        return len(whole) >= members.majority
+
+    def _knows(self, group: Group, node: NodeId) -> bool:
+        view = self._node.detector.peers.get(node)
+        return view is None or view.leads[group.id].prefix >= group.machine.replica_set.slot
+
     def _is_there(self, node: NodeId) -> bool:
         return node == self._node.options.node or self._node.linked(node)
 
     def _lacks(self, group: Group, node: NodeId) -> bool:
         """Values that the group holds are on their way to the node."""
-        own = node == self._node.options.node
-        return group.id in (self._node.snapshots.installs.lacking() if own else self._node.detector.peers[node].lacking)
+        if node == self._node.options.node:
+            return group.id in self._node.snapshots.installs.lacking()
+        view = self._node.detector.peers[node]
+        return group.id in view.lacking or group.id not in view.leads
 
     def _check_newcomer(self, group: Group, node: NodeId) -> None:
         view = self._node.detector.peers[node]
         lead = view.leads.get(group.id)
-        behind = lead is None or lead.prefix + LAG_SLOTS < group.replica.prefix
+        behind = lead is None or lead.ballot != group.replica.ballot or lead.prefix + LAG_SLOTS < group.replica.prefix
         if behind or view.barred or self._lacks(group, node) or not self._node.linked(node):
             raise CorgiError("overloaded", f"node {node} has yet to catch up with group {group.id}")

@@ -24,6 +24,10 @@ class RestartWork:
         self._held = [0] * groups  # of this, by the durable snapshot
         self._begun = {0: 0}  # what was done in all groups when the log was found in a segment
 
+    def add_group(self) -> None:
+        self._done.append(0)
+        self._held.append(0)
+
     def applied(self, group: GroupId, commands: int) -> None:
         """A value with so many commands."""
         self._done[group] += VALUE_WORK + commands

@@ -23,6 +23,7 @@ if TYPE_CHECKING:
 
 IN_FLIGHT_BYTES = 4 * MIB
 BLOCKS_PER_LOOK = 64  # of slot tables searched in one go
+THINNED_BELOW = 0.8  # a segment that held a group which has gone is emptied if a smaller part of it lives
 REST_S = 5.0  # before a segment that could not be emptied is tried again
 
 
@@ -71,9 +72,10 @@ class Rewriting:
     def _choose(self, now: float, needed: int) -> None:
         """The oldest segment in which little lives."""
         space = self._node.values.space
-        most = space.segment_bytes * self._node.options.rewrite_below
+        thinned_to = max(self._node.snapshots.void_before) // space.segment_bytes
         self._tried = {s: at for s, at in self._tried.items() if space.has(s) and now < at + REST_S}
         for segment in range(max(1, space.oldest), needed):
+            most = space.segment_bytes * (THINNED_BELOW if segment <= thinned_to else self._node.options.rewrite_below)
             if segment not in self._tried and space.values_in(segment) and space.bytes_in(segment) < most:
                 self._segment = segment
                 self._found = self._search(segment)
@@ -97,7 +99,7 @@ class Rewriting:
         self._budget -= length
 
         def read(value: Buffer | CorgiError) -> None:
-            if isinstance(value, CorgiError):
+            if isinstance(value, CorgiError) or self._node.groups[group].absent:
                 del self._in_flight[key]
                 if slot in values.faulty[group]:
                     self._node.repairs.want(group, slot)

@@ -15,10 +15,11 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from corgi.base.command import Buffer, CommandKind, decode_data, iter_commands, iter_data, peek_command
-from corgi.base.ids import DELAY, FIRST_USER_TOPIC, NodeId, TopicId
+from corgi.base.ids import DELAY, FIRST_USER_TOPIC, GroupId, NodeId, TopicId
 
 if TYPE_CHECKING:
     from corgi.broker.node import Node
+    from corgi.broker.replica.group import Group
 
 MESSAGES_SHARE = 1 / 2  # of the last segment are not for messages, …
 FLIGHT_SHARE = 1 / 4  # … but for those in flight when too few nodes have room, for values that are moved or learned
@@ -26,21 +27,30 @@ FLOOR_SHARE = 1 / 16  # nothing is taken below; promises of a candidate and the 
 
 
 class Room:
-    """``full``: no room for the node's next segment. ``restricted``: too few nodes have room to choose messages."""
+    """``full``: no room for the node's next segment. ``restricted``: the groups in which too few members have room
+    to choose messages."""
 
     __slots__ = ("_node", "full", "restricted")
 
     def __init__(self, node: Node) -> None:
         self._node = node
         self.full = False
-        self.restricted = False
+        self.restricted: set[GroupId] = set()
 
     def look(self) -> None:
-        """See anew whether a majority of nodes has room. Only full disks restrict: what is not linked is no reason."""
-        detector = self._node.detector
-        linked = [view for peer, view in detector.peers.items() if detector.linked(peer)]
-        roomy = (not self.full) + sum(not view.full for view in linked)
-        self.restricted = roomy < detector.majority and (self.full or any(view.full for view in linked))
+        """See anew in which groups a majority has room. Only full disks restrict: what is not linked is no reason."""
+        node, detector = self._node, self._node.detector
+        full = {peer for peer, view in detector.peers.items() if view.full and detector.linked(peer)}
+        if self.full:
+            full.add(detector.me)
+        self.restricted = {group.id for group in node.groups if self._restricts(group, full)} if full else set()
+
+    def _restricts(self, group: Group, full: set[NodeId]) -> bool:
+        if not group.held:
+            return group.announced is not None and group.announced.restricted
+        members, detector = group.replica.members, self._node.detector
+        roomy = sum(node not in full and (node == detector.me or detector.linked(node)) for node in members.nodes)
+        return roomy < members.majority and not full.isdisjoint(members.nodes)
 
     @property
     def any(self) -> bool:
@@ -49,8 +59,8 @@ class Room:
 
     @property
     def for_messages(self) -> bool:
-        """Messages may be proposed here."""
-        return not self.restricted and (not self.full or self._left() > MESSAGES_SHARE * self._node.wal.segment_bytes)
+        """Messages may be proposed here, in groups that are not restricted."""
+        return not self.full or self._left() > MESSAGES_SHARE * self._node.wal.segment_bytes
 
     def is_full(self, node: NodeId) -> bool:
         """Whether the disk of this node or another one is full, as far as is known here."""

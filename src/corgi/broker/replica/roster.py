@@ -58,8 +58,21 @@ class Roster:
         self.note_founders(founders)
         self._node.options = replace(options, founders=founders)
         if founders != options.members:
-            for group in self._node.groups:
-                group.look_at_set(founders)
+            for group in self._node.groups[: options.first_groups]:
+                group.founders = founders
+                group.look_at_set()
+
+    def look_at_groups(self) -> None:
+        """Further groups are there as soon as `__meta` tells of them, before any topic lies in them."""
+        node = self._node
+        further = node.meta.nodes.view.further
+        node.add_groups(node.options.first_groups + len(further))
+        for group, founders in zip(node.groups[node.options.first_groups :], further, strict=False):
+            if not group.founders:
+                group.founders = tuple(map(NodeId, founders.nodes))
+                group.look_at_set()
+                if node.started:
+                    node.holdings.added(group)
 
     def look(self) -> None:
         """Something was applied in the group that holds `__meta`."""
@@ -67,11 +80,17 @@ class Roster:
         if view is self._seen:
             return
         before, self._seen = self._seen, view
-        if view.nodes and view.nodes != before.nodes:
-            self._compare(before, view)
-        self._node.later(self._node.holdings.look)
+        if (
+            view.nodes and view.nodes != before.nodes and view.highest >= self._node.options.node
+        ):  # not before it joined
+            self._compare(view)
+        if view.nodes:
+            self._node.announcements.spread = True
+        if self._node.started:
+            self._node.announcements.look()
+            self._node.holdings.look_at_neighbours()
 
-    def _compare(self, before: View, view: View) -> None:
+    def _compare(self, view: View) -> None:
         options = self._node.options
         members = tuple(sorted(view.nodes))
         self._node.options = replace(

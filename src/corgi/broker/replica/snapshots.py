@@ -16,10 +16,11 @@ from functools import partial
 from itertools import islice
 from typing import TYPE_CHECKING
 
+from corgi.base import levels
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, check
 from corgi.base.ids import Ballot, GroupId, Position, Slot
-from corgi.base.limits import KIB, MIB
+from corgi.base.limits import GROUPS_MAX, KIB, MIB
 from corgi.base.ports import LogRecord, RecordKind, SnapshotName, Snapshots
 from corgi.broker.replica.installs import Installs
 from corgi.broker.replica.log_time import LogTimes
@@ -27,11 +28,14 @@ from corgi.broker.replica.restart_work import RestartWork
 from corgi.broker.replica.rewriting import Rewriting
 from corgi.log.slots import Run
 from corgi.log.snapshot import (
+    HOLDING,
     SLOTS,
     decode_header,
+    decode_holding,
     decode_run,
     encode_end,
     encode_header,
+    encode_holding,
     encode_run,
     encode_section,
     read_sections,
@@ -83,6 +87,10 @@ class Snapshotting:
         self.durable: list[SnapshotName | None] = [None] * groups
         self.sizes = [0] * groups  # bytes of the durable snapshots
         self.taken_at = [node.clock.now()] * groups
+        self.void_before = [Position(0)] * groups  # the group was given up there: earlier records do not count
+        self._demanded: set[GroupId] = set()
+        self._unknown_from: dict[GroupId, int] = {}  # groups of which only the log tells, from this segment on
+        self._scan_from = 0  # until the scan is over
         self.work = RestartWork(groups, node.options.restart_work_max)
         self._spares_until = 0.0  # what was written for a short start is enough until then
         self._moved = [False] * groups  # values were moved since the durable snapshot was begun
@@ -103,6 +111,26 @@ class Snapshotting:
         node.catch_up.newer = partial(self.installs.offer, lean=True)
         node.catch_up.nearer = self.installs.offer_if_less
 
+    @property
+    def possible(self) -> bool:
+        return self._port is not None
+
+    def add_group(self, number: GroupId) -> None:
+        """A further group. Until it has a snapshot, those of the others have a scan begin before its records."""
+        self.durable.append(None)
+        self.sizes.append(0)
+        self.taken_at.append(self._node.clock.now())
+        self.void_before.append(Position(0))
+        self._moved.append(False)
+        self._moved_now.append(False)
+        self.work.add_group()
+        self._unknown_from[number] = self._scan_from or self._node.wal.segment
+        self.demand(number)
+
+    def demand(self, number: GroupId) -> None:
+        """Have a snapshot of the group taken before all others."""
+        self._demanded.add(number)
+
     # -- beginning from a snapshot ------------------------------------------------------------------------------------
 
     def restore(
@@ -117,6 +145,9 @@ class Snapshotting:
         log: whether that is still there, the scan will tell. Raises CorgiError "unsupported-version".
         """
         self._content = content
+        self._scan_from = 1
+        if names and self._node.options.level >= levels.REPLICA_SETS:
+            self._node.add_groups(min(max(name.group for name in names) + 1, GROUPS_MAX))
         for name in names:
             if name.group < len(self.durable) and self.durable[name.group] is None:
                 try:
@@ -125,7 +156,12 @@ class Snapshotting:
                     if error.code != "snapshot-damaged":
                         raise
                     damaged(name, error)
-        return min(1 if name is None else name.first_segment for name in self.durable)
+        named = {name.group for name in names}
+        first = [self.durable[g] for g in range(len(self.durable)) if g in named or g not in self._unknown_from]
+        self._scan_from = min(1 if name is None else name.first_segment for name in first)
+        self._unknown_from = {g: self._scan_from for g in self._unknown_from if self.durable[g] is None}
+        self._demanded = set(self._unknown_from)
+        return self._scan_from
 
     def restore_again(self, group: GroupId) -> None:
         """Within the scan: go back to the group's snapshot, since what was applied behind it is not to count. Raises
@@ -150,8 +186,8 @@ class Snapshotting:
         values.covered[group.id] = Slot(0)
         values.cut(group.id, Slot(0))
         values.begin_from(group.id, Slot(0), ())
-        capture = Capture(Machine(group.id, self._node.options.all_groups))
-        restorer = Restorer(group.id, self._node.options.all_groups)
+        capture = Capture(Machine(group.id, self._node.options.first_groups))
+        restorer = Restorer(group.id, self._node.options.first_groups)
         for kind, chunks in capture.sections():
             restorer.take(kind, b"".join(chunks))
         capture.end()
@@ -159,7 +195,7 @@ class Snapshotting:
         restorer.adopt_into(group.machine)
         group.replica.learner.cut(Slot(0))
         group.replica.acceptor.forget_votes()
-        group.look_at_set(self._node.options.first_replicas)
+        group.look_at_set()
         return void
 
     def _restore(self, name: SnapshotName, content: memoryview) -> None:
@@ -168,11 +204,14 @@ class Snapshotting:
         if decode_header(content)[:2] != (name.group, name.slot):
             raise CorgiError("snapshot-damaged", "a snapshot is of another group or slot than its name says")
         group = node.groups[name.group]
-        restorer = Restorer(group.id, node.options.all_groups)
+        restorer = Restorer(group.id, node.options.first_groups)
         runs: list[Run] = []
+        absent, void_before = False, Position(0)
         for kind, body in read_sections(content):
             if kind == SLOTS:
                 runs.append(decode_run(body))
+            elif kind == HOLDING:
+                absent, void_before = decode_holding(body)
             else:
                 restorer.take(kind, body)
         restorer.finish()
@@ -184,7 +223,8 @@ class Snapshotting:
         index = [part for log in group.machine.partitions.values() for part in log.held()]
         node.values.begin_from(group.id, name.slot, index)
         group.replica.learner.prefix = name.slot
-        group.look_at_set(node.options.first_replicas)
+        group.absent, self.void_before[group.id] = absent, void_before
+        group.look_at_set()
         self.durable[group.id] = name
         self.sizes[group.id] = len(content)
         node.values.covered[group.id] = name.slot
@@ -192,6 +232,7 @@ class Snapshotting:
     def start(self) -> None:
         """The scan is over."""
         self._content = None
+        self._scan_from = 0
         segments = self._node.wal.segments()
         if segments:
             self._node.values.space.present(segments)
@@ -244,6 +285,8 @@ class Snapshotting:
         if not due and now >= self._spares_until:
             first_segments = [self.first_segment(group.id) for group in self._node.groups]
             self._due = [self._node.groups[group] for group in self.work.due(self._node.wal.segment, first_segments)]
+        if self._demanded:
+            self._due[:0] = [self._node.groups[number] for number in sorted(self._demanded)]
 
     def gauges(self) -> dict[str, float]:
         """How things stand: what the log holds, what of it lives, and what is to come. Sizes in bytes."""
@@ -281,6 +324,8 @@ class Snapshotting:
     def first_segment(self, group: GroupId) -> int:
         """Where a scan would have to begin for this group."""
         name = self.durable[group]
+        if group in self._unknown_from:
+            return self._unknown_from[group]
         return max(1, self._node.values.space.oldest) if name is None else name.first_segment
 
     def stored(self, record: LogRecord) -> None:
@@ -319,13 +364,16 @@ class Snapshotting:
 
     def _renew(self, group: Group) -> bool:
         """Have the group's scan begin later; False if that cannot be done yet."""
-        if self._node.holdings.is_emptying(group.id):
-            return False  # until the log tells that what was before does not count
+        if self.busy or group.id in self._node.holdings.unmarked or not group.machine.quiet:
+            return False
         if group.machine.applied < group.replica.prefix:
             return False  # a value before the prefix is damaged, and being fetched
         name = self.durable[group.id]
         first = self._first_needed(group, group.machine.applied)
-        if name is not None and first <= name.first_segment and not self.work.much(group.id):
+        if name is not None and name.slot == group.machine.applied:
+            self._demanded.discard(group.id)
+        urgent = group.id in self._demanded or self.work.much(group.id)
+        if name is not None and first <= name.first_segment and not urgent:
             return False  # an open vote lies there; it is being copied
         if name is None or self._moved[group.id] or group.machine.applied != name.slot:
             self._begin(group, group.machine, first, None, lambda: None)
@@ -356,7 +404,7 @@ class Snapshotting:
             if lies_in < segment and vote.durable and vote.value is not None:
                 self._copy_forward(group, slot, vote.ballot, vote.value, segment)
         unproven = [f for f in self._node.values.faulty[group.id].values() if not f.proven]
-        return min([first, *(vote.position // size for vote in unproven)])
+        return min([first, *self._unknown_from.values(), *(vote.position // size for vote in unproven)])
 
     def _copy_forward(self, group: Group, slot: Slot, ballot: Ballot, value: Buffer, segment: int) -> None:
         copied, when = self._copied.get((group.id, slot), (Ballot(0), 0))
@@ -385,6 +433,10 @@ class Snapshotting:
         count = 0
         for kind, chunks in capture.sections():
             yield encode_section(kind, chunks)
+            count += 1
+        absent, void_before = group.absent and runs is None, self.void_before[group.id]
+        if absent or void_before:
+            yield encode_holding(void_before, absent=absent)
             count += 1
         while runs is None and self._node.values.unplaced(group.id, capture.slot):
             yield None
@@ -435,6 +487,8 @@ class Snapshotting:
         self._node.count("snapshots")
         self._node.count("snapshot_bytes", taking.size)
         self.durable[name.group] = name
+        self._demanded.discard(name.group)
+        self._unknown_from.pop(name.group, None)
         self._node.values.covered[name.group] = name.slot
         self.sizes[name.group] = taking.size
         self.taken_at[name.group] = now = self._node.clock.now()

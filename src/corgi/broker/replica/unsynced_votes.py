@@ -39,9 +39,7 @@ class MemoryDoubt:
         options = node.options
         self._identity = identity
         self._node = node
-        self._groups = [GroupId(number) for number in range(options.groups, options.all_groups)]
-        for group in node.groups[options.groups :]:
-            group.replica.acceptor.lazy = True
+        self._groups = options.memory
         self._lost = options.memory_lost
         self._settled = False  # the log tells that the groups have recovered from that
         self._hole_behind = False  # of the log, behind the beginning of the last recovery
@@ -53,17 +51,18 @@ class MemoryDoubt:
 
     # -- the scan -------------------------------------------------------------------------------------------------
 
-    def recover(self, told: NodeRecord) -> None:
+    def recover(self, told: NodeRecord, position: int) -> None:
         """A record on the memory groups, of the disk scan. Raises CorgiError "log-damaged"."""
+        void_before = self._node.snapshots.void_before
         if told.cut:
             for group, slot in told.cut:
-                self._cut(group, slot)
+                if position >= void_before[group]:
+                    self._cut(group, slot)
         elif told.emptied:
             for group in dict.fromkeys(group for group, _ in told.emptied):
                 self.suspects.discard(group)
-                self._empty_again(group, [slot for other, slot in told.emptied if other == group])
-                if told.left:
-                    self._node.groups[group].machine.leave()
+                if position >= void_before[group]:
+                    self._empty_again(group, [slot for other, slot in told.emptied if other == group])
         elif told.recovering:
             self.reason = self.reason or "a recovery was interrupted"
             self._hole_behind &= told.repeated
@@ -95,7 +94,8 @@ class MemoryDoubt:
     def bars(self) -> bool:
         """They recover, and this node cannot lead them all: it does not even take part as one that may have forgotten
         votes."""
-        return self._active and not all(self._node.groups[group].replica.acceptor.answers for group in self._groups)
+        groups = (self._node.groups[group] for group in self._groups)
+        return self._active and not all(group.absent or group.replica.acceptor.answers for group in groups)
 
     @property
     def reserved(self) -> bool:
@@ -106,7 +106,7 @@ class MemoryDoubt:
         """What is known here of the group may be told to others: in a memory group, a disk that comes back may know
         what was given up without it."""
         fit = self._identity.state != "asking" and group not in self.suspects
-        return fit or group < self._node.options.groups
+        return fit or group not in self._groups or group in self._node.holdings.absent
 
     # -- recovering -----------------------------------------------------------------------------------------------
 
@@ -175,7 +175,12 @@ class MemoryDoubt:
             return
         for group in self._groups:
             replica = self._node.groups[group].replica
-            if group in nonces and not replica.acceptor.lossy:
+            if group in nonces and not replica.acceptor.lossy and replica.me in self._identity.members(group).bit:
+                if group in self._node.holdings.absent:  # a member whose disk was lost: there is no leader to ask
+                    if not told or self._node.holdings.is_leaving(group):
+                        continue
+                    self._node.holdings.set_absent(self._node.groups[group], absent=False)
+                    self.suspects.add(group)
                 self.give_up(group)
                 replica.acceptor.lossy = nonces[group]
                 replica.acceptor.floor = max((promised[group] for promised in told), default=Ballot(0))
@@ -242,6 +247,7 @@ class MemoryDoubt:
         """What the log told of the group until here counts no more. A snapshot counts that was taken since."""
         name = self._node.snapshots.durable[number]
         if name is None or name.slot in void:
+            self._node.groups[number].absent = False
             self._node.snapshots.begin_from_nothing(self._node.groups[number])
         else:
             group = self._node.groups[number]

@@ -81,6 +81,22 @@ class Values:
         self._uncounted: deque[tuple[GroupId, Dropped, int]] = deque()  # an index names these from now on, or no more
         self._unheld = 0  # of these parts, how many are named from now on
 
+    def add_group(self) -> None:
+        self.tables.append(SlotTable(self.space))
+        self.covered.append(Slot(0))
+        self.faulty.append({})
+        self._chosen.append(Slot(0))
+
+    def drop(self, group: GroupId) -> None:
+        """The group lies here no more."""
+        self.tables[group].clear()
+        self.faulty[group].clear()
+        self.tail.drop(group)
+        self._chosen[group] = Slot(0)
+        for held in (self._placed, self._unplaced):
+            for key in [key for key in held if key[0] == group]:
+                del held[key]
+
     def chosen(self, group: GroupId, slot: Slot, value: Buffer) -> None:
         self.tail.put(group, slot, value)
         self._chosen[group] = slot

@@ -12,7 +12,8 @@ import msgspec
 
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
-from corgi.broker.replica.node_records import NodeRecord
+from corgi.base.replica_sets import ReplicaSet
+from corgi.broker.replica.node_records import NO_GROUP, NodeRecord
 from corgi.paxos.messages import Rejoined
 from corgi.sim.checks.disk_memory import DiskMemory
 from corgi.sim.checks.findings import Findings, Focus, focus_of, show
@@ -30,15 +31,15 @@ _PROMISING = (RecordKind.PROMISE, RecordKind.ACCEPT, RecordKind.STATE)
 class Ledger:
     """What disks hold and replicas believe in one run."""
 
-    def __init__(self, findings: Findings, nodes: int, groups: int = 2**16) -> None:
-        """``groups``: how many are not memory groups, which lie behind them."""
+    def __init__(self, findings: Findings, nodes: int, groups: int = 2**16, memory_groups: int = 2**16) -> None:
+        """``memory_groups`` lie behind the first ``groups``."""
+        self._memory = range(groups, groups + memory_groups)
         self.votes = Votes(nodes, findings)
-        self.messages = MessageChecks(groups, self.votes, findings)
+        self.messages = MessageChecks(self._memory, self.votes, findings)
         # Memory groups that went on although a majority had forgotten votes: from which slot on, and the ballot that
         # all had promised; votes below it choose nothing there any more.
         self.restarted: dict[GroupId, list[tuple[Slot, Ballot]]] = {}
         self.findings = findings
-        self._groups = groups
         self._lossy_seen: set[tuple[GroupId, Ballot]] = set()
         self._digests: dict[tuple[GroupId, Slot], tuple[int, NodeId]] = {}
         self._taken: dict[tuple[NodeId, GroupId], list[Ballot]] = {}  # granted and told to a node in doubt
@@ -124,7 +125,7 @@ class Ledger:
                 if record.kind is RecordKind.ACCEPT:
                     highest[group, record.slot] = max(highest.get((group, record.slot), Ballot(0)), ballot)
         return any(
-            group >= self._groups
+            group in self._memory
             and slot > (covered[group] if covered else 0)
             and ballot > highest.get((group, slot), 0)
             and not self._made_up_for(node, (group, slot, ballot), found)
@@ -133,19 +134,20 @@ class Ledger:
 
     def power_lost(self, node: NodeId, memory: DiskMemory) -> None:
         """What this disk knew of memory groups may be gone, but for its promises."""
-        for group in [group for group in memory.promised if group >= self._groups]:
+        for group in [group for group in memory.promised if group in self._memory]:
             memory.promised[group] = memory.sworn.get(group, Ballot(0))
             memory.written.pop(group, None)
-        gone = {vote for vote in memory.votes if vote[0] >= self._groups}
+        gone = {vote for vote in memory.votes if vote[0] in self._memory}
         memory.past |= gone
         memory.votes -= gone
-        memory.settling = {vote for vote in memory.settling if vote[0] < self._groups}
-        self.votes.forget_unheard(node, memory, first=self._groups)
+        memory.settling = {vote for vote in memory.settling if vote[0] not in self._memory}
+        self.votes.forget_unheard(node, memory, groups=self._memory)
 
     def restarted_with_loss(self, process: Process, group: GroupId, first: Slot) -> None:
         """A leader was promised by all, of whom a majority may have forgotten votes: what was chosen from ``first`` on,
         which none of them has applied, may be gone."""
         running = [other for node in process.cluster.members if (other := process.cluster.process_of(node)) is not None]
+        running = [other for other in running if other.id in process.node.groups[group].replica.members.bit]
         first = Slot(max(first, 1 + max(other.node.groups[group].machine.applied for other in running)))
         self.votes.forget(group, first)
         for applied in [key for key in self._digests if key[0] == group and key[1] >= first]:
@@ -171,7 +173,7 @@ class Ledger:
         self, node: NodeId, memory: DiskMemory, record: LogRecord, before: DiskMemory | None = None
     ) -> None:
         """``before``: what is known of the disk, if this is a second look at it."""
-        if record.kind is RecordKind.NODE:
+        if record.kind is RecordKind.NODE and record.group == NO_GROUP:
             self._told(memory, msgspec.msgpack.decode(record.payload, type=NodeRecord))
         group, ballot = record.group, record.ballot
         itself = record.kind in (RecordKind.STATE, RecordKind.LEARNED)
@@ -219,12 +221,6 @@ class Ledger:
             memory.faulty -= lost
             memory.given_up |= lost
             memory.past |= lost
-        for group, _ in told.emptied:
-            gone = {vote for vote in memory.votes if vote[0] == group}
-            memory.votes -= gone
-            memory.settling -= gone
-            memory.given_up |= gone
-            memory.past |= gone
         if told.accepted or told.cut or told.emptied:
             return
         if told.peer:
@@ -232,10 +228,10 @@ class Ledger:
                 memory.marks[NodeId(told.peer)] = told.durable_to
             return
         lazy = bool(told.memory)  # a recovery is of the memory groups, or of all others
-        over = {vote for vote in memory.settling if (vote[0] >= self._groups) == lazy}
+        over = {vote for vote in memory.settling if (vote[0] in self._memory) == lazy}
         if told.recovering and not told.repeated:
             memory.settling -= over
-            memory.settling |= {vote for vote in memory.votes if (vote[0] >= self._groups) == lazy}
+            memory.settling |= {vote for vote in memory.votes if (vote[0] in self._memory) == lazy}
         elif not told.recovering:
             memory.excused |= memory.votes & over
             memory.past |= memory.votes & over
@@ -248,6 +244,7 @@ class Ledger:
     def turn_ended(self, process: Process) -> None:
         """Compare what this node believes with what is durable."""
         seen = process.seen
+        process.held = {group.id for group in process.node.groups if group.held}
         for group in process.node.groups:
             replica = group.replica
             tenure = replica.tenure
@@ -256,7 +253,9 @@ class Ledger:
                 self.restarted_with_loss(process, group.id, Slot(min(tenure.flights, default=tenure.next_slot)))
             prefix = replica.prefix
             number = group.id
-            if prefix != seen[number]:
+            if group.founders and number not in self.votes.founders:
+                self._born(process, number, group.founders)
+            if prefix != seen[number] and (replica.votes or number not in self._memory):
                 for slot in range(seen[number] + 1, prefix + 1):
                     ballots = self.votes.slots.get((number, Slot(slot)))
                     if ballots is None or not ballots.chosen:
@@ -269,6 +268,12 @@ class Ledger:
                 if group.machine.applied > prefix:
                     text = f"node {process.id} applied {group.machine.applied} of group {number}, chosen {prefix}"
                     self.findings.violate("chosen-without-quorum", text, Focus(process.id, number))
+
+    def _born(self, process: Process, group: GroupId, founders: tuple[NodeId, ...]) -> None:
+        """The first node knows of a group: what disks lost before is no matter there."""
+        self.votes.founders[group] = ReplicaSet(Slot(0), founders)
+        for node in founders:
+            self.messages.granted[(*process.peer_losses(node, group), group)] = Ballot(0)
 
     def _compare(self, process: Process, group: GroupId, applied: Slot, digest: int) -> None:
         known = self._digests.setdefault((group, applied), (digest, process.id))
@@ -284,8 +289,7 @@ class Ledger:
             return
         for (topic, partition, _), (error, offset, _) in zip(request.batches, reply.results, strict=True):
             if error == 0:
-                came = process.node.holdings.came  # while the leader told what had become of the command
-                groups = [group for group in process.node.groups if group.id not in came]
+                groups = [group for group in process.node.groups if group.held and group.id in process.held]
                 found = (group.machine.partitions.get((topic, partition)) for group in groups)
                 logs = [log for log in found if log is not None]
                 if offset < 0 and any(has_delays(log.config) for log in logs):

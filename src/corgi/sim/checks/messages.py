@@ -27,11 +27,11 @@ if TYPE_CHECKING:
 
 
 class MessageChecks:
-    """``groups``: how many are not memory groups, which lie behind them."""
+    """``memory``: the numbers of the memory groups."""
 
-    def __init__(self, groups: int, votes: Votes, findings: Findings) -> None:
+    def __init__(self, memory: range, votes: Votes, findings: Findings) -> None:
         self.granted: dict[tuple[NodeId, int, GroupId], Ballot] = {}  # who, after which loss, from which ballot on
-        self._groups = groups
+        self._memory = memory
         self._votes = votes
         self._findings = findings
         self._committed: dict[tuple[GroupId, Ballot], Slot] = {}  # commit indexes told, per ballot
@@ -114,7 +114,7 @@ class MessageChecks:
                     self._findings.violate("forward-out-of-ballot", text, Focus(node, message.group, message.slot))
 
     def _check_doubt(self, process: Process, group: GroupId, ballot: Ballot) -> None:
-        memory = group >= self._groups
+        memory = group in self._memory
         if memory and process.node.groups[group].replica.acceptor.lossy:
             return  # says so, and counts only beside all others
         losses = process.doubted + (process.forgotten if memory else 0)

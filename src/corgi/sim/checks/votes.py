@@ -28,6 +28,7 @@ class Votes:
         """``nodes``: so many, from 1 on, vote in groups that have not changed their replica set."""
         self._sets: dict[GroupId, list[ReplicaSet]] = {}  # changes, in the order of their slots
         self._first = ReplicaSet(Slot(0), tuple(map(NodeId, range(1, nodes + 1))))
+        self.founders: dict[GroupId, ReplicaSet] = {}
         self.chosen_slots = 0
         self.slots: dict[tuple[GroupId, Slot], Ballots] = {}
         self.highest: dict[GroupId, Slot] = {}  # prefix of the replica that is furthest
@@ -59,7 +60,7 @@ class Votes:
     def _set_at(self, group: GroupId, slot: Slot) -> ReplicaSet:
         """Who decides the slot, by the changes that are chosen so far."""
         earlier = (one for one in reversed(self._sets.get(group, [])) if one.slot < slot)
-        return next(earlier, self._first)
+        return next(earlier, self.founders.get(group, self._first))
 
     def _has_majority(self, key: tuple[GroupId, Slot], voters: set[NodeId]) -> bool:
         """A slot that was chosen before the change in front of it stays so: majorities of both sets meet."""
@@ -90,10 +91,10 @@ class Votes:
             if self._has_majority((message.group, message.slot), voters):
                 self._choose((message.group, message.slot), ballots, message.ballot, value)
 
-    def forget_unheard(self, node: NodeId, kept: DiskMemory, *, first: int = 0) -> None:
+    def forget_unheard(self, node: NodeId, kept: DiskMemory, *, groups: range = range(2**16)) -> None:
         """A disk lost votes. Those that nobody has heard of never happened, unless somebody hears of them yet."""
         for (group, slot), ballots in sorted(self.slots.items()):
-            if slot <= self.highest.get(group, 0) or group < first:
+            if slot <= self.highest.get(group, 0) or group not in groups:
                 continue
             for ballot, (_, voters) in sorted(ballots.by_ballot.items()):
                 heard = (node, group, slot, ballot) in self._heard

@@ -1,54 +1,87 @@
-"""A simulated operator who has groups lie on some of the nodes, sends nodes away and has them back."""
+"""A simulated operator: has groups lie on three nodes each, lets machines join, drains them, has them back or removes
+them, also those that have died for good."""
 
 from __future__ import annotations
+
+import hashlib
 
 from corgi.base.ids import NodeId
 from corgi.sim.clients.client import Client
 from corgi.sim.clients.context import RunContext
+from corgi.sim.cluster import address_of
 from corgi.wire.messages import WireMessage
-from corgi.wire.node_messages import DrainNode, NodesReply, SetReplicas
+from corgi.wire.node_messages import DrainNode, InviteNode, JoinCluster, RemoveNode, SetReplicas
 
 REPLICAS = 3
+NODES_MAX = 7
 TIMEOUT_MS = 1_500
+VALID_MS = 3_600_000
+LOOK_S = 0.1
 
 
 class Operator(Client):
-    """Asks for one thing after the other until ``until`` (s)."""
+    """Asks for one thing after the other until ``until`` (s). What came of it he sees in the nodes' records, so that an
+    answer which is lost leaves no machine behind."""
 
     def __init__(self, context: RunContext, until: float) -> None:
         super().__init__(context, "operator")
+        self._cluster = context.connections.cluster
         self._until = until
-        self._pace_s = self.chance.choice((0.5, 2.0, 6.0))
-        self._spread = False
-        self._leaving: NodeId | None = None
+        self._pace_s = self.chance.choice((0.3, 1.0, 2.5))
+        self._word = self._incarnation = b""  # of the machine that joins
 
     def start(self) -> None:
         super().start()
-        self.world.after(self.chance.random() * 3.0, self._tick)
+        self.world.after(self.chance.random() * 2.0, self._tick)
+        self._look()
+
+    def _look(self) -> None:
+        """Machines are switched on and off as they are recorded."""
+        self.world.after(LOOK_S, self._look)
+        cluster, view = self._cluster, self._cluster.recorded()
+        for node, record in view.nodes.items():
+            if node not in cluster.computers:
+                cluster.join(node, record.incarnation)
+                self._word = b""
+        for node in cluster.members:
+            if node <= view.highest and node not in view.nodes:
+                cluster.retire(node)
+        self.context.nodes = cluster.members
 
     def _tick(self) -> None:
-        if self.world.now > self._until and self._spread and self._leaving is None:
-            return
-        self.world.after(self._pace_s * (0.5 + self.chance.random()), self._tick)
-        if not self._spread:
-            self.ask(SetReplicas(REPLICAS, TIMEOUT_MS), b"", self._told_replicas)
-        elif self._leaving is not None:
-            self.ask(DrainNode(self._leaving, stay=True, timeout_ms=TIMEOUT_MS), b"", self._told_back)
-        else:
-            node = self.chance.choice(self.context.nodes)
-            self.ask(DrainNode(node, timeout_ms=TIMEOUT_MS), b"", lambda reply, _: self._told_away(node, reply))
+        if self.world.now <= self._until:
+            self.world.after(self._pace_s * (0.5 + self.chance.random()), self._tick)
+            self._decide()
 
-    def _told_replicas(self, reply: WireMessage | None, _: bytes) -> None:
-        self._spread = _done(reply)
+    def _decide(self) -> None:
+        cluster, view, chance = self._cluster, self._cluster.recorded(), self.chance
+        leaving = [node for node, record in view.nodes.items() if record.leaving]
+        dead = [node for node in cluster.members if cluster.computers[node].dead]
+        staying = [node for node in view.nodes if node not in leaving and node not in dead]
+        if not view.policy.replicas:
+            self._order(SetReplicas(REPLICAS, TIMEOUT_MS))
+        elif len(view.nodes) < NODES_MAX and (self._word or len(view.nodes) <= REPLICAS or chance.random() < 0.25):
+            self._join(NodeId(view.highest + 1))
+        elif (leaving or dead) and chance.random() < 0.5:
+            self._order(RemoveNode(chance.choice(leaving + dead), timeout_ms=TIMEOUT_MS))
+        elif leaving and chance.random() < 0.6:
+            self._order(DrainNode(chance.choice(leaving), stay=True, timeout_ms=TIMEOUT_MS))
+        elif len(staying) > REPLICAS and not self._pending:
+            self._order(DrainNode(chance.choice(staying), timeout_ms=TIMEOUT_MS))
 
-    def _told_away(self, node: NodeId, reply: WireMessage | None) -> None:
-        if reply is None or _done(reply):
-            self._leaving = node  # or perhaps: then it is asked to stay, which changes nothing
+    def _join(self, node: NodeId) -> None:
+        if not self._word:
+            self._word, self._incarnation = self.chance.randbytes(8).hex().encode(), self.chance.randbytes(16)
+        join = JoinCluster(
+            word=self._word.decode(),
+            incarnation=self._incarnation,
+            place=address_of(node),
+            advertised=address_of(node),
+            label=f"host-{node}",
+            timeout_ms=TIMEOUT_MS,
+        )
+        invite = InviteNode(hashlib.sha256(self._word).hexdigest(), VALID_MS, timeout_ms=TIMEOUT_MS)
+        self.ask(invite, b"", lambda *_: self._order(join))
 
-    def _told_back(self, reply: WireMessage | None, _: bytes) -> None:
-        if _done(reply):
-            self._leaving = None
-
-
-def _done(reply: WireMessage | None) -> bool:
-    return isinstance(reply, NodesReply) and not reply.error
+    def _order(self, message: WireMessage) -> None:
+        self.ask(message, b"", lambda *_: None)

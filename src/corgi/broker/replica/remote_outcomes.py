@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 
 from corgi.base.errors import UNSETTLED
-from corgi.base.ids import GroupId, NodeId, Origin, origin_node
+from corgi.base.ids import GroupId, NodeId, Offset, Origin, origin_node
 from corgi.paxos.messages import Outcomes
 from corgi.state.machine import Machine
 from corgi.state.outcomes import AppendResult, Outcome
@@ -20,7 +20,7 @@ from corgi.state.outcomes import AppendResult, Outcome
 TOLD_MAX = 1_000  # outcomes in one message
 
 
-class Afar:
+class RemoteOutcomes:
     """Of one group: whose commands are under way, and what is to be told in this turn."""
 
     __slots__ = ("_told", "_waiting")
@@ -48,18 +48,20 @@ class Afar:
                 self._waiting.discard((outcome.origin, outcome.counter))
                 self._tell(outcome)
 
-    def new_leader(self) -> None:
-        """What was under way and is not applied goes out again, to another one."""
+    def forget(self) -> None:
+        """Another node leads: what was under way and is not applied goes out again, to that one."""
         self._waiting.clear()
 
     def take(self, group: GroupId, machine: Machine) -> Iterator[tuple[NodeId, Outcomes]]:
         """What is to be sent now."""
         told, self._told = self._told, {}
+        meta_end = Offset(0) if machine.topics is None else machine.topics.end
         for node, outcomes in told.items():
             window = machine.windows.get(node)
             latest = Origin(0) if window is None else window.origin
+            plain = [_plain(outcome) for outcome in outcomes if outcome.origin == latest]
             for first in range(0, len(outcomes), TOLD_MAX):
-                yield node, Outcomes(group, latest, tuple(map(_plain, outcomes[first : first + TOLD_MAX])))
+                yield node, Outcomes(group, latest, tuple(plain[first : first + TOLD_MAX]), meta_end)
 
     def _tell(self, outcome: Outcome) -> None:
         self._told.setdefault(origin_node(outcome.origin), []).append(outcome)
@@ -76,5 +78,5 @@ def _plain(outcome: Outcome) -> _Plain:
 def outcomes_of(origin: Origin, told: Sequence[_Plain]) -> Iterator[Outcome]:
     """As the receiver's commands have them."""
     for counter, error, appends, timestamp_ms, detail in told:
-        results = tuple([AppendResult(code, offset) for code, offset in appends])  # type: ignore[arg-type]
+        results = tuple([AppendResult(code, Offset(offset)) for code, offset in appends])
         yield Outcome(origin, counter, error, results, timestamp_ms, detail)
