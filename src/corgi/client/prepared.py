@@ -73,18 +73,19 @@ class Prepared:
     def __init__(self, messages: PreparedMessages, id_: str, route: TopicRoute, partition: int) -> None:
         self._messages = messages
         self._route = route
+        self._group = int(route.groups[partition])
         self.id = id_
         self.partition = partition
 
     async def commit(self) -> Receipt:
         """Let it be seen. May be repeated; raises "transaction-aborted" if it was rolled back, "unknown-transaction" if
         it ended more than a minute ago. The receipt's offset is -1 if an earlier sending did it."""
-        reply = await self._messages.settle(self.id, self._route.topic, self.partition, commit=True)
+        reply = await self._messages.settle(self.id, self._route.topic, self.partition, commit=True, group=self._group)
         return Receipt(self._route.name, self.partition, reply.offset, reply.timestamp_ms)
 
     async def rollback(self) -> None:
         """Nobody sees it. May be repeated; raises "transaction-ended" if it was committed."""
-        await self._messages.settle(self.id, self._route.topic, self.partition, commit=False)
+        await self._messages.settle(self.id, self._route.topic, self.partition, commit=False, group=self._group)
 
 
 class PreparedMessages:
@@ -130,8 +131,8 @@ class PreparedMessages:
         await ask_for(self._shell, message, t.PrepareReply, group=int(route.groups[partition]), payload=(batch,))
         return Prepared(self, id_, route, partition)
 
-    async def settle(self, id_: str, topic: TopicId, partition: int, *, commit: bool) -> t.SettleReply:
-        return await ask_for(self._shell, t.Settle(id_, topic, partition, commit), t.SettleReply)
+    async def settle(self, id_: str, topic: TopicId, partition: int, *, commit: bool, group: int = 0) -> t.SettleReply:
+        return await ask_for(self._shell, t.Settle(id_, topic, partition, commit), t.SettleReply, group=group)
 
     async def transactions(self) -> list[OpenTransaction]:
         """See ``Corgi.transactions``."""

@@ -17,7 +17,7 @@ def _ms(seconds: float) -> str:
 
 def broker_told(context: KafkaContext, listener: str) -> list[Told]:
     """Every key of this node, by name, as a client of a listener is told."""
-    options, nodes = context.options, len(context.node.options.members)
+    options, nodes = context.options, context.replication()
     own = context.node.options.node
     host, port = context.brokers(listener).get(own, ("", 0))
     configured = (
@@ -29,10 +29,10 @@ def broker_told(context: KafkaContext, listener: str) -> list[Told]:
         ("num.partitions", str(options.partitions), Kind.INT, "kafka_partitions"),
     )
     always = (
-        ("default.replication.factor", str(nodes), Kind.INT, "every node holds every partition"),
+        ("default.replication.factor", str(nodes), Kind.INT, "so many nodes hold a partition"),
         ("min.insync.replicas", str(nodes // 2 + 1), Kind.INT, "every acknowledged write is on so many disks"),
-        ("offsets.topic.replication.factor", str(nodes), Kind.INT, "every node holds every partition"),
-        ("transaction.state.log.replication.factor", str(nodes), Kind.INT, "every node holds every partition"),
+        ("offsets.topic.replication.factor", str(nodes), Kind.INT, "so many nodes hold a partition"),
+        ("transaction.state.log.replication.factor", str(nodes), Kind.INT, "so many nodes hold a partition"),
         ("transaction.state.log.min.isr", str(nodes // 2 + 1), Kind.INT, "a majority"),
         ("unclean.leader.election.enable", "false", Kind.BOOLEAN, "no acknowledged record is given up"),
         ("delete.topic.enable", "true", Kind.BOOLEAN, "topics can be deleted"),

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
+from functools import cache
 from typing import TYPE_CHECKING, NamedTuple
 
 from corgi.auth.security import OPEN, Security
@@ -14,7 +15,7 @@ from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, LeaderEpoch, NodeId, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
-from corgi.broker.topics.metadata import takeover_order
+from corgi.broker.topics.metadata import META_GROUP, replicas_of
 from corgi.kafka.api import AnyApi, AnyCall
 from corgi.kafka.errors import Code
 from corgi.kafka.response_cache import ResponseCache
@@ -26,6 +27,7 @@ if TYPE_CHECKING:
 
 REQUEST_BYTES_MAX = 32 * MIB
 SURE_S = 0.1  # for so long a client is told without another look who was found to lead
+NO_LEADER = NodeId(-1)
 UUID_BYTES = 16
 _ID_BYTES = 4
 
@@ -46,7 +48,7 @@ class KafkaOptions:
 
 
 class Lead(NamedTuple):
-    """Who leads a Paxos group. The epoch is that of the newest leader's record that is applied here."""
+    """Who leads a Paxos group. The epoch is that of the newest leader's record that is known here."""
 
     leader: NodeId
     epoch: LeaderEpoch
@@ -64,7 +66,7 @@ class KafkaContext:
         # by user, listener, version and request; by version, topic, its version, operations
         self.metadata: ResponseCache[tuple[str, str, int, bytes]] = ResponseCache()
         self.topics: ResponseCache[tuple[int, TopicId, int, int]] = ResponseCache()
-        self.topic_keys = TopicKeys(len(node.options.members))
+        self._topic_keys = cache(TopicKeys)
 
     # -- the cluster ----------------------------------------------------------------------------------------------
 
@@ -94,14 +96,24 @@ class KafkaContext:
 
     def order(self, group: GroupId) -> tuple[NodeId, ...]:
         """The replicas of a Paxos group, the preferred leader first."""
-        return takeover_order(self.node.options.members, group)
+        return replicas_of(self.node.groups[group])
+
+    def replication(self, group: GroupId = META_GROUP) -> int:
+        """On how many nodes a Paxos group lies while it does not move; those of most topics are as group 0."""
+        place = self.node.meta.nodes.view.places.get(group)
+        return len(self.order(group) if place is None else place.nodes)
+
+    @property
+    def topic_keys(self) -> TopicKeys:
+        return self._topic_keys(self.replication())
 
     def lead(self, group: GroupId, alive: frozenset[NodeId]) -> Lead:
-        """Who leads, or who takes over: any replica may write, so there is always somebody to send clients to."""
-        at = self.node.groups[group]
+        """Who leads, or who takes over: any replica may write. If none seems to live, this node may be the one that
+        is cut off: it names one all the same, and NO_LEADER only of a group whose replicas it has yet to hear of."""
+        at, replicas = self.node.groups[group], self.order(group)
         leader = at.replica.leader
-        if leader not in alive:
-            leader = next((node for node in self.order(group) if node in alive), self.node.options.node)
+        if leader not in alive or leader not in replicas:
+            leader = min(replicas, key=lambda node: node not in alive, default=NO_LEADER)
         return Lead(leader, at.epoch)
 
     def when_sure(self, call: AnyCall, then: Callable[[], None]) -> None:
@@ -123,11 +135,17 @@ class KafkaContext:
         else:
             alive = self.alive()
             leaders = {self.lead(group.id, alive).leader for group in self.node.groups}
-            self.services.liveness.wait(session, leaders, sure)
+            self.services.liveness.wait(session, leaders & alive, sure)
 
     def controller(self) -> NodeId:
         """Whom administrators ask. Any node can do it; the leader of group 0 does it fastest."""
-        return self.lead(GroupId(0), self.alive()).leader
+        alive = self.alive()
+        leader = self.lead(META_GROUP, alive).leader
+        return leader if leader in alive else self.node.options.node
+
+    def lies_elsewhere(self, group: GroupId) -> bool:
+        """Whether a client has to be sent on: the Paxos group does not lie here, and one of its replicas lives."""
+        return not self.node.groups[group].held and not self.alive().isdisjoint(self.order(group))
 
     @property
     def level(self) -> Level:
@@ -147,6 +165,8 @@ class KafkaContext:
 
     def epoch_fault(self, group: GroupId, epoch: int) -> Code:
         """What a client is told that takes ``epoch`` for the present leader epoch of a Paxos group; -1: no opinion."""
+        if not self.node.groups[group].held:
+            return Code.NOT_LEADER_OR_FOLLOWER
         present = self.node.groups[group].epoch
         if epoch < 0 or epoch == present:
             return Code.NONE

@@ -191,7 +191,7 @@ def _fixed(nodes: int) -> dict[str, Fixed]:
 
 
 class TopicKeys:
-    """The keys in a cluster of so many nodes."""
+    """The keys of topics that lie on so many nodes."""
 
     def __init__(self, nodes: int) -> None:
         self._fixed = _fixed(nodes)

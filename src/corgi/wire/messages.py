@@ -168,7 +168,8 @@ class MetadataReply(WireMessage, frozen=True, array_like=True, gc=False):
     nodes: tuple[NodeInfo, ...]
     groups: tuple[GroupInfo, ...]
     topics: tuple[TopicInfo, ...]
-    memory_groups: int = 0  # the last ones of the groups
+    memory_groups: int = 0  # the last ones of the groups, further ones too: no name has its home there
+    version: int = 0  # orders what different nodes say of ``nodes``: believe the highest
 
 
 class CreateTopic(WireMessage, frozen=True, array_like=True, gc=False):
@@ -342,7 +343,8 @@ class LeaderChanged(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class TopicsChanged(WireMessage, frozen=True, array_like=True, gc=False):
-    """For watchers: these topics were created, altered or deleted; ask again."""
+    """For watchers: these topics were created, altered or deleted; ask again. `__meta` stands for the nodes and the
+    replica sets."""
 
     TYPE: ClassVar[int] = 243
     names: tuple[str, ...]

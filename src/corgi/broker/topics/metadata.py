@@ -2,7 +2,7 @@
 
 A topic that is asked for by name and not known here is looked for behind the log of group 0 before it is called
 unknown, for it may just have been created through another node. One that is known may be deleted by now: who must not
-be told of that one asks to ``confirm``.
+be told of that one asks to ``confirm``. That nodes or replica sets have changed is told as a change of `__meta`.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from corgi.base.errors import BY_NUMBER, UNKNOWN_TOPIC
-from corgi.base.ids import GroupId, NodeId, TopicId
+from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, GroupId, NodeId, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import REQUEST_PARTITIONS_MAX, check_count
@@ -33,10 +33,9 @@ CONFIRM_S = 5.0
 META_GROUP = GroupId(0)
 
 
-def takeover_order(members: tuple[NodeId, ...], group: GroupId) -> tuple[NodeId, ...]:
-    """The members in the order in which they lead a group: the preferred one, then around the ring."""
-    first = group % len(members)
-    return members[first:] + members[:first]
+def replicas_of(group: PaxosGroup) -> tuple[NodeId, ...]:
+    """On whom a group lies, in the order in which they lead it; nobody while this node has yet to hear."""
+    return tuple(filter(None, group.replica.replicas))
 
 
 class _News:
@@ -52,7 +51,17 @@ class _News:
 class MetadataQueries(Service):
     """Answers Metadata and keeps the watchers."""
 
-    __slots__ = ("_administration", "_barriers", "_host", "_leaders", "_names", "_waiting", "_watchers")
+    __slots__ = (
+        "_administration",
+        "_barriers",
+        "_host",
+        "_leaders",
+        "_names",
+        "_options",
+        "_replicas",
+        "_waiting",
+        "_watchers",
+    )
 
     def __init__(self, host: ServiceHost, administration: Administration, barriers: Barriers) -> None:
         self._host = host
@@ -62,6 +71,8 @@ class MetadataQueries(Service):
         self._waiting: dict[ClientSession, None] = {}  # watchers with news, too slow to be told
         self._leaders: dict[GroupId, None] = {}
         self._names: dict[str, None] = {}
+        self._options = host.options  # as watchers know them, …
+        self._replicas = {group.id: replicas_of(group) for group in host.groups}  # … and these
 
     def handlers(self) -> Mapping[type, Handler]:
         return {Metadata: plain(self.received)}
@@ -99,12 +110,17 @@ class MetadataQueries(Service):
 
     def leader_changed(self, group: PaxosGroup) -> None:
         self._leaders[group.id] = None
+        if self._replicas.get(group.id) != replicas_of(group):
+            self._replicas[group.id] = replicas_of(group)
+            self._names[SYSTEM_TOPIC_NAMES[META]] = None
 
     def topics_changed(self, names: Collection[str]) -> None:
         self._names.update(dict.fromkeys(names))
 
     def flush(self) -> None:
         """Tell the watchers what changed in this turn."""
+        if self._host.options is not self._options:
+            self._look_at_nodes()
         if not (self._leaders or self._names):
             return
         for client, news in list(self._watchers.items()):
@@ -114,9 +130,16 @@ class MetadataQueries(Service):
         self._leaders.clear()
         self._names.clear()
 
+    def _look_at_nodes(self) -> None:
+        """Clients of release 0.1.0 ask again only for topics that they use, so all topics are named."""
+        before, now = self._options, self._host.options
+        self._options = now
+        if (before.addresses, before.all_groups) != (now.addresses, now.all_groups):
+            self.topics_changed((*SYSTEM_TOPIC_NAMES.values(), *self._host.meta.topics.by_name))
+
     def group_info(self, group: PaxosGroup) -> GroupInfo:
         replica = group.replica
-        return GroupInfo(replica.leader, replica.ballot, takeover_order(self._host.options.members, group.id))
+        return GroupInfo(replica.leader, replica.ballot, replicas_of(group))
 
     def _tell(self, client: ClientSession, news: _News) -> None:
         if client.buffered() >= CLIENT_BUFFER_HIGH:
@@ -145,7 +168,8 @@ class MetadataQueries(Service):
                 self._nodes(),
                 tuple([self.group_info(group) for group in node.groups]),
                 tuple(topics),
-                node.options.memory_groups,
+                len(node.groups) - node.options.groups,
+                max(node.meta.end, node.meta.nodes_end),
             ),
         )
 

@@ -17,6 +17,7 @@ from collections.abc import Callable, Sequence
 
 from corgi.base.command import Buffer
 from corgi.base.errors import BY_NUMBER, CorgiError, error_from_number
+from corgi.base.ids import META, SYSTEM_TOPIC_NAMES
 from corgi.client.core.asks import Ask, Asks, Judge
 from corgi.client.core.batch import Identity
 from corgi.client.core.consumer import Consumer
@@ -220,9 +221,7 @@ class Client:
             elif isinstance(message, LeaderChanged):
                 self._leaders_told(message)
             elif isinstance(message, TopicsChanged):
-                for name in message.names:
-                    if name in self._topics_used:
-                        self.need_topic(name)
+                self._changes_told(link, message.names)
         except CorgiError:
             link.close()  # it contradicts itself: what follows on this connection is not to be trusted
 
@@ -312,15 +311,23 @@ class Client:
     def _metadata_told(self, answer: Answer, _: memoryview) -> None:
         if not isinstance(answer, MetadataReply):
             return
-        before = list(self.routing.leaders)
+        before, replicas = list(self.routing.leaders), list(self.routing.replicas)
         changed = self.routing.learn(answer)
-        for node, address in self.routing.addresses.items():
-            self._peers.know((address,), node)
+        self._peers.follow()
+        if moved := {group for group, nodes in enumerate(replicas) if nodes != self.routing.replicas[group]}:
+            self.consumer.leaders_changed(moved)
         self._leaders_moved(before)
         for name in changed:
             self._topic_changed(name, 0)
         self._peers.advance(self.clock.now())
         self._tell_ready()
+
+    def _changes_told(self, link: Link, names: Sequence[str]) -> None:
+        if SYSTEM_TOPIC_NAMES[META] in names:  # nodes or replica sets: other nodes may not know yet
+            link.request(Metadata((), False), (), self._metadata_told)
+        for name in names:
+            if name in self._topics_used:
+                self.need_topic(name)
 
     def _ask_topics(self) -> None:
         wanted = [name for name in self._topics_wanted if name not in self._topics_asked]

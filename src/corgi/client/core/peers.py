@@ -74,6 +74,14 @@ class Peers:
             if node:
                 peer.node = node
 
+    def follow(self) -> None:
+        """Dial the nodes that the cluster tells of, and the seeds; no more those that it has removed."""
+        told = self._routing.addresses
+        wanted = set(told.values())
+        self._peers = {address: peer for address, peer in self._peers.items() if peer.seed or address in wanted}
+        for node, address in told.items():
+            self.know((address,), node)
+
     def link_up(self, link: Link, hello: HelloReply, address: Address) -> bool:
         """A handshake is done; False if the link is not wanted (it is closed then)."""
         peer = self._peers.get(address)

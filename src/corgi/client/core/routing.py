@@ -66,7 +66,8 @@ class Routing:
         self.cluster = ""
         self.addresses: dict[NodeId, Address] = {}
         self.leaders: list[NodeId] = []  # per group
-        self.memory_groups = 0  # the last ones
+        self.homes = 1  # the first groups, which keep the records of names
+        self._version = 0  # of the addresses
         self.terms: list[int] = []
         self.replicas: list[tuple[NodeId, ...]] = []
         self.topics: dict[str, TopicRoute] = {}
@@ -77,9 +78,10 @@ class Routing:
     def learn(self, reply: MetadataReply) -> list[str]:
         """Take in an answer; returns the names of topics that changed or appeared."""
         self.cluster = reply.cluster
-        for node in reply.nodes:
-            self.addresses[node.node] = Address(node.host, node.port)
-        self.memory_groups = reply.memory_groups
+        if reply.version >= self._version:
+            self._version = reply.version
+            self.addresses = {node.node: Address(node.host, node.port) for node in reply.nodes}
+        self.homes = max(1, len(reply.groups) - reply.memory_groups)
         for group, info in enumerate(reply.groups):
             self._learn_group(group, info)
         return [info.name for info in reply.topics if self.learn_topic(info)]
@@ -123,7 +125,7 @@ class Routing:
 
     def home(self, name: str) -> int:
         """The Paxos group that keeps the record of a consumer group or of a transactional name."""
-        return crc32(name.encode()) % max(1, len(self.leaders) - self.memory_groups)
+        return crc32(name.encode()) % self.homes
 
     def preferred(self, group: int) -> NodeId:
         """The node that should get this group's requests now; NO_NODE if no link is up."""
@@ -141,9 +143,11 @@ class Routing:
 
         A round in a group that another node leads is two trips between nodes instead of one. So the best is who leads
         all of them, or who is near; but nobody who leads nothing at all, for he may be cut off from the others.
+        The first group keeps the record, which only its replicas read without asking.
         """
         leaders = [self.leaders[group] for group in groups if group < len(self.leaders)]
-        usable = [node for node in self.links if node in self.leaders and not self._suspects(node)]
+        holders = self.replicas[groups[0]] if groups[0] < len(self.replicas) else ()
+        usable = [node for node in holders if node in self.links and node in self.leaders and not self._suspects(node)]
         if not leaders or not usable:
             return self.preferred(groups[0])
         far_s = max(NEAR_S, max([self.answered_s.get(node, 0.0) for node in usable]) / 2)
@@ -198,5 +202,6 @@ class Routing:
             self.terms.append(info.term)
             self.replicas.append(info.replicas)
             return
-        self.replicas[group] = info.replicas
+        if info.term >= self.terms[group]:  # each ballot has one replica set
+            self.replicas[group] = info.replicas
         self.leader_changed(group, info.leader, info.term)

@@ -91,7 +91,7 @@ class OwnProducers:
     def take(self, groups: Iterable[int]) -> Identity:
         """One for a transaction in these groups."""
         routing = self._shell.core.routing
-        near = sorted(groups)
+        near = sorted(group for group in groups if group < routing.homes) or list(range(routing.homes))
         coordinator, home = routing.coordinator(near), routing.home
         for group in near:
             if free := self._free.get((coordinator, group)):

@@ -175,7 +175,7 @@ def _told(call: Call[Request], name: str, uuid: bytes, partitions: int, settings
     configs = [
         ToldConfig(told.key, told.value, told.read_only, told.source) for told in call.context.topic_keys.told(settings)
     ]
-    return Result(name, uuid, OK, None, 0, partitions, len(call.context.node.options.members), tuple(configs))
+    return Result(name, uuid, OK, None, 0, partitions, call.context.replication(), tuple(configs))
 
 
 API = Api(19, "CreateTopics", (2, 7), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

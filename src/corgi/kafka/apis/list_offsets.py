@@ -208,7 +208,10 @@ class _Look:
         if self._question.gone:
             self._question.let_go(self)
             return
-        if self.index >= self.log.count or not self.log.open:
+        if not self.log.open:
+            self._question.set(self._key, Answer(self._partition, reading_code_of(self.log.why_ended[0])))
+            return
+        if self.index >= self.log.count:
             self._question.set(self._key, Answer(self._partition, Code.NONE))
             return
         value = self._question.read(self)

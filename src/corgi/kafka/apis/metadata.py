@@ -56,7 +56,7 @@ class Request(Body, frozen=True):
 def stamp_of(context: KafkaContext) -> tuple[int, object]:
     """Changes whenever an answer may; its second part whenever that of a topic may which has not changed itself."""
     alive = context.alive()
-    leads = tuple([context.lead(group.id, alive) for group in context.node.groups])
+    leads = tuple([(context.lead(group.id, alive), group.replica.replicas) for group in context.node.groups])
     return context.services.places.topics.end, (alive, leads)
 
 
@@ -254,6 +254,8 @@ class _Answer:
         return bytes(out)
 
     def _encode(self, code: int, name: str | None, uuid: bytes, info: TopicInfo | None, operations: int) -> bytes:
+        if len(self._parts) < len(self._context.node.groups):  # some were made between two steps
+            self._parts = _group_parts(self._context, self._version, self._compact)
         version, compact, parts = self._version, self._compact, self._parts
         groups = () if info is None else info.groups
         out = bytearray(_INT16.pack(code))

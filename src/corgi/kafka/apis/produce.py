@@ -183,7 +183,10 @@ def handle(call: Call[Request]) -> None:
             error = not_here or (Code.UNKNOWN_TOPIC_OR_PARTITION if topic is None else _fault(batch, version))
             if not_in_transaction and not error and batch is not None:
                 error = not_in_transaction if parse_header(batch).attributes & ATTRIBUTE_TRANSACTIONAL else error
-            result = _Result(partition, GroupId(0) if topic is None else topic.group_of(partition), error)
+            group = GroupId(0) if topic is None else topic.group_of(partition)
+            if not error and not call.quiet and context.lies_elsewhere(group):
+                error = Code.NOT_LEADER_OR_FOLLOWER  # else the client would go on taking the detour
+            result = _Result(partition, group, error)
             results.append(result)
             if not error and topic is not None and batch is not None:
                 batches.append(_Batch(topic.topic, partition, batch, result))
