@@ -15,7 +15,7 @@ from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.share_offsets import ShareOffsets
 from corgi.broker.consumers.terms import Terms
 from corgi.broker.delays.release import Release
-from corgi.broker.delays.requests import TIMERS, DelayRequests
+from corgi.broker.delays.requests import TIMER, TIMERS, DelayRequests
 from corgi.broker.messages.fetch import Fetches
 from corgi.broker.messages.forgetting import Forgetting
 from corgi.broker.messages.produce import Produces
@@ -38,7 +38,7 @@ from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.delivering import Delivering
 from corgi.broker.service.new_producers import LOG_TIME, NewProducers
 from corgi.broker.service.places import Places
-from corgi.broker.service.producer_names import NameNotes
+from corgi.broker.service.producer_names import PRODUCER_NAME, NameNotes
 from corgi.broker.service.questions import Questions
 from corgi.broker.service.service import Service
 from corgi.broker.topics.administration import OPENED, Administration
@@ -56,18 +56,27 @@ if TYPE_CHECKING:
 
 
 # What nodes ask each other.
-KINDS: tuple[Kind[Any, Any], ...] = (*consumers.KINDS, *transactions.KINDS, PLACES, LOG_TIME, TIMERS, OPENED)
+KINDS: tuple[Kind[Any, Any], ...] = (
+    *consumers.KINDS,
+    *transactions.KINDS,
+    PLACES,
+    LOG_TIME,
+    PRODUCER_NAME,
+    TIMER,
+    TIMERS,
+    OPENED,
+)
 
 
 class Services:
     """By name, for each other and for the protocols; ``registered`` are all."""
 
     def __init__(self, node: Node) -> None:
-        self.producer_names = NameNotes(node)
         self.places = Places(node)
         self.barriers = Barriers(node)
         self.answers = Answers(node, node.send, KINDS)
         self.questions = Questions(node, node.send, self.answers)
+        self.producer_names = NameNotes(node, self.questions)
         producers = NewProducers(node, self.questions)
         self.administration = Administration(
             node, self.questions, node.options.memory_groups, lambda: node.levels.noted
@@ -86,7 +95,7 @@ class Services:
         self.administration.when_opened = self.coordinator.topics_changed
         self.classic = ClassicGroups(node, self.terms)
         self.classic_commits = ClassicCommits(node, self.places, self.questions, self.classic)
-        self.share_groups = ShareGroups(node, self.places, self.terms, self.classic)
+        self.share_groups = ShareGroups(node, self.places, self.questions, self.terms, self.classic)
         self.consumer_members = ConsumerMembers(node, self.terms, self.classic, self.share_groups)
         self.share_offsets = ShareOffsets(node, self.places, self.questions, self.share_groups)
         self.groups = GroupRequests(
@@ -105,7 +114,7 @@ class Services:
         self.limits = Limits(node, self.places, self.leading, letters, node.timekeeper.settled_ms)
         self.hot_queues = HotQueues(node, self.leading, lookup)
         self.queues = Queues(node, self.places, self.leading)
-        self.shares = Shares(node, self.leading, self.share_groups.settings, letters)
+        self.shares = Shares(node, self.leading, self.share_groups.settings, self.share_groups.learn, letters)
         offsets = OffsetQueries(node, self.places, self.questions)
         self.movers = Movers(node, node.replica_sets.change, node.linked, node.room.is_full)
         self.registered: tuple[Service, ...] = (

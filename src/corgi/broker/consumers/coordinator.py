@@ -32,7 +32,7 @@ from corgi.broker.consumers.questions import (
 )
 from corgi.broker.consumers.records import StoredGroup, decode_record, encode_record
 from corgi.broker.consumers.terms import SUBMIT_TIMEOUT_S, Records, Term, Terms
-from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.questions import Questions, Told
 from corgi.broker.service.service import Service
 from corgi.state.commands import Owner
@@ -411,7 +411,7 @@ class Coordinator(Service):
         for topic in sorted(key[0]):
             for partition in range(topics.by_id[topic].partitions):
                 place, number = (topic, partition), topics.group_of(topic, partition)
-                here = place in self._host.groups[number].machine.partitions
+                here = log_in(self._host.groups[number], *place) is not None
                 (known if here else asked.setdefault(number, [])).append(place)
 
         def told(found: Told[Partitions]) -> None:

@@ -106,6 +106,14 @@ class Partitions(msgspec.Struct, frozen=True, array_like=True, gc=False):
     partitions: tuple[Partition, ...]
 
 
+class ShareRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """What was set for a share group, by Kafka's names; None: it is a group of another kind."""
+
+    name: str
+    version: int
+    settings: dict[str, str] | None
+
+
 class GroupPlaces:
     """Where a consumer group has done something: its cursors, and what it has settled one by one."""
 
@@ -199,6 +207,16 @@ def _open(group: PaxosGroup, asked: Partitions) -> Iterator[Partitions]:
         yield Partitions(tuple([one for one in asked.partitions[first : first + PARTITIONS_PER_ROW] if one in logs]))
 
 
+def _shares(group: PaxosGroup, names: list[str]) -> Iterator[ShareRecord | None]:
+    for name in names:
+        kept = group.machine.consumer_groups.by_name.get(name)
+        if kept is None:
+            yield None
+            continue
+        stored = decode_record(kept.body)
+        yield ShareRecord(name, kept.version, dict(stored.settings) if isinstance(stored, StoredShare) else None)
+
+
 def _recorded(body: bytes) -> Recorded:
     stored = decode_record(body)
     if isinstance(stored, StoredClassic):
@@ -215,4 +233,5 @@ SETTLED = Kind(2, str, SettledIn, _settled)
 NAMES = Kind(3, NamesOf, Named, _names)
 HELD = Kind(5, NamesOf, Held, _held)
 OPEN = Kind(11, Partitions, Partitions, _open)
-KINDS = (CURSORS, SETTLED, NAMES, HELD, OPEN)
+SHARES = Kind(15, list[str], ShareRecord, _shares)
+KINDS = (CURSORS, SETTLED, NAMES, HELD, OPEN, SHARES)

@@ -8,6 +8,7 @@ nobody, and members join it anew while they go on fetching.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from math import inf
 from typing import NamedTuple
 
 from corgi.base.command import CommandKind, encode_data
@@ -15,10 +16,13 @@ from corgi.base.errors import BY_CODE, OK, CorgiError
 from corgi.base.ids import GROUPS, GroupId, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.classic.groups import ClassicGroups
-from corgi.broker.consumers.records import StoredShare, decode_record, encode_record, kept_in
+from corgi.broker.consumers.questions import SHARES, ShareRecord
+from corgi.broker.consumers.records import StoredShare, encode_record, kept_in
 from corgi.broker.consumers.terms import SUBMIT_TIMEOUT_S, Term, Terms
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.places import Places
+from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.recent import Recent
 from corgi.broker.service.service import Service
 from corgi.broker.service.share_settings import ShareSettings, check_setting, settings_of
 from corgi.state.commands import guard_group_at
@@ -32,10 +36,12 @@ GROUPS_MAX = 10_000  # with members, at one node
 TOPICS_MAX = 1_000
 NAME_MAX = 249
 LOOK_S = 1.0
+SETTINGS_S = 1.0  # after which they are asked for again, where their Paxos group lies elsewhere
 DEFAULTS = ShareSettings()
 INVALID_ARGUMENT = BY_CODE["invalid-argument"].number
 INCONSISTENT_PROTOCOL = BY_CODE["inconsistent-protocol"].number
 
+Stored = Mapping[str, Mapping[str, str]]  # by group, and by Kafka's names
 Assignment = tuple[tuple[TopicId, int], ...]  # topic, number of its partitions
 
 
@@ -83,11 +89,15 @@ class ShareGroup:
 class ShareGroups(Service):
     """See the module."""
 
-    def __init__(self, host: ServiceHost, places: Places, terms: Terms, classic: ClassicGroups) -> None:
+    def __init__(
+        self, host: ServiceHost, places: Places, questions: Questions, terms: Terms, classic: ClassicGroups
+    ) -> None:
         self._host = host
         self._places = places
         self._classic = classic
-        self._settings: dict[str, tuple[int, ShareSettings]] = {}  # by group, and of which version
+        self._questions = questions
+        self._settings: Recent[str, tuple[int, ShareSettings]] = Recent(host.clock, inf)  # and of which version
+        self._asked: Recent[str, bool] = Recent(host.clock, SETTINGS_S)
         self._groups: dict[str, ShareGroup] = {}
         self._look_at = 0.0
         terms.when_ended.append(self._ended)
@@ -101,23 +111,48 @@ class ShareGroups(Service):
         self._classic.at(client, name, go, lambda error: done(Heard(error)))
 
     def settings(self, name: str) -> ShareSettings:
-        """What is set for a group, as far as this node knows."""
-        kept = self._host.groups[self.home(name)].machine.consumer_groups.by_name.get(name)
-        if kept is None:
-            return DEFAULTS
-        version, settings = self._settings.get(name, (-1, DEFAULTS))
-        if version != kept.version:
-            if len(self._settings) >= GROUPS_MAX:
-                self._settings.clear()
-            settings = settings_of(self.stored(name))
-            self._settings[name] = kept.version, settings
-        return settings
+        """What is set for a group, as far as this node knows; ``learn`` comes first."""
+        home = self._host.groups[self.home(name)]
+        known = self._settings.get(name)
+        if not home.held:
+            if not self._asked.get(name):
+                self.learn(name, lambda _: None)
+        elif known is None or known[0] != home.machine.consumer_groups.version(name):
+            return self._keep(name, next(iter(SHARES.rows(home, [name]))))
+        return DEFAULTS if known is None else known[1]
 
-    def stored(self, name: str) -> Mapping[str, str]:
-        """What was set, by Kafka's names."""
-        kept = self._host.groups[self.home(name)].machine.consumer_groups.by_name.get(name)
-        stored = None if kept is None else decode_record(kept.body)
-        return stored.settings if isinstance(stored, StoredShare) else {}
+    def learn(self, name: str, then: Callable[[int], None]) -> None:
+        """Call ``then`` when ``settings`` can tell of this group, or with the error number of why it cannot."""
+        if self._host.groups[self.home(name)].held:
+            self.settings(name)  # kept, in case the Paxos group moves
+            then(OK)
+            return
+
+        def told(error: int, record: ShareRecord | None) -> None:
+            if not error:
+                self._keep(name, record)
+            then(error)
+
+        self._asked.put(name, True)
+        self._questions.ask_one(SHARES, self.home(name), [name], SUBMIT_TIMEOUT_S, told, current=False)
+
+    def _keep(self, name: str, record: ShareRecord | None) -> ShareSettings:
+        known = (ABSENT, DEFAULTS) if record is None else (record.version, settings_of(record.settings or {}))
+        self._settings.put(name, known)
+        return known[1]
+
+    def ask_stored(
+        self, client: ClientSession | None, names: Iterable[str], then: Callable[[int, Stored], None]
+    ) -> None:
+        """Tell an error number or 0, and what was set for these groups. Raises CorgiError "overloaded"."""
+        asked: dict[GroupId, list[str]] = {}
+        for name in names:
+            asked.setdefault(self.home(name), []).append(name)
+
+        def told(found: Told[ShareRecord]) -> None:
+            then(found.error, {one.name: one.settings for one in found.all() if one.settings})
+
+        self._questions.ask(client, SHARES, asked, SUBMIT_TIMEOUT_S, told)
 
     def configure(self, name: str, changes: Mapping[str, str | None], done: Callable[[int, str], None]) -> None:
         """Set these, on any node; None sets back to the default. ``done`` hears an error number and what was wrong."""
@@ -126,19 +161,19 @@ class ShareGroups(Service):
             return
         home = self.home(name)
 
-        def current(outcome: Outcome) -> None:
-            if outcome.error:
-                done(outcome.error, outcome.detail)
+        def current(error: int, kept: ShareRecord | None) -> None:
+            if error:
+                done(error, "")
                 return
-            kept = self._host.groups[home].machine.consumer_groups.by_name.get(name)
-            if kept is not None and not isinstance(decode_record(kept.body), StoredShare):
+            before = {} if kept is None else kept.settings
+            if before is None:
                 done(INCONSISTENT_PROTOCOL, f"{name!r} is no share group")
                 return
-            settings = {**self.stored(name), **changes}
+            settings = {**before, **changes}
             try:
                 stored = {key: check_setting(key, value) for key, value in settings.items() if value is not None}
-            except CorgiError as error:
-                done(error.kind.number, error.message)
+            except CorgiError as refused:
+                done(refused.kind.number, refused.message)
                 return
             batch = encode_group(name, encode_record(StoredShare(stored)), self._host.wall_ms())
             guard = guard_group_at(name, ABSENT if kept is None else kept.version)
@@ -148,7 +183,7 @@ class ShareGroups(Service):
         def written(outcome: Outcome) -> None:
             done(outcome.error, outcome.detail)
 
-        self._host.submit(home, CommandKind.BARRIER, b"", current, timeout_s=SUBMIT_TIMEOUT_S)
+        self._questions.ask_one(SHARES, home, [name], SUBMIT_TIMEOUT_S, current)
 
     def home(self, name: str) -> GroupId:
         """The Paxos group that keeps what is set."""

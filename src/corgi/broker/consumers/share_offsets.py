@@ -68,12 +68,15 @@ class ShareOffsets:
 
     def ask_known(self, name: str, then: Callable[[bool], None]) -> None:
         """Tell its coordinator whether there is such a group, perhaps without members."""
-        if self._groups.find(name) is not None or self._groups.stored(name):
+        if self._groups.find(name) is not None:
             then(True)
             return
 
         def told(found: Told[SettledIn]) -> None:
-            then(any(True for _ in found.all()))
+            if any(True for _ in found.all()):
+                then(True)
+            else:
+                self._groups.ask_stored(None, (name,), lambda _, stored: then(bool(stored)))
 
         everywhere = dict.fromkeys(self._questions.everywhere(), name)
         self._questions.ask(None, SETTLED, everywhere, CONFIRM_S, told, current=False)
@@ -83,7 +86,7 @@ class ShareOffsets:
         partition."""
         if self._groups.find(name) is not None:
             raise CorgiError("group-not-empty", f"the share group {name!r} has members")
-        number, _ = self._places.to_read(topic, partition)
+        number = self._places.group_to_read(topic, partition)
         key = SettledKey(name, topic, partition)
 
         def forgotten(outcome: Outcome) -> None:

@@ -206,6 +206,8 @@ class Terms(Service):
         def told(found: Told[Held]) -> None:
             if found.errors:
                 self._end(term)
+            elif len(self._host.options.durable) > len(durable):  # this node had yet to hear of some
+                self._begin(term)
             else:
                 self._begin_in_memory(term, found)
 

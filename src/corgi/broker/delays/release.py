@@ -236,5 +236,5 @@ class Release(Service):
         return {"timers_released": float(self._released)}
 
     def gauges(self) -> dict[str, float]:
-        pending = sum(len(group.machine.timers.by_id) for group in self._host.groups)
+        pending = sum(len(group.machine.timers.by_id) for group in self._host.groups if group.held)
         return {"timers": float(pending), "timers_late_max_ms": float(self._late_ms)}

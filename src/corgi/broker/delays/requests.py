@@ -68,8 +68,7 @@ class DelayRequests(Service):
             raise CorgiError("invalid-argument", "a batch that is published later names no producer or transaction")
         place = self._places.to_write(message.topic, message.partition)
         check_writable(place, payload, later=True)
-        machine = self._host.groups[place.group].machine
-        if machine.level < levels.DELAYS:
+        if self._host.groups[place.group].level < levels.DELAYS:
             if self._rising_to() >= levels.DELAYS:
                 raise CorgiError("unsettled", "the cluster is rising to the feature level that this needs")
             text = "messages can be published later when the cluster is upgraded"
@@ -78,11 +77,14 @@ class DelayRequests(Service):
         due_ms = message.due_ms if message.due_ms >= 0 else now_ms + message.delay_ms
 
         def applied(error: int, detail: str) -> None:
-            told_ms = due_ms
             if error == UNSETTLED:  # an earlier sending of it was stored, and perhaps is published by now
-                known = machine.timers.by_id.get(message.id)
-                error, told_ms = OK, due_ms if known is None else known.due_ms
-            _reply(client, correlation, d.PublishLaterReply(error, detail or _meaning(error), told_ms))
+                self._questions.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), told)
+            else:
+                _reply(client, correlation, d.PublishLaterReply(error, detail or _meaning(error), due_ms))
+
+        def told(error: int, timer: TimerTold | None) -> None:
+            told_ms = due_ms if timer is None or timer.due_ms is None else timer.due_ms
+            _reply(client, correlation, d.PublishLaterReply(error, _meaning(error), told_ms))
 
         batch = encode_timer(message.id, due_ms, message.topic, message.partition, payload, now_ms)
         self._write(place.group, batch, applied, message.timeout_ms)
@@ -90,12 +92,17 @@ class DelayRequests(Service):
     def cancel(self, client: ClientSession, correlation: int, message: d.CancelTimer) -> None:
         """Raises CorgiError when nothing of it was tried."""
         place = self._places.to_write(message.topic, message.partition)
-        machine = self._host.groups[place.group].machine
 
         def applied(error: int, _detail: str) -> None:
             if error == UNSETTLED:
-                over = machine.timers.over.get(message.id)
-                error = OK if over is not None and over.cancelled else _OVER
+                self._questions.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), told)
+            else:
+                answer(error)
+
+        def told(error: int, timer: TimerTold | None) -> None:
+            answer(error or (OK if timer is not None and timer.cancelled else _OVER))
+
+        def answer(error: int) -> None:
             _reply(client, correlation, d.CancelTimerReply(error, _meaning(error)))
 
         batch = encode_over([message.id], self._host.wall_ms(), cancelled=True)
@@ -164,6 +171,20 @@ def _due_ms(one: d.TimerInfo) -> int:
     return one.due_ms
 
 
+class TimerTold(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One timer; ``due_ms`` None: it is over."""
+
+    due_ms: int | None
+    cancelled: bool
+
+
+def _timer(group: PaxosGroup, id_: bytes) -> Iterator[TimerTold]:
+    timers = group.machine.timers
+    waiting, over = timers.by_id.get(id_), timers.over.get(id_)
+    yield TimerTold(None if waiting is None else waiting.due_ms, over is not None and over.cancelled)
+
+
+TIMER = Kind(14, bytes, TimerTold, _timer)
 TIMERS = Kind(8, TimersOf, Timers, _timers)
 
 

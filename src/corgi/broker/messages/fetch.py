@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from corgi.base.command import Buffer
-from corgi.base.errors import OFFSET_OUT_OF_RANGE, CorgiError
+from corgi.base.errors import NOT_LEADER, OFFSET_OUT_OF_RANGE, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.barriers import Barriers
@@ -81,7 +81,8 @@ class Fetches(Service):
         def confirmed(errors: dict[GroupId, int]) -> None:
             for part in ahead:
                 if part.log is not None and part.offset > part.log.end:
-                    part.error = errors.get(part.group, OFFSET_OUT_OF_RANGE)
+                    held = self._host.groups[part.group].held
+                    part.error = errors.get(part.group, OFFSET_OUT_OF_RANGE if held else NOT_LEADER)
             now = self._host.clock.now()
             self._polls.start(client, parts, min(bytes_min, bytes_max), bytes_max, deadline, now, answer)
 

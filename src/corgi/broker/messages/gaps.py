@@ -6,7 +6,8 @@ the client give up. To it they are answered as "unsettled" instead, which it ret
 
 Of a producer below the mark of expired ones apply takes any sequence in a partition where it has no state: it may have
 been forgotten. So its first batch goes alone, and what the client has sent behind it is "unsettled" until there is one:
-else the second could be stored without the first, which would then be refused for good.
+else the second could be stored without the first, which would then be refused for good. A node without the
+partition knows neither mark nor state, and treats every producer so until it has seen a batch of it stored.
 """
 
 from __future__ import annotations

@@ -39,6 +39,7 @@ from corgi.broker.service.bounds import (
 from corgi.broker.service.delay_headers import Append, divide
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.places import Places, check_writable
+from corgi.broker.service.recent import Recent
 from corgi.broker.service.service import Handler, Service
 from corgi.state.commands import guard_producer_at
 from corgi.state.outcomes import AppendResult, Outcome
@@ -134,7 +135,7 @@ class _Part:
     def applied(self, outcome: Outcome) -> None:
         request = self.request
         if request.produces.gaps.first:
-            request.produces.first_ended(request, self.places)
+            request.produces.first_ended(request, self.places, outcome)
         if not request.answered:
             request.produces.take_outcome(request, self.places, outcome)
         if not self.acknowledged:
@@ -156,13 +157,15 @@ class _DividedPart(_Part):
 class Produces(Service):
     """All unfinished produce requests of a node."""
 
-    __slots__ = ("_host", "_places", "_silent", "bytes_in_flight", "counters", "gaps")
+    __slots__ = ("_host", "_known", "_places", "_silent", "bytes_in_flight", "counters", "gaps")
 
     def __init__(self, host: ServiceHost, places: Places) -> None:
         self._host = host
         self._places = places
         self._silent: dict[ClientSession, int] = {}  # bytes in flight without an answer
         self.gaps = Gaps()
+        # Producers that a partition has stored something of, and cannot have forgotten since.
+        self._known: Recent[tuple[TopicId, int, int], bool] = Recent(host.clock, host.options.producer_idle_s / 2)
         self.bytes_in_flight = 0
         self.counters = ProduceCounters()
 
@@ -210,18 +213,20 @@ class Produces(Service):
             if with_offset:
                 results[i] = (OK, offset, outcome.timestamp_ms)
 
-    def first_ended(self, request: _Request, places: list[int]) -> None:
+    def first_ended(self, request: _Request, places: list[int], outcome: Outcome, first: int = 0) -> None:
         """What was the first batch of a producer may be followed by others, whatever became of it."""
-        for i in places:
+        for k, i in enumerate(places, first):
             topic, partition, _ = request.message.batches[i]
             header = request.headers[i]
             if header is not None:
                 self.gaps.ended(topic, partition, header)
+                if outcome.appends and not outcome.appends[k].error:
+                    self._known.put((topic, partition, header.producer_id), True)
 
     def appended(self, request: _Request, outcome: Outcome, at: int) -> None:
         """The only batch of a request has its outcome, which is at this place in its command's."""
         if self.gaps.first:
-            self.first_ended(request, _FIRST)
+            self.first_ended(request, _FIRST, outcome, at)
         self.take_outcome(request, _FIRST, outcome, at)
         self.part_done(request)
 
@@ -326,11 +331,14 @@ class Produces(Service):
             header = request.headers[i] = check_batch(batch)
             place = self._places.to_write(topic, partition)
             check_writable(place, batch, placed=request.message.placed, later=True)
-            machine = self._host.groups[place.group].machine
+            group = self._host.groups[place.group]
             if place.delays is not None:
                 self._divide(request, i, (place.group, topic, partition), batch, header, place.delays())
-            if 0 <= header.producer_id < machine.producers_expired_below:
-                log = machine.partitions.get((topic, partition))
+            if not group.held:
+                if header.producer_id >= 0 and not self._known.get((topic, partition, header.producer_id)):
+                    self.gaps.begin(request.client, topic, partition, header)
+            elif 0 <= header.producer_id < group.machine.producers_expired_below:
+                log = group.machine.partitions.get((topic, partition))
                 if log is not None and header.producer_id not in log.producers:
                     self.gaps.begin(request.client, topic, partition, header)
         except CorgiError as error:

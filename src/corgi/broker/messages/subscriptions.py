@@ -113,7 +113,9 @@ class Subscriptions(Service):
 
         def confirmed(errors: dict[GroupId, int]) -> None:
             self._started(client, message.subscription)
-            if message.offset <= log.end:
+            if not self._host.groups[group].held:
+                errors = {group: NOT_LEADER}
+            elif message.offset <= log.end:
                 self._begin(client, correlation, message, group, log, starting.credit)
                 return
             error = errors.get(group, OFFSET_OUT_OF_RANGE)

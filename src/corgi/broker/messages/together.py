@@ -10,7 +10,7 @@ from corgi.base.command import Buffer, Command, CommandKind, decode_data, iter_c
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId, origin_node
 from corgi.base.ports import ClientSession
-from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.places import Places
 from corgi.broker.service.producer_names import NameNotes
 from corgi.broker.service.service import Handler, Service, plain
@@ -49,26 +49,28 @@ class Together(Service):
             if isinstance(value, CorgiError):
                 client.reply(correlation, FindTogetherReply(value.kind.number, value.message))
                 return
-            client.reply(correlation, self._found(group, entry, value))
+            if not log.open:
+                client.reply(correlation, FindTogetherReply(*log.why_ended))
+                return
+            places, node = self._found(group, entry, value)
+
+            def named(by: str) -> None:
+                if not client.closed:
+                    client.reply(correlation, FindTogetherReply(OK, "", places, node, by))
+
+            self._names.find(*_producer(value, entry.at), named)
 
         value = self._read(group, entry.slot, arrived)
         if value is not None:
             arrived(value)
 
-    def _found(self, group: GroupId, entry: Entry, value: Buffer) -> FindTogetherReply:
-        by = self._producer(value, entry.at)
+    def _found(self, group: GroupId, entry: Entry, value: Buffer) -> tuple[Found, int]:
+        """What lies in the same command, and the node that made it."""
         for command in iter_commands(value):
             here = command.body_at <= entry.at < command.body_at + len(command.body)
             if command.kind == CommandKind.DATA and here:  # or compaction has written the message anew
-                places = self._together(group, entry, command)
-                return FindTogetherReply(OK, "", places, origin_node(command.origin), by)
-        return FindTogetherReply(OK, "", (), 0, by)
-
-    def _producer(self, value: Buffer, at: int) -> str:
-        """Its name. A producer that has no transactions may raise its epoch by itself."""
-        header = parse_header(value, at)
-        epoch = header.producer_epoch if header.attributes & ATTRIBUTE_TRANSACTIONAL else 0
-        return self._names.find(header.producer_id, epoch)
+                return self._together(group, entry, command), origin_node(command.origin)
+        return (), 0
 
     def _together(self, group: GroupId, entry: Entry, command: Command) -> Found:
         appends = decode_data(command.body, command.body_at).appends
@@ -81,7 +83,7 @@ class Together(Service):
     def _place(
         self, group: GroupId, entry: Entry, topic: TopicId, partition: int, at: int
     ) -> tuple[TopicId, int, Offset, int] | None:
-        log = self._host.groups[group].machine.partitions.get((topic, partition))
+        log = log_in(self._host.groups[group], topic, partition)
         if log is None:
             return None
         for i in range(log.find_slot(entry.slot), log.count):
@@ -91,3 +93,9 @@ class Together(Service):
             if found.at == at:
                 return topic, partition, found.base_offset, found.records
         return None  # it was too old
+
+
+def _producer(value: Buffer, at: int) -> tuple[int, int]:
+    """Id and epoch under which its name was noted. One that has no transactions may raise its epoch by itself."""
+    header = parse_header(value, at)
+    return header.producer_id, header.producer_epoch if header.attributes & ATTRIBUTE_TRANSACTIONAL else 0

@@ -218,8 +218,11 @@ class Shares(Service):
         host: ServiceHost,
         leading: Leading,
         settings: Callable[[str], ShareSettings],
+        learn: Callable[[str, Callable[[int], None]], None],
         letters: DeadLetters,
     ) -> None:
+        """``learn`` calls back, with an error number or 0, when the ``settings`` of a group are known."""
+        self._learn = learn
         self._letters = letters
         self._later: list[tuple[float, Callable[[], None]]] = []  # what is tried again, and when
         self._host = host
@@ -309,7 +312,13 @@ class Shares(Service):
             part.share = session.shares[part.topic, part.partition] = share
             self._resolved(exchange)
 
-        self._leading.at(part.topic, part.partition, go, refused)
+        def learned(error: int) -> None:
+            if error:
+                refused(error, "what is set for the share group is not known")
+            else:
+                self._leading.at(part.topic, part.partition, go, refused)
+
+        self._learn(session.group, learned)
 
     def _leave(self, share: Share) -> None:
         """It wants nothing more of this partition, and others get what it has not answered for: that was no try."""

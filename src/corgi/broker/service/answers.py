@@ -4,7 +4,7 @@ A ``Kind`` of question reads the state of a group and answers in rows. What has 
 in the group's log: what is applied here when that is contains all that was acknowledged anywhere before the question
 came, whoever leads by then. Questions of one turn share a barrier.
 
-Invariant: a question changes nothing.
+Invariant: a question changes nothing, and is answered only from a group that lay here all the while.
 """
 
 from __future__ import annotations
@@ -144,23 +144,29 @@ class Answers:
     def _read(
         self, kind: Kind[Q, R], group: GroupId, question: Q, take: Callable[[R], bool], done: Callable[[int], None]
     ) -> Iterator[None]:
-        for work, row in enumerate(kind.rows(self._host.groups[group], question), start=1):
+        read = self._host.groups[group]
+        for work, row in enumerate(kind.rows(read, question) if read.held else (), start=1):
             if row is not None and not take(row):
                 break
             if not work % STEP:
                 yield
-        done(OK)
+                if not read.held:
+                    break
+        done(OK if read.held else NOT_LEADER)
 
     # -- other nodes --------------------------------------------------------------------------------------------------
 
     def on_question(self, sender: NodeId, message: Question, payload: memoryview) -> None:
-        """Another node takes this one for the leader of a group. Raises CorgiError "malformed-frame"."""
+        """Another node takes this one for the leader of a group, or has neither a leader nor a copy to ask.
+
+        Raises CorgiError "malformed-frame"."""
         kind = self._kinds.get(message.kind)
-        replica = self._host.groups[message.group].replica
+        group = self._host.groups[message.group]
+        replica = group.replica
         error = OK
         if kind is None:
             error = UNSUPPORTED
-        elif not replica.leading:
+        elif not group.held or (not replica.leading and sender in replica.replicas):
             error = NOT_LEADER
         elif self._telling[sender] >= TOLD_MAX:
             error = OVERLOADED

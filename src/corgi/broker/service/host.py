@@ -12,6 +12,7 @@ from corgi.base.ports import Clock, Random
 from corgi.broker.options import NodeOptions
 from corgi.broker.service.steps import Steps
 from corgi.state.catalog import Catalog
+from corgi.state.index import PartitionLog
 from corgi.state.machine import Machine
 from corgi.state.outcomes import Outcome
 
@@ -132,3 +133,8 @@ class ServiceHost(Protocol):
     def count(self, name: str, by: int = 1) -> None: ...
 
     def note(self, name: str, group: GroupId, detail: str = "") -> None: ...
+
+
+def log_in(group: PaxosGroup, topic: TopicId, partition: int) -> PartitionLog | None:
+    """The applied log of a partition, if its group lies on this node and has opened it."""
+    return group.machine.partitions.get((topic, partition)) if group.held else None

@@ -16,7 +16,7 @@ from corgi.base.ids import FIRST_USER_TOPIC, GroupId, TopicId
 from corgi.base.murmur2 import KeyedPartitions
 from corgi.base.records import iter_batch, read_batch
 from corgi.broker.service.delay_headers import check_undelayed
-from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.service import Service
 from corgi.state.index import PartitionLog
 from corgi.state.settings import batch_bytes_max, compacted, has_delays, has_queues
@@ -73,7 +73,7 @@ class Places(Service):
         group = self.group_to_read(topic, partition)
         if not self._host.groups[group].held:
             raise CorgiError("not-leader", f"partition {partition} of topic {topic} does not lie on this node")
-        log = self._host.groups[group].machine.partitions.get((topic, partition))
+        log = log_in(self._host.groups[group], topic, partition)
         if log is None or not log.open:
             raise CorgiError("partition-not-open", f"partition {partition} of topic {topic} is not open on this node")
         return group, log
@@ -90,7 +90,7 @@ class Places(Service):
             return self._ahead_of_meta(topic, partition)
         group = found.group_of(partition)
         if not 0 <= partition < found.partitions:
-            log = self._host.groups[group].machine.partitions.get((topic, partition))
+            log = log_in(self._host.groups[group], topic, partition)
             if log is None:
                 raise CorgiError(
                     "unknown-partition", f"{found.name} has partitions 0 to {found.partitions - 1}, not {partition}"
@@ -109,7 +109,7 @@ class Places(Service):
         if topics.deleted(topic):
             raise CorgiError("unknown-topic", f"the topic with the id {topic} was deleted")
         for group in self._host.groups:
-            log = group.machine.partitions.get((topic, partition))
+            log = log_in(group, topic, partition)
             if log is not None:
                 return Place(group.id, log.batch_bytes_max, compacted(log.config))
         if topic >= FIRST_USER_TOPIC + topics.end + IDS_AHEAD_MAX:

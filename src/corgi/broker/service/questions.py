@@ -3,7 +3,7 @@
 A group that this node leads is asked here, without the wire, and in the same way: behind a barrier in its log. So is
 one without a leader that can be reached, which has somebody take over, and one whose leader runs a release that does
 not know questions. Otherwise the question follows the leader, and is asked again when the leader changes, its link
-breaks or nothing of an answer comes.
+breaks or nothing of an answer comes. Where the group does not lie here, one of its replicas reads in this node's place.
 
 As a story: (1) node 1 asks node 2, which led a moment ago; (2) node 2 says that node 3 leads, as far as it knows; (3)
 node 3 has yet to hear that it won, and refuses; (4) node 1 puts a barrier into the group's log, which finds the leader
@@ -43,6 +43,7 @@ COUNT_BITS = 16  # of a question's number; the others tell the life of its node
 LOOK_S = 0.050  # how late it is noticed that a question leads nowhere
 AGAIN_S = 0.250  # until it is sent again; each time twice as long
 AGAIN_MAX_S = 4.0
+NOBODY_S = 0.5  # for which what need not be current waits for somebody to ask
 REFUSALS_MAX = 2  # by nodes that do not lead, one after the other
 META = GroupId(0)
 
@@ -208,6 +209,23 @@ class Questions(Service):
         for group, question in asked.items():
             self._begin(_Sent(asking, kind, group, question, deadline, current=current))
 
+    def ask_one(
+        self,
+        kind: Kind[Q, R],
+        group: GroupId,
+        question: Q,
+        timeout_s: float,
+        done: Callable[[int, R | None], None],
+        *,
+        current: bool = True,
+    ) -> None:
+        """Ask one group for one row; ``done`` hears an error number or 0, and the row if there is one."""
+
+        def told(found: Told[R]) -> None:
+            done(found.error, next(iter(found.all()), None))
+
+        self.ask(None, kind, {group: question}, timeout_s, told, current=current)
+
     def ask_all(
         self,
         client: ClientSession | None,
@@ -222,7 +240,7 @@ class Questions(Service):
         until = host.clock.now() + timeout_s
 
         def told(found: Told[R]) -> None:
-            used = memory_in_use(host)  # known for certain only now
+            used = [group for group in self.everywhere() if group not in durable]  # known for certain only now
             if found.errors or not used:
                 done(found)
                 return
@@ -271,7 +289,12 @@ class Questions(Service):
         """The other node that can be asked; 0: none, so this one reads what it has."""
         replica = self._host.groups[group].replica
         leader = replica.route()
-        return leader if leader in self._able and leader == replica.leader else NodeId(0)
+        if leader in self._able and leader == replica.leader:
+            return leader
+        if self._host.groups[group].held:
+            return NodeId(0)
+        others = sorted(replica.replicas, key=lambda node: node == replica.leader)  # that one may be silent
+        return next((node for node in others if node in self._able), NodeId(0))
 
     def _read(self, one: _Sent) -> None:
         """Have this node answer, if it holds the group; else somebody has to lead it first."""
@@ -293,12 +316,16 @@ class Questions(Service):
         now = self._host.clock.now()
         self._number += 1
         one.sent(NodeId(0), self._number, now)
+        if not one.current:
+            one.deadline = min(one.deadline, now + NOBODY_S)
         self._look_at = min(self._look_at, now + LOOK_S) if self._sent else now + LOOK_S
         self._sent[one.number] = one
 
-    @staticmethod
-    def _was_read(one: _Sent, rows: list[object], error: int) -> None:
-        one.asking.answered(one.group, error, rows)
+    def _was_read(self, one: _Sent, rows: list[object], error: int) -> None:
+        if error == NOT_LEADER and not self._host.groups[one.group].held:  # it has moved meanwhile
+            self._again(one)
+        else:
+            one.asking.answered(one.group, error, rows)
 
     def _send_to(self, peer: NodeId, one: _Sent) -> None:
         if len(self._sent) >= SENT_MAX:
@@ -355,7 +382,7 @@ class Questions(Service):
         for one in list(self._sent.values()):
             if one.asking.over:
                 del self._sent[one.number]
-            elif now >= one.deadline and one.current:
+            elif now >= one.deadline and (one.current or not self._host.groups[one.group].held):
                 del self._sent[one.number]
                 lost = self._host.groups[one.group].replica.route() == 0
                 one.asking.answered(one.group, NO_QUORUM if lost else TIMEOUT, [])

@@ -45,7 +45,7 @@ TIMEOUT_S_MAX = 600.0
 ROUNDS_MAX = 8  # how often a change is tried again because the topic changed meanwhile
 ANCHOR_MAX = 2**31 - 1
 MEMORY_PATIENCE_S = 5.0
-ASK_AGAIN_S = 0.05  # what other nodes have of a topic
+ASK_AGAIN_S = 0.02  # what other nodes have of a topic
 ASKED_S = 1.0  # … and for so long each time
 RISING_LOOK_S = 0.05  # how often it is seen whether the cluster has risen
 
@@ -65,7 +65,8 @@ class Opened(NamedTuple):
 
 
 def _opened(group: PaxosGroup, topic: TopicId) -> list[Opened]:
-    return [Opened(one, log.version) for (its, one), log in group.machine.partitions.items() if its == topic]
+    machine = group.machine
+    return [Opened(one, machine.partitions[topic, one].version) for one in machine.held.get(topic, ())]
 
 
 OPENED = Kind(12, TopicId, Opened, _opened)
@@ -96,7 +97,7 @@ class _Waiting:
         self.request = request
         self.topic = topic
         self.version = version
-        self.left = {group: list(topic.partitions_in(GroupId(group))) for group in range(groups)}
+        self.left = {group: some for group in range(groups) if (some := list(topic.partitions_in(GroupId(group))))}
 
     def look(self, group: PaxosGroup) -> bool:
         """Strike out what is as wanted in ``group``; True when nothing is left in any group."""
@@ -424,17 +425,18 @@ class Administration(Service):
 
     def _wait(self, waiting: _Waiting) -> None:
         self._waiting.setdefault(waiting.topic.topic, []).append(waiting)
-        for group in self._host.groups:
-            if waiting.look(group):
-                self._finish(waiting, errors.OK, "")
-                return
         self._ask(waiting)
 
     def _ask(self, waiting: _Waiting) -> None:
-        """What has become of the topic in groups that do not lie here."""
+        """Look what has become of the topic, and ask groups that do not lie here; again and again, as groups move."""
         groups, topic = self._host.groups, waiting.topic.topic
+        if waiting not in self._waiting.get(topic, ()):
+            return
+        if any(waiting.look(group) for group in groups):
+            self._finish(waiting, errors.OK, "")
+            return
         asked = [GroupId(group) for group in waiting.left if not groups[group].held]
-        if not asked or waiting not in self._waiting.get(topic, ()):
+        if not asked and not self._host.meta.nodes.view.nodes:
             return
 
         def told(found: Told[Opened]) -> None:
@@ -482,7 +484,7 @@ class Administration(Service):
             return known[1]
         groups = tuple([topic.group_of(partition) for partition in range(topic.partitions)])
         is_open = all(
-            (topic.topic, partition) in self._host.groups[group].machine.partitions or not self._host.groups[group].held
+            not self._host.groups[group].held or (topic.topic, partition) in self._host.groups[group].machine.partitions
             for partition, group in enumerate(groups)
         )
         info = TopicInfo(topic.name, topic.topic, groups, topic.config, open=is_open)

@@ -16,23 +16,25 @@ done, or open again, only behind its markers.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections import defaultdict
+from collections.abc import Callable, Iterator, Mapping
 from itertools import islice
-from zlib import crc32
 
 import msgspec
 
-from corgi.base.command import CommandKind, encode_data
+from corgi.base.command import CommandKind
 from corgi.base.errors import BY_CODE, OK, UNSETTLED
-from corgi.base.ids import TRANSACTIONS, GroupId
+from corgi.base.ids import GroupId
 from corgi.base.limits import TRANSACTION_IDLE_S
+from corgi.base.ports import ClientSession
 from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.questions import Questions
+from corgi.broker.service.questions import Questions, Told
 from corgi.broker.transactions.decided import NEXT, Decided, Phase, decode, done, encode, key_of
 from corgi.broker.transactions.in_doubt import InDoubt
-from corgi.state.commands import guard_record_at
-from corgi.state.transaction_records import TRANSACTION, StoredRecord, encode_record
+from corgi.broker.transactions.questions import DECIDED, Named, Names
+from corgi.broker.transactions.records import Records, Then
+from corgi.state.transaction_records import TRANSACTION, StoredRecord
 from corgi.state.transaction_rules import EPOCH_MAX, encode_marker
 
 LOOK_S = 0.25  # how often a leader looks for what is late
@@ -42,18 +44,18 @@ SUBMIT_TIMEOUT_S = 5.0
 IDLE_MS = int(TRANSACTION_IDLE_S * 1000)  # names that did nothing for so long are forgotten
 EXPIRE_PER_LOOK = 200
 
-Then = Callable[[int, str], None]  # error number, 0: done; what it says
-
 
 _replace = msgspec.structs.replace
 
 
 class Decisions:
-    """The records of all groups as this node has applied them. ``live``: by name, those that are not done."""
+    """``live``: by name, the records that are not done, of the groups that lie here."""
 
     def __init__(self, host: ServiceHost, questions: Questions) -> None:
         self._host = host
-        self.live: dict[GroupId, dict[bytes, Decided]] = {group.id: {} for group in host.groups}
+        self.live: dict[GroupId, dict[bytes, Decided]] = defaultdict(dict)
+        self.records = Records(host, questions)
+        self._questions = questions
         self._marking: dict[bytes, list[Then]] = {}
         self._marked: dict[bytes, tuple[Decided, float]] = {}  # by this host, since when; the records do not tell yet
         self._finishing: dict[bytes, list[Then]] = {}
@@ -66,32 +68,34 @@ class Decisions:
 
     def home(self, name: str) -> GroupId:
         """The Paxos group of a name's record."""
-        return GroupId(crc32(name.encode()) % self._host.options.groups)
+        return self.records.home(name)
 
     def get(self, name: str) -> Decided | None:
-        """The record of a name as applied here."""
-        found = self._host.groups[self.home(name)].machine.transaction_records.by_key.get(key_of(name))
-        return None if found is None else decode(found.body)
+        """The record of a name, as far as this node knows."""
+        body = self.records.get(name).body
+        return decode(body) if body else None
 
-    def shown(self, name: str) -> Decided | None:
-        """The same as users are told it: what is carried out is done."""
-        found = self.get(name)
-        return done(found) if found is not None and self.carried_out(name, found) else found
+    def ask_shown(
+        self,
+        client: ClientSession,
+        asked: Mapping[GroupId, Names],
+        patience_s: float,
+        then: Callable[[Told[Named]], None],
+    ) -> None:
+        """Tell records as users are shown them: what is carried out is done. Raises CorgiError "overloaded"."""
 
-    def of_groups(self, groups: Iterable[GroupId]) -> Iterator[tuple[str, Decided]]:
-        """(name, record) of all that these Paxos groups keep, as ``shown``."""
-        for group in groups:
-            for key, stored in self._host.groups[group].machine.transaction_records.by_key.items():
-                if key[:1] == TRANSACTION:
-                    name, found = key[1:].decode(), decode(stored.body)
-                    yield name, done(found) if self.carried_out(name, found) else found
+        def told(found: Told[Named]) -> None:
+            for rows in found.rows.values():
+                rows[:] = [Named(one.name, done(one.decided)) if self.carried_out(*one) else one for one in rows]
+            then(found)
+
+        self._questions.ask(client, DECIDED, asked, patience_s, told)
 
     def write(self, name: str, before: Decided | None, after: Decided, patience_s: float, then: Then) -> None:
         """Replace what was read; "unsettled" if somebody else did before, and the view tells then what."""
         group = self.home(name)
-        records = self._host.groups[group].machine.transaction_records
-        found = records.by_key.get(key_of(name))
-        if (None if found is None else decode(found.body)) != before:
+        found = self.records.get(name)
+        if (decode(found.body) if found.body else None) != before:
             self._host.later(lambda: then(UNSETTLED, "the transaction has changed meanwhile"))
             return
         stood = Phase.DONE if before is None else before.state
@@ -100,7 +104,7 @@ class Decisions:
             self._host.note("transaction-wrong", group, change)
             self._host.later(lambda: then(BY_CODE["invariant-failed"].number, change))
             return
-        self._submit(group, key_of(name), records.version(key_of(name)), encode(after), patience_s, then)
+        self.records.replace(name, found.version, encode(after), patience_s, then)
 
     def carried_out(self, name: str, found: Decided) -> bool:
         """Whether this record, which is not done, could be: its markers are applied."""
@@ -214,7 +218,8 @@ class Decisions:
             else:
                 self._idle.pop(group.id, None)
         if self._running:
-            known = {found.producer_id for live in self.live.values() for found in live.values()}
+            here = [live for number, live in self.live.items() if self._host.groups[number].held]
+            known = {found.producer_id for live in here for found in live.values()}
             for running in list(self._running):
                 group = self._host.groups[running]
                 self._in_doubt.look(group, known, now)
@@ -249,6 +254,8 @@ class Decisions:
             stored = group.machine.transaction_records.by_key[key]
             # What is staged is aborted if it is incomplete: its coordinator has as much time as if it were open.
             doubtful = decided.state == Phase.STAGED and self._in_doubt.committed(decided) is None
+            if doubtful and waited_ms:
+                self._in_doubt.learn(decided, LOOK_S, lambda: None)
             late = max(now_ms - stored.log_time_ms, waited_ms) >= (decided.life_ms if doubtful else LEFT_BEHIND_MS)
             if late and key not in self._finishing:
                 self._host.count("transactions_left_behind")
@@ -277,23 +284,9 @@ class Decisions:
         for key, stored in islice(round_, EXPIRE_PER_LOOK):
             looked += 1
             if key[:1] == TRANSACTION and now_ms - stored.log_time_ms > IDLE_MS and key not in self.live[group.id]:
-                self._submit(group.id, key, stored.version, None, SUBMIT_TIMEOUT_S, lambda error, text: None)
+                self.records.replace(key[1:].decode(), stored.version, None, SUBMIT_TIMEOUT_S, lambda error, text: None)
         if looked < EXPIRE_PER_LOOK:
             del self._idle[group.id]
-
-    def _submit(
-        self, group: GroupId, key: bytes, version: int, body: bytes | None, patience_s: float, then: Then
-    ) -> None:
-        batch = encode_record(key, body, self._host.wall_ms())
-        command = encode_data([(TRANSACTIONS, int(group), batch)], [guard_record_at(key, version)])
-        self._host.submit(
-            group,
-            CommandKind.DATA,
-            command,
-            lambda outcome: then(outcome.error, outcome.detail),
-            timeout_s=patience_s,
-            makes_room=True,
-        )
 
     def _finished(self, key: bytes, error: int, text: str) -> None:
         for then in self._finishing.pop(key, ()):

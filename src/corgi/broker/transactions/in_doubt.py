@@ -14,7 +14,8 @@ Invariant: while a record says staged, a group that has closed the transaction u
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container
+from collections.abc import Callable, Container, Iterable
+from functools import partial
 from typing import TYPE_CHECKING
 
 import msgspec
@@ -24,8 +25,10 @@ from corgi.base.errors import OK, TRANSACTION_ENDED, UNSETTLED
 from corgi.base.ids import GroupId
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.recent import Recent
 from corgi.broker.transactions.decided import Decided, Phase
-from corgi.broker.transactions.questions import FENCE, NAMES, FenceTold
+from corgi.broker.transactions.questions import FENCE, NAMES, FenceTold, Named
+from corgi.broker.transactions.records import TOLD_S, Then
 from corgi.state.outcomes import Outcome
 from corgi.state.transaction_rules import EPOCH_MAX, encode_marker
 from corgi.state.transactions import Fence
@@ -37,7 +40,6 @@ STRAY_S = 3.0  # a part without a record is looked into after this time
 SUBMIT_TIMEOUT_S = 5.0
 _replace = msgspec.structs.replace
 
-Then = Callable[[int, str], None]
 _At = tuple[int, int]  # epoch and number of a transaction
 
 
@@ -48,7 +50,8 @@ class InDoubt:
         self._host = host
         self._questions = questions
         self._decisions = decisions
-        self._told: dict[int, dict[GroupId, FenceTold]] = {}  # by producer, of staged transactions
+        self._told: Recent[int, dict[GroupId, FenceTold]] = Recent(host.clock, TOLD_S)  # by producer
+        self._names: Recent[int, str] = Recent(host.clock, TOLD_S)  # of producers whose parts were looked into
         self._asking: dict[str, list[Then]] = {}
         self._open: dict[GroupId, dict[int, tuple[_At, float]]] = {}  # by producer: which transaction, since when
 
@@ -79,15 +82,32 @@ class InDoubt:
 
     def _fence(self, group: GroupId, producer_id: int) -> Fence | FenceTold | None:
         """What is applied here of the group, or what its leader told, whichever is later."""
-        applied = self._host.groups[group].machine.transactions.fences.get(producer_id)
-        told = self._told.get(producer_id, {}).get(group)
+        here = self._host.groups[group]
+        applied = here.machine.transactions.fences.get(producer_id) if here.held else None
+        told = (self._told.get(producer_id) or {}).get(group)
         if told is None or (applied is not None and _age(applied) >= _age(told)):
             return applied
         return told
 
     def forget(self, producer_id: int) -> None:
         """No transaction of this producer is in doubt."""
-        self._told.pop(producer_id, None)
+        self._told.forget(producer_id)
+
+    def learn(self, found: Decided, patience_s: float, then: Callable[[], None]) -> None:
+        """Ask those groups of a staged transaction that lie elsewhere what they have of it; that ends nothing."""
+        elsewhere = [group for group in found.groups if not self._host.groups[group].held]
+        self._ask(elsewhere, found.producer_id, patience_s, then)
+
+    def _ask(self, groups: Iterable[GroupId], producer_id: int, patience_s: float, then: Callable[[], None]) -> None:
+        def told(fences: Told[FenceTold]) -> None:
+            known = self._told.get(producer_id) or {}
+            for group, rows in fences.rows.items():
+                for fence in rows:
+                    known[group] = max(fence, known.get(group, fence), key=_age)
+            self._told.put(producer_id, known)
+            then()
+
+        self._questions.ask(None, FENCE, dict.fromkeys(groups, producer_id), patience_s, told, current=False)
 
     def settle(self, name: str, found: Decided, patience_s: float, then: Then) -> None:
         """Find out what became of a staged transaction, and write it down if it is aborted. "unsettled": somebody else
@@ -102,11 +122,26 @@ class InDoubt:
             waiting.append(then)
             return
         self._asking[name] = [then]
-        self._host.count("transactions_in_doubt")
-        self._find_out(name, found, patience_s)
+
+        def learned() -> None:
+            if self.committed(found) is None:
+                self._find_out(name, found, patience_s)
+            else:
+                self._settled(name, OK, "")
+
+        if all(self._host.groups[group].held for group in found.groups):
+            self._find_out(name, found, patience_s)
+        else:
+            self.learn(found, patience_s, learned)
+
+    def _settled(self, name: str, error: int, text: str) -> None:
+        for call in self._asking.pop(name):
+            call(error, text)
 
     def _find_out(self, name: str, found: Decided, patience_s: float) -> None:
         """Have each group end what is incomplete, and ask what it has."""
+        self._host.count("transactions_in_doubt")
+        settled = partial(self._settled, name)
         left, failure = len(found.groups), (OK, "")
 
         def told(outcome: Outcome) -> None:
@@ -115,25 +150,15 @@ class InDoubt:
             if outcome.error not in (OK, TRANSACTION_ENDED):
                 failure = outcome.error, outcome.detail
             if not left:
-                asked = dict.fromkeys(found.groups, found.producer_id)
-                self._questions.ask(None, FENCE, asked, patience_s, known, current=False)
+                self._ask(found.groups, found.producer_id, patience_s, known)
 
-        def known(fences: Told[FenceTold]) -> None:
-            self._told[found.producer_id] = {group: rows[0] for group, rows in fences.rows.items() if rows}
+        def known() -> None:
             if self.committed(found) is not None:  # one group that never takes its part is enough
                 settled(OK, "")
             elif failure[0]:
                 settled(*failure)
             else:
-                home = self._decisions.home(name)
-                self._host.submit(home, CommandKind.BARRIER, b"", passed, timeout_s=patience_s)
-
-        def passed(outcome: Outcome) -> None:
-            settled(outcome.error, outcome.detail)
-
-        def settled(error: int, text: str) -> None:
-            for call in self._asking.pop(name):
-                call(error, text)
+                self._decisions.records.confirm(name, patience_s, settled)
 
         epoch = min(found.epoch + 1, EPOCH_MAX)
         body = encode_marker(
@@ -165,17 +190,31 @@ class InDoubt:
     def _search(self, group: PaxosGroup, producer_id: int, at: _At) -> None:
         """Find the name of a producer, which its parts do not tell, and end them."""
 
-        def told(names: Told[str]) -> None:
-            for name in names.all():
-                self._end_stray(group, name, at)
+        def named(name: str) -> None:
+            records = self._decisions.records
+            self._names.put(producer_id, name)
+            if records.held(name):
+                self._end_stray(group, name, producer_id, at)
+            else:  # mostly the record tells of it, and this node could not see that
+                records.confirm(
+                    name, SUBMIT_TIMEOUT_S, lambda error, text: self._end_stray(group, name, producer_id, at)
+                )
+
+        def told(names: Told[Named]) -> None:
+            for one in names.all():
+                named(one.name)
+
+        if known := self._names.get(producer_id):
+            named(known)
+            return
 
         homes = [home.id for home in self._host.groups[: self._host.options.groups]]
         self._questions.ask(None, NAMES, dict.fromkeys(homes, producer_id), SUBMIT_TIMEOUT_S, told, current=False)
 
-    def _end_stray(self, group: PaxosGroup, name: str, at: _At) -> None:
+    def _end_stray(self, group: PaxosGroup, name: str, producer_id: int, at: _At) -> None:
         """First the record passes this transaction: then nobody can stage it any more."""
         found = self._decisions.get(name)
-        if found is None or found.state != Phase.DONE:
+        if found is None or found.state != Phase.DONE or found.producer_id != producer_id:
             return
         self._host.count("transactions_without_record")
         epoch, number = at

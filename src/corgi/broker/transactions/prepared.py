@@ -12,7 +12,9 @@ Invariant: a prepared message is appended at most once, and only by a commit.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from functools import partial
 from itertools import islice
 
 import msgspec
@@ -26,13 +28,15 @@ from corgi.base.records import encode_batch
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.places import Places, check_writable
-from corgi.broker.transactions.questions import Undone
+from corgi.broker.service.questions import Questions, Told
+from corgi.broker.transactions.questions import RECORD, WAITING, PreparedMessage, Undone
 from corgi.state.commands import guard_record_at
 from corgi.state.outcomes import Outcome
 from corgi.state.transaction_records import ABSENT, BODY_BYTES_MAX, PREPARED, StoredRecord, encode_record
 from corgi.wire import transaction_messages as t
 
 LOOK_S = 0.25  # how often somebody is asked back, and what is settled is forgotten
+ASK_S = 1.0  # how often groups that lie elsewhere are asked what waits for those who watch here
 REMEMBERED_MS = 60_000
 FORGOTTEN_PER_LOOK = 500
 LOOKED_PER_LOOK = 1_000  # prepared messages of one group; the others have their turn at the next look
@@ -60,13 +64,16 @@ _decode = msgspec.msgpack.Decoder(Kept).decode
 
 
 class Prepared:
-    """The prepared messages of all groups as this node has applied them."""
+    """The prepared messages of all groups as this node has applied them, or as their leaders tell."""
 
-    def __init__(self, host: ServiceHost, places: Places) -> None:
+    def __init__(self, host: ServiceHost, places: Places, questions: Questions) -> None:
+        self._questions = questions
+        self._elsewhere: dict[GroupId, dict[bytes, Kept]] = {}  # what waits there, without its batch
+        self._ask_at: dict[GroupId, float] = {}
         self._host = host
         self._places = places
-        self._waiting: dict[GroupId, dict[bytes, Kept]] = {group.id: {} for group in host.groups}
-        self._settled: dict[GroupId, dict[bytes, StoredRecord]] = {group.id: {} for group in host.groups}
+        self._waiting: dict[GroupId, dict[bytes, Kept]] = defaultdict(dict)
+        self._settled: dict[GroupId, dict[bytes, StoredRecord]] = defaultdict(dict)
         self._watching: dict[str, dict[ClientSession, None]] = {}
         self._seen_at: dict[bytes, float] = {}  # since when a waiting one has been known here
         self._asked: dict[bytes, int] = {}  # rounds done
@@ -85,8 +92,7 @@ class Prepared:
         check_writable(place, payload)
         if len(payload) > BODY_BYTES_MAX - NAME_BYTES:
             raise CorgiError("record-too-large", f"a prepared batch has at most {BODY_BYTES_MAX - NAME_BYTES} bytes")
-        machine = self._host.groups[place.group].machine
-        now_ms = max(machine.log_time_ms, self._host.wall_ms())
+        now_ms = self._now_ms(self._host.groups[place.group])
         kept = Kept(
             message.producer, message.topic, message.partition, bytes(payload), message.check_ms, message.check_limit,
             now_ms,
@@ -94,11 +100,18 @@ class Prepared:
         key = PREPARED + message.id.encode()
 
         def applied(outcome: Outcome) -> None:
-            error, text = outcome.error, outcome.detail
-            if error == UNSETTLED:  # it is there already: sent before, or another of this id
-                found = machine.transaction_records.by_key.get(key)
-                same = found is not None and msgspec.structs.replace(_decode(found.body), since_ms=now_ms) == kept
-                error, text = (OK, "") if same else (_UNKNOWN, "another message was prepared under this id")
+            if outcome.error == UNSETTLED:  # it is there already: sent before, or another of this id
+                self._questions.ask_one(RECORD, place.group, key, timeout_s(message.timeout_ms), told)
+            else:
+                answer(outcome.error, outcome.detail)
+
+        def told(error: int, found: StoredRecord | None) -> None:
+            if error or (found is not None and msgspec.structs.replace(_decode(found.body), since_ms=now_ms) == kept):
+                answer(error)
+            else:
+                answer(_UNKNOWN, "another message was prepared under this id")
+
+        def answer(error: int, text: str = "") -> None:
             _reply(client, correlation, t.PrepareReply(error, text or _meaning(error)))
 
         batch = encode_record(key, _encode(kept), self._host.wall_ms())
@@ -109,52 +122,42 @@ class Prepared:
         """Raises CorgiError when nothing of it was tried."""
         place = self._places.to_write(message.topic, message.partition)
         deadline = self._host.clock.now() + timeout_s(message.timeout_ms)
-        current = False
+        key = PREPARED + message.id.encode()
 
         def answer(error: int, text: str = "", offset: Offset = NO_OFFSET, time_ms: int = -1) -> None:
             _reply(client, correlation, t.SettleReply(error, text or _meaning(error), offset, time_ms))
 
-        def step() -> None:
-            nonlocal current
-            records = self._host.groups[place.group].machine.transaction_records
-            key = PREPARED + message.id.encode()
-            stored = records.by_key.get(key)
+        def left_s() -> float:
+            return max(deadline - self._host.clock.now(), 0.001)
+
+        def read(*, current: bool) -> None:
+            self._questions.ask_one(RECORD, place.group, key, left_s(), partial(step, current), current=current)
+
+        def step(current: bool, error: int, stored: StoredRecord | None) -> None:
             kept = None if stored is None else _decode(stored.body)
-            patience_s = max(deadline - self._host.clock.now(), 0.001)
             if kept is None and not current:
-                current = True
-                self._host.submit(place.group, CommandKind.BARRIER, b"", passed, timeout_s=patience_s)
-            elif kept is None or (kept.topic, kept.partition) != (message.topic, message.partition):
+                read(current=True)
+            elif error:
+                answer(error)
+            elif stored is None or kept is None or (kept.topic, kept.partition) != (message.topic, message.partition):
                 answer(_UNKNOWN)
             elif kept.settled:
                 same = kept.settled == (COMMITTED if message.commit else ROLLED_BACK)
                 code = "transaction-aborted" if message.commit else "transaction-ended"
                 answer(OK if same else BY_CODE[code].number)
             else:
-                now_ms = self._host.wall_ms()
-                how = COMMITTED if message.commit else ROLLED_BACK
-                over = encode_record(key, _encode(msgspec.structs.replace(kept, batch=b"", settled=how)), now_ms)
-                appends: list[tuple[TopicId, int, bytes]] = [(TRANSACTIONS, int(place.group), over)]
-                if message.commit:
-                    appends.insert(0, (message.topic, message.partition, kept.batch))
-                body = encode_data(appends, [guard_record_at(key, records.version(key))])
-                self._host.submit(place.group, CommandKind.DATA, body, applied, timeout_s=patience_s)
-
-        def passed(outcome: Outcome) -> None:
-            if outcome.error:
-                answer(outcome.error, outcome.detail)
-            else:
-                step()
+                body = _settling(place.group, key, kept, stored.version, self._host.wall_ms(), commit=message.commit)
+                self._host.submit(place.group, CommandKind.DATA, body, applied, timeout_s=left_s())
 
         def applied(outcome: Outcome) -> None:
             if outcome.error == UNSETTLED:  # another sending was faster: see what it did
-                step()
+                read(current=True)
             elif outcome.error or not message.commit:
                 answer(outcome.error, outcome.detail)
             else:
                 answer(OK, "", outcome.appends[0].base_offset, outcome.timestamp_ms)
 
-        step()
+        read(current=False)
 
     def watch(self, client: ClientSession, correlation: int, message: t.Watch) -> None:
         self.client_closed(client)
@@ -201,7 +204,7 @@ class Prepared:
                 self._seen_at.pop(key, None)
 
     def next_deadline(self) -> float | None:
-        asks = self._watching and any(self._waiting.values())
+        asks = self._watching and (self._ask_at or any(self._waiting.values()))
         return self._look_at if asks or any(self._settled.values()) else None
 
     def advance(self, now: float) -> None:
@@ -209,14 +212,44 @@ class Prepared:
         if now < self._look_at:
             return
         self._look_at = now + LOOK_S
-        wall_ms = self._host.wall_ms()
         for group in self._host.groups:
-            now_ms = max(group.machine.log_time_ms, wall_ms)
+            now_ms = self._now_ms(group)
+            if self._watching and not group.held:
+                self._learn(group.id, now)
+            elif group.id in self._elsewhere:
+                self._wait_elsewhere(group.id, {})
             if self._watching:
                 for key, kept, age_ms in self._due(group.id, now_ms):
                     self._ask(key, kept, age_ms)
             if group.replica.leading:
                 self._forget(group, now_ms)
+
+    def _now_ms(self, group: PaxosGroup) -> int:
+        return max(group.machine.log_time_ms if group.held else 0, self._host.wall_ms())
+
+    def _learn(self, group: GroupId, now: float) -> None:
+        """Ask a group that lies elsewhere what waits there, unless that was done lately."""
+        if now < self._ask_at.get(group, now):
+            return
+
+        def told(found: Told[PreparedMessage]) -> None:
+            self._ask_at[group] = self._host.clock.now() + ASK_S
+            if not found.errors:
+                self._wait_elsewhere(group, {PREPARED + one.id.encode(): _as_kept(one) for one in found.all()})
+
+        self._ask_at[group] = now + SUBMIT_TIMEOUT_S
+        self._questions.ask(None, WAITING, {group: list(self._watching)}, SUBMIT_TIMEOUT_S, told, current=False)
+
+    def _wait_elsewhere(self, group: GroupId, waiting: dict[bytes, Kept]) -> None:
+        for key in self._elsewhere.pop(group, ()):
+            if key not in waiting and key not in self._waiting[group]:
+                self._asked.pop(key, None)
+                self._seen_at.pop(key, None)
+        now = self._host.clock.now()
+        for key in waiting:
+            self._seen_at.setdefault(key, now)
+        if waiting:
+            self._elsewhere[group] = waiting
 
     def _age_ms(self, key: bytes, since_ms: int, now_ms: int) -> int:
         """By log time, or by this node's own clock since it saw the message: log time stands still behind a clock that
@@ -226,13 +259,14 @@ class Prepared:
 
     def _due(self, group: GroupId, now_ms: int) -> Iterator[tuple[bytes, Kept, int]]:
         """Those of the next LOOKED_PER_LOOK messages about which somebody is to be asked, and their age."""
+        waiting = self._waiting[group] if self._host.groups[group].held else self._elsewhere.get(group, {})
         keys = self._rounds.get(group)
         if keys is None:
-            keys = self._rounds[group] = iter(list(self._waiting[group]))
+            keys = self._rounds[group] = iter(list(waiting))
         looked = 0
         for key in islice(keys, LOOKED_PER_LOOK):
             looked += 1
-            kept = self._waiting[group].get(key)
+            kept = waiting.get(key)
             if kept is None or kept.producer not in self._watching:
                 continue
             age_ms = self._age_ms(key, kept.since_ms, now_ms)
@@ -265,6 +299,19 @@ class Prepared:
 
 
 NO_OFFSET = Offset(-1)
+
+
+def _settling(group: GroupId, key: bytes, kept: Kept, version: int, now_ms: int, *, commit: bool) -> bytes:
+    """The command that settles a prepared message, if its record still has this version."""
+    settled = msgspec.structs.replace(kept, batch=b"", settled=COMMITTED if commit else ROLLED_BACK)
+    appends = [(TRANSACTIONS, int(group), encode_record(key, _encode(settled), now_ms))]
+    if commit:
+        appends.insert(0, (kept.topic, kept.partition, kept.batch))
+    return encode_data(appends, [guard_record_at(key, version)])
+
+
+def _as_kept(one: PreparedMessage) -> Kept:
+    return Kept(one.producer, one.topic, one.partition, b"", one.check_ms, one.check_limit, one.since_ms)
 
 
 def _round(kept: Kept, age_ms: int) -> int:

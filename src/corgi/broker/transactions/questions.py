@@ -7,11 +7,11 @@ from typing import NamedTuple
 
 import msgspec
 
-from corgi.base.ids import TopicId
+from corgi.base.ids import Offset, TopicId
 from corgi.broker.service.answers import Kind
 from corgi.broker.service.host import PaxosGroup
-from corgi.broker.transactions.decided import Decided, Phase, decode
-from corgi.state.transaction_records import TRANSACTION
+from corgi.broker.transactions.decided import Decided, Phase, decode, key_of
+from corgi.state.transaction_records import PREPARED, TRANSACTION, StoredRecord
 
 
 class PreparedMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -22,6 +22,30 @@ class PreparedMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
     topic: TopicId
     partition: int
     since_ms: int
+    check_ms: int
+    check_limit: int
+
+
+class Names(NamedTuple):
+    """Transactional names; None: all."""
+
+    names: list[str] | None
+
+
+class Named(NamedTuple):
+    """The record of a transactional name."""
+
+    name: str
+    decided: Decided
+
+
+class Sent(NamedTuple):
+    """A batch of a transaction by its header, and its place ``at`` among the others."""
+
+    at: int
+    topic: TopicId
+    partition: int
+    header: bytes
 
 
 class Undone(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -64,9 +88,40 @@ def _undone(group: PaxosGroup, _: None) -> Iterator[Undone | None]:
             decided = decode(stored.body)
             yield None if decided.state == Phase.DONE else Undone(name, decided)
         else:
-            kept = _kept(stored.body)
-            message = PreparedMessage(name, kept.producer, kept.topic, kept.partition, kept.since_ms)
-            yield None if kept.settled else Undone(prepared=message)
+            message = _unsettled(key, stored)
+            yield None if message is None else Undone(prepared=message)
+
+
+def _unsettled(key: bytes, stored: StoredRecord) -> PreparedMessage | None:
+    kept = _kept(stored.body)
+    if kept.settled:
+        return None
+    times = kept.since_ms, kept.check_ms, kept.check_limit
+    return PreparedMessage(key[1:].decode(), kept.producer, kept.topic, kept.partition, *times)
+
+
+def _waiting(group: PaxosGroup, producers: list[str]) -> Iterator[PreparedMessage | None]:
+    wanted = frozenset(producers)
+    for key, stored in group.machine.transaction_records.by_key.copy().items():
+        message = _unsettled(key, stored) if key[:1] == PREPARED else None
+        yield message if message is not None and message.producer in wanted else None
+
+
+def _record(group: PaxosGroup, key: bytes) -> Iterator[StoredRecord | None]:
+    yield group.machine.transaction_records.by_key.get(key)
+
+
+def _decided(group: PaxosGroup, asked: Names) -> Iterator[Named | None]:
+    records = group.machine.transaction_records.by_key
+    for key in list(records) if asked.names is None else map(key_of, asked.names):
+        stored = records.get(key) if key[:1] == TRANSACTION else None
+        yield None if stored is None else Named(key[1:].decode(), decode(stored.body))
+
+
+def _stored(group: PaxosGroup, batches: list[Sent]) -> Iterator[tuple[int, Offset] | None]:
+    for one in batches:
+        offset = group.machine.stored_at(one.header, one.topic, one.partition, 0, len(one.header))
+        yield None if offset is None else (one.at, offset)
 
 
 def _fence(group: PaxosGroup, producer_id: int) -> Iterator[FenceTold]:
@@ -75,13 +130,16 @@ def _fence(group: PaxosGroup, producer_id: int) -> Iterator[FenceTold]:
         yield FenceTold(fence.epoch, fence.number, fence.open, fence.whole)
 
 
-def _names(group: PaxosGroup, producer_id: int) -> Iterator[str | None]:
-    for key, stored in list(group.machine.transaction_records.by_key.items()):
-        mine = key[:1] == TRANSACTION and decode(stored.body).producer_id == producer_id
-        yield key[1:].decode() if mine else None
+def _names(group: PaxosGroup, producer_id: int) -> Iterator[Named | None]:
+    for one in _decided(group, Names(None)):
+        yield one if one is not None and one.decided.producer_id == producer_id else None
 
 
 UNDONE = Kind(7, type(None), Undone, _undone)
 FENCE = Kind(9, int, FenceTold, _fence)  # of this producer
-NAMES = Kind(10, int, str, _names)  # transactional names of this producer
-KINDS = (UNDONE, FENCE, NAMES)
+NAMES = Kind(10, int, Named, _names)  # transactional names of this producer
+RECORD = Kind(16, bytes, StoredRecord, _record)  # of this key
+DECIDED = Kind(17, Names, Named, _decided)
+WAITING = Kind(18, list[str], PreparedMessage, _waiting)  # of these producers
+STORED = Kind(19, list[Sent], tuple[int, Offset], _stored)
+KINDS = (UNDONE, FENCE, NAMES, RECORD, DECIDED, WAITING, STORED)

@@ -15,6 +15,7 @@ from corgi.broker.service.producer_names import NameNotes
 from corgi.broker.service.questions import Questions, Told
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.transactions.decisions import Decisions
+from corgi.broker.transactions.fencing import Fencing
 from corgi.broker.transactions.prepared import Prepared
 from corgi.broker.transactions.questions import UNDONE, Undone
 from corgi.broker.transactions.transactions import Transactions
@@ -33,9 +34,10 @@ class TransactionRequests(Service):
         self._host = host
         self._questions = questions
         self.decisions = Decisions(host, questions)
-        self.transactions = Transactions(host, places, self.decisions, producers, names)
-        self.whole = WholeTransactions(host, places, self.decisions, self.transactions)
-        self.prepared = Prepared(host, places)
+        fencing = Fencing(host, questions, self.decisions)
+        self.transactions = Transactions(host, places, self.decisions, fencing, producers, names)
+        self.whole = WholeTransactions(host, places, questions, self.decisions, self.transactions)
+        self.prepared = Prepared(host, places, questions)
 
     def handlers(self) -> Mapping[type, Handler]:
         return {

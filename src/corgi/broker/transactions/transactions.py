@@ -1,6 +1,6 @@
 """Requests of transactions: from a client's words to decisions, openings and one-command acts.
 
-Each request may be repeated. It reads the record as applied here, writes what follows from it, and looks again if
+Each request may be repeated. It reads the record as known here, writes what follows from it, and looks again if
 somebody else wrote first; what looks like a client's mistake is judged only after a barrier, for this node may be
 behind. Producers are told apart by epoch, transactions of one producer by number.
 
@@ -30,7 +30,9 @@ from corgi.broker.service.places import Places, check_writable
 from corgi.broker.service.producer_names import NameNotes
 from corgi.broker.transactions.decided import Decided, Phase
 from corgi.broker.transactions.decisions import Decisions
+from corgi.broker.transactions.fencing import Fencing
 from corgi.broker.transactions.questions import Undone
+from corgi.broker.transactions.records import Records
 from corgi.state.commands import CursorGuard, guard_cursor_at, guard_producer_at
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
@@ -51,11 +53,22 @@ Request = t.OpenTransaction | t.EndTransaction | t.Transact
 
 
 class Call:
-    """One request: ``step`` is run until it answers."""
+    """One request about the record of ``name``: ``step`` is run until it answers."""
 
-    def __init__(self, host: ServiceHost, timeout_ms: int, step: Callable[[Call], None], answer: Answer) -> None:
+    def __init__(
+        self,
+        host: ServiceHost,
+        records: Records,
+        name: str,
+        timeout_ms: int,
+        step: Callable[[Call], None],
+        answer: Answer,
+    ) -> None:
         self._host = host
+        self._records = records
+        self._name = name
         self._step = step
+        self._told = False  # by the leader of a record that lies elsewhere
         self._answer = answer
         self._deadline = host.clock.now() + timeout_s(timeout_ms)
         self._attempts = 0
@@ -71,6 +84,8 @@ class Call:
             self._answer(TIMEOUT, "")
         elif self._attempts > ATTEMPTS_MAX:
             self._answer(UNSETTLED, "others write the same transaction all the time")
+        elif not self._records.held(self._name) and not (self._told and self._records.told(self._name)):
+            self.look_again()
         else:
             try:
                 self._step(self)
@@ -84,28 +99,29 @@ class Call:
         else:
             self.run()
 
-    def refuse(self, group: GroupId, error: CorgiError) -> None:
+    def refuse(self, error: CorgiError) -> None:
         """What this node knows speaks against it; is it so?"""
-        self.confirm(group, error.kind.number, error.message)
+        self.confirm(error.kind.number, error.message)
 
-    def confirm(self, group: GroupId, error: int = OK, text: str = "") -> None:
+    def confirm(self, error: int = OK, text: str = "") -> None:
         """Answer this, if what this node knows is current; otherwise look again behind a barrier."""
         if self.current:
             self._answer(error, text)
         else:
-            self.look_again(group)
+            self.look_again()
 
-    def look_again(self, group: GroupId) -> None:
+    def look_again(self) -> None:
         """Run the step once more when this node knows all that was written before now."""
 
-        def passed(outcome: Outcome) -> None:
+        def passed(error: int, text: str) -> None:
             self.current = True
-            if outcome.error:
-                self._answer(outcome.error, outcome.detail)
+            self._told = not self._records.held(self._name)
+            if error:
+                self._answer(error, text)
             else:
                 self.run()
 
-        self._host.submit(group, CommandKind.BARRIER, b"", passed, timeout_s=self.patience_s)
+        self._records.confirm(self._name, self.patience_s, passed)
 
     def answer(self, error: int = OK, text: str = "") -> None:
         self._answer(error, text)
@@ -115,11 +131,18 @@ class Transactions:
     """Everything but prepared messages."""
 
     def __init__(
-        self, host: ServiceHost, places: Places, decisions: Decisions, producers: NewProducers, names: NameNotes
+        self,
+        host: ServiceHost,
+        places: Places,
+        decisions: Decisions,
+        fencing: Fencing,
+        producers: NewProducers,
+        names: NameNotes,
     ) -> None:
         self._host = host
         self._places = places
         self._decisions = decisions
+        self.fencing = fencing
         self._producers = producers
         self._names = names
 
@@ -160,7 +183,7 @@ class Transactions:
             nonlocal mine
             found = self._decisions.get(name)
             if mine is not None and not _goes_on(found, mine):
-                call.refuse(self._decisions.home(name), CorgiError("transaction-fenced", f"others began as {name!r}"))
+                call.refuse(CorgiError("transaction-fenced", f"others began as {name!r}"))
             elif found is not None and found.state == Phase.OPEN:
                 aborted = _replace(found, state=Phase.ABORT, epoch=min(found.epoch + 1, EPOCH_MAX))
 
@@ -178,11 +201,10 @@ class Transactions:
             else:
                 self._become(name, found, call, became, life_ms)
 
-        Call(self._host, timeout_ms, step, answered).run()
+        Call(self._host, self._decisions.records, name, timeout_ms, step, answered).run()
 
     def _become(self, name: str, found: Decided | None, call: Call, became: list[Decided], life_ms: int) -> None:
         """Write the next epoch, or the first of a new producer id, and fence the last one wherever transactions are."""
-        everywhere = self._host.options.durable
         fences: list[Decided] = []
         before = found
         if found is not None and self._home_level(name) >= levels.STAGED_TRANSACTIONS:
@@ -201,7 +223,7 @@ class Transactions:
                 return
             became.append(mine)
             if fences:
-                self._decisions.mark(everywhere, fences[0], commit=False, patience_s=call.patience_s, then=call.answer)
+                self.fencing.fence(name, fences[0], call.patience_s, call.answer)
             else:
                 call.answer()
 
@@ -261,11 +283,18 @@ class Transactions:
             nonlocal opened
             if error == TRANSACTION_ENDED and message.number < 0 and not call.current:
                 opened = 0  # it was another one that is open
-                call.look_again(self._decisions.home(message.name))
+                call.look_again()
             else:
                 call.answer(error, text)
 
-        Call(self._host, message.timeout_ms, step, lambda error, text: answer(error, text or _meaning(error))).run()
+        Call(
+            self._host,
+            self._decisions.records,
+            message.name,
+            message.timeout_ms,
+            step,
+            lambda error, text: answer(error, text or _meaning(error)),
+        ).run()
 
     def _opened(self, found: Decided, number: int, message: t.OpenTransaction, call: Call) -> Decided | None:
         """The record with the transaction open; None if ``call`` looks again."""
@@ -274,7 +303,7 @@ class Transactions:
             error = CorgiError(code, f"transaction {number} of {message.name!r} has ended")
             if message.number >= 0:
                 raise error
-            call.refuse(self._decisions.home(message.name), error)
+            call.refuse(error)
             return None
         if found.number == number:
             return found
@@ -283,8 +312,7 @@ class Transactions:
         if found.state != Phase.DONE and not self._decisions.carried_out(message.name, found):
             self._decisions.carry_out(message.name, call.patience_s, call.written)
             return None
-        home = self._host.groups[self._decisions.home(message.name)].machine
-        now_ms = max(home.log_time_ms, self._host.wall_ms())
+        now_ms = self._decisions.records.now_ms(message.name)
         life_ms = message.life_ms or found.life_ms or LIFE_MS
         return Decided(found.producer_id, found.epoch, number, Phase.OPEN, life_ms=life_ms, started_ms=now_ms)
 
@@ -326,10 +354,10 @@ class Transactions:
                 return
             number = _number_of(found, message)
             if message.number < 0 and found.state != Phase.OPEN and not call.current:  # another may be open by now
-                call.look_again(self._decisions.home(message.name))
+                call.look_again()
             elif found.number < number:  # nothing was ever opened in it, or this node has yet to hear of that
                 if found.state == Phase.DONE:
-                    call.confirm(self._decisions.home(message.name))
+                    call.confirm()
                 else:
                     raise CorgiError("transaction-in-progress", f"transaction {found.number} has not ended")
             elif found.state == Phase.OPEN:
@@ -345,7 +373,14 @@ class Transactions:
             else:
                 self._decisions.carry_out(message.name, call.patience_s, call.written)
 
-        Call(self._host, message.timeout_ms, step, lambda error, text: answer(error, text or _meaning(error))).run()
+        Call(
+            self._host,
+            self._decisions.records,
+            message.name,
+            message.timeout_ms,
+            step,
+            lambda error, text: answer(error, text or _meaning(error)),
+        ).run()
 
     def known(self, message: Request, call: Call) -> Decided | None:
         """The record, if this producer and this number may go on with it; None if ``call`` looks again.
@@ -353,10 +388,9 @@ class Transactions:
         Raises CorgiError "transaction-fenced", "transaction-aborted", "transaction-ended".
         """
         name = message.name
-        home = self._decisions.home(name)
         found = self._decisions.get(name)
         if found is None:
-            call.refuse(home, CorgiError("unknown-transaction", f"nobody has begun as {name!r}"))
+            call.refuse(CorgiError("unknown-transaction", f"nobody has begun as {name!r}"))
             return None
         number = _number_of(found, message)
         theirs, ours = (found.producer_id, found.epoch), (message.producer_id, message.producer_epoch)
@@ -364,18 +398,18 @@ class Transactions:
             late = found.timed_out and found.number == number and theirs == (ours[0], ours[1] + 1)
             if late and message.number >= 0:  # without a number it could not be told from a later one
                 text = f"transaction {number} of {name!r} was open for too long"
-                call.refuse(home, CorgiError("transaction-aborted", text))  # somebody may have begun since
+                call.refuse(CorgiError("transaction-aborted", text))  # somebody may have begun since
                 return None
             text = f"a newer producer has begun as {name!r}"
             if theirs > ours:
                 raise CorgiError("transaction-fenced", text)
-            call.refuse(home, CorgiError("transaction-fenced", text))
+            call.refuse(CorgiError("transaction-fenced", text))
             return None
         if number < found.number:
             raise CorgiError("transaction-ended", f"transaction {number} of {name!r} has ended")
         if number > found.number + 1:
             text = f"the next transaction of {name!r} is {found.number + 1}, not {number}"
-            call.refuse(home, CorgiError("invalid-argument", text))
+            call.refuse(CorgiError("invalid-argument", text))
             return None
         return found
 
@@ -421,7 +455,14 @@ class Transactions:
                 reply = t.AtomicReply(OK, "", offsets, outcome.timestamp_ms)
             _reply(client, correlation, reply)
 
-        self._host.submit(next(iter(groups)), CommandKind.DATA, body, applied, timeout_s=patience_s)
+        def admitted(error: int, text: str) -> None:
+            if error:
+                _reply(client, correlation, t.AtomicReply(error, text or _meaning(error)))
+            else:
+                self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=patience_s)
+
+        [group] = groups
+        self.fencing.admit((message.producer_id, max(message.producer_epoch, 0)), group, patience_s, admitted)
 
     def _checkpoint(self, one: t.Checkpoint) -> bytes:
         if one.version < 0:

@@ -10,12 +10,13 @@ Invariant: a part is sent only for the transaction behind the last one that is o
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import NamedTuple
 
 import msgspec
 
 from corgi.base import levels
-from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, check_batch
+from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, check_batch
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.errors import (
     BY_NUMBER,
@@ -31,8 +32,10 @@ from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.places import Places, check_writable
+from corgi.broker.service.questions import Questions, Told
 from corgi.broker.transactions.decided import Decided, Phase
 from corgi.broker.transactions.decisions import Decisions
+from corgi.broker.transactions.questions import STORED, Sent
 from corgi.broker.transactions.transactions import IN_MEMORY, Call, Transactions
 from corgi.state.outcomes import Outcome
 from corgi.state.transaction_rules import StagedCheckpoint, encode_transaction_open
@@ -52,9 +55,12 @@ class _Batch(NamedTuple):
 class WholeTransactions:
     """Takes the requests."""
 
-    def __init__(self, host: ServiceHost, places: Places, decisions: Decisions, transactions: Transactions) -> None:
+    def __init__(
+        self, host: ServiceHost, places: Places, questions: Questions, decisions: Decisions, transactions: Transactions
+    ) -> None:
         self._host = host
         self._places = places
+        self._questions = questions
         self._decisions = decisions
         self._transactions = transactions
 
@@ -89,11 +95,18 @@ class WholeTransactions:
                 )
         request = _Request(self._host, self._decisions, self._transactions, message, batches, checkpoints, groups)
 
-        def answer(error: int, text: str) -> None:
+        def reply(error: int = OK, text: str = "") -> None:
             if not client.closed:
                 client.reply(correlation, request.reply(error, text))
 
-        Call(self._host, message.timeout_ms, request.step, answer).run()
+        def answer(error: int, text: str) -> None:
+            if error:
+                reply(error, text)
+            else:
+                request.find_offsets(self._questions, call.patience_s, reply)
+
+        call = Call(self._host, self._decisions.records, message.name, message.timeout_ms, request.step, answer)
+        call.run()
 
 
 class _Request:
@@ -149,20 +162,33 @@ class _Request:
             return t.TransactReply(error, text or BY_NUMBER[error].meaning, aborted=True)
         if error:
             return t.TransactReply(error, text or BY_NUMBER[error].meaning)
-        return t.TransactReply(OK, "", tuple(map(self._place, self._batches, self._stored)))
+        return t.TransactReply(OK, "", tuple(self._stored))
 
-    def _place(self, batch: _Batch, stored: tuple[Offset, int]) -> tuple[Offset, int]:
-        if stored[0] >= 0:
-            return stored
-        machine = self._host.groups[batch.group].machine
-        offset = machine.stored_at(batch.bytes, batch.topic, batch.partition, 0, len(batch.bytes))
-        return _NOWHERE if offset is None else (offset, -1)
+    def find_offsets(self, questions: Questions, patience_s: float, then: Callable[[], None]) -> None:
+        """Ask where the batches lie that an earlier sending has stored."""
+        asked: dict[GroupId, list[Sent]] = {}
+        for at, one in enumerate(self._batches):
+            if self._stored[at][0] < 0:
+                asked.setdefault(one.group, []).append(Sent(at, one.topic, one.partition, one.bytes[:HEADER_BYTES]))
+
+        def told(found: Told[tuple[int, Offset]]) -> None:
+            for at, offset in found.all():
+                self._stored[at] = offset, -1
+            then()
+
+        questions.ask(None, STORED, asked, patience_s, told, current=False)
 
     # -- sending ------------------------------------------------------------------------------------------------------
 
     def _send(self, call: Call, found: Decided) -> None:
         """The record and all parts, at the same time."""
         message = self._message
+        fencing, producer = self._transactions.fencing, (message.producer_id, message.producer_epoch)
+        if not fencing.covers(producer, self._groups):
+            if not call.current:
+                call.look_again()
+                return
+            fencing.confirmed(producer, self._groups)
         self._sent = True
         self._record = self._cause = (OK, "")
         self._waiting = 1 + len(self._groups) + len(self._batches)
@@ -186,7 +212,6 @@ class _Request:
 
     def _staged(self) -> Decided:
         message = self._message
-        home = self._host.groups[self._decisions.home(message.name)].machine
         return Decided(
             message.producer_id,
             message.producer_epoch,
@@ -195,7 +220,7 @@ class _Request:
             groups=self._groups,
             partitions=tuple((batch.topic, batch.partition) for batch in self._batches),
             life_ms=message.life_ms,
-            started_ms=max(home.log_time_ms, self._host.wall_ms()),
+            started_ms=self._decisions.records.now_ms(message.name),
         )
 
     def _submit(self, call: Call, group: GroupId, kind: CommandKind, body: bytes, number: int = -1) -> None:

@@ -10,13 +10,13 @@ from collections.abc import Mapping
 from typing import Annotated
 
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
-from corgi.base.ids import GroupId
+from corgi.broker.consumers.share_groups import Stored
 from corgi.broker.service.share_settings import SETTINGS
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.broker_config import broker_told
 from corgi.kafka.codec import Body, Int8, Int16, Int32, Repeated, Since
 from corgi.kafka.errors import Code, code_of
-from corgi.kafka.several import CONFIRM_S, THINGS_MAX, too_many, with_topics
+from corgi.kafka.several import THINGS_MAX, too_many, with_topics
 from corgi.kafka.topic_config import Kind as ValueKind
 from corgi.kafka.topic_config import Source, Told
 
@@ -68,19 +68,18 @@ class Response(Body, frozen=True):
 
 def handle(call: Call[Request]) -> None:
     """Answered when the topics and the groups are confirmed."""
-    services = call.context.services
-    homes = {services.share_groups.home(one.name) for one in call.request.resources[:THINGS_MAX] if one.kind == GROUP}
+    names = [one.name for one in call.request.resources[:THINGS_MAX] if one.kind == GROUP]
 
-    def confirmed(errors: dict[GroupId, int]) -> None:
-        if errors or not any(resource.kind == TOPIC for resource in call.request.resources):
-            _answer(call, next(iter(errors.values()), 0))
+    def told(unconfirmed: int, stored: Stored) -> None:
+        if unconfirmed or not any(resource.kind == TOPIC for resource in call.request.resources):
+            _answer(call, unconfirmed, stored)
         else:
-            with_topics(call, lambda error: _answer(call, error))
+            with_topics(call, lambda error: _answer(call, error, stored))
 
-    services.barriers.confirm(call.session, homes, CONFIRM_S, confirmed)
+    call.context.services.share_groups.ask_stored(call.session, names, told)
 
 
-def _answer(call: Call[Request], unconfirmed: int) -> None:
+def _answer(call: Call[Request], unconfirmed: int, stored: Stored) -> None:
     resources = call.request.resources
     excess = too_many(len(resources))
     if excess is not None:
@@ -91,7 +90,7 @@ def _answer(call: Call[Request], unconfirmed: int) -> None:
     alike: _Alike = {}
     call.in_steps(
         resources,
-        lambda one: results.append(_result(call, one, unconfirmed, alike)),
+        lambda one: results.append(_result(call, one, unconfirmed, alike, stored)),
         lambda: call.answer(Response(0, tuple(results))),
     )
 
@@ -100,7 +99,7 @@ _Alike = dict[tuple[frozenset[tuple[str, str]], tuple[str, ...] | None], tuple[C
 """What is told of topics with the same settings, by these and the keys asked for."""
 
 
-def _result(call: Call[Request], wanted: Resource, unconfirmed: int, alike: _Alike) -> Result:
+def _result(call: Call[Request], wanted: Resource, unconfirmed: int, alike: _Alike, stored: Stored) -> Result:
     context = call.context
 
     def refused(code: Code, why: str) -> Result:
@@ -127,7 +126,7 @@ def _result(call: Call[Request], wanted: Resource, unconfirmed: int, alike: _Ali
     elif wanted.kind == GROUP:
         if unconfirmed:
             return refused(code_of(unconfirmed), "the group could not be confirmed")
-        configs = _configs(call.request, wanted, _group_told(context.services.share_groups.stored(wanted.name)))
+        configs = _configs(call.request, wanted, _group_told(stored.get(wanted.name, {})))
     else:
         return refused(Code.INVALID_REQUEST, f"resources of type {wanted.kind} have no configuration here")
     return Result(Code.NONE, None, wanted.kind, wanted.name, configs)

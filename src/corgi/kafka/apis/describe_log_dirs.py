@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import Annotated
 
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
+from corgi.broker.service.host import log_in
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since
 from corgi.kafka.errors import Code
@@ -86,7 +87,7 @@ def _told(call: Call[Request], topic: TopicState, partitions: range | tuple[int,
     found = []
     for partition in partitions:
         if 0 <= partition < topic.partitions:
-            log = groups[topic.group_of(partition)].machine.partitions.get((topic.topic, partition))
+            log = log_in(groups[topic.group_of(partition)], topic.topic, partition)
             if log is not None:
                 found.append(Partition(partition, log.bytes))
     return Topic(topic.name, tuple(found))

@@ -5,7 +5,9 @@ from __future__ import annotations
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
+from corgi.broker.service.questions import Told
 from corgi.broker.transactions.decided import Decided, Phase
+from corgi.broker.transactions.questions import Named, Names
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64
 from corgi.kafka.errors import Code, transaction_code_of
@@ -44,17 +46,18 @@ def handle(call: Call[Request]) -> None:
         return
     decisions = call.context.services.transactions.decisions
 
-    def confirmed(errors: dict[GroupId, int]) -> None:
+    def told(records: Told[Named]) -> None:
+        shown = dict(records.all())
         states = []
         for name in names:
-            error = errors.get(decisions.home(name), 0)
-            states.append(
-                State(transaction_code_of(error), name) if error else _tell(call, name, decisions.shown(name))
-            )
+            error = records.errors.get(decisions.home(name), 0)
+            states.append(State(transaction_code_of(error), name) if error else _tell(call, name, shown.get(name)))
         call.answer(Response(0, tuple(states)))
 
-    groups = {decisions.home(name): None for name in names}
-    call.context.services.barriers.confirm(call.session, groups, CONFIRM_S, confirmed)
+    homes: dict[GroupId, list[str]] = {}
+    for name in names:
+        homes.setdefault(decisions.home(name), []).append(name)
+    decisions.ask_shown(call.session, {home: Names(some) for home, some in homes.items()}, CONFIRM_S, told)
 
 
 def _tell(call: Call[Request], name: str, found: Decided | None) -> State:

@@ -11,8 +11,9 @@ from itertools import islice
 from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
-from corgi.base.ids import GroupId
+from corgi.broker.service.questions import Told
 from corgi.broker.transactions.decided import Decided, Phase
+from corgi.broker.transactions.questions import Named, Names
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since
 from corgi.kafka.errors import Code, transaction_code_of
@@ -47,24 +48,24 @@ def handle(call: Call[Request]) -> None:
     context = call.context
     unknown = tuple([state for state in call.request.states if state not in STATES])
 
-    def confirmed(errors: dict[GroupId, int]) -> None:
-        if errors:
-            call.answer(Response(0, transaction_code_of(next(iter(errors.values())))))
+    def told(records: Told[Named]) -> None:
+        if records.errors:
+            call.answer(Response(0, transaction_code_of(records.error)))
             return
-        found = tuple(islice(_matching(call, groups), LISTED_MAX))
+        found = tuple(islice(_matching(call, records), LISTED_MAX))
         call.answer(Response(0, Code.NONE, unknown, found))
 
     alive = context.alive()
     mine = context.node.options.node
     durable = context.node.groups[: context.node.options.groups]  # where the records of transactions are
-    groups = {group.id: None for group in durable if context.lead(group.id, alive).leader == mine}
-    context.services.barriers.confirm(call.session, groups, CONFIRM_S, confirmed)
+    groups = {group.id: Names(None) for group in durable if context.lead(group.id, alive).leader == mine}
+    context.services.transactions.decisions.ask_shown(call.session, groups, CONFIRM_S, told)
 
 
-def _matching(call: Call[Request], groups: dict[GroupId, None]) -> Iterator[State]:
+def _matching(call: Call[Request], records: Told[Named]) -> Iterator[State]:
     request = call.request
     now_ms = call.context.node.wall_ms()
-    for name, found in call.context.services.transactions.decisions.of_groups(groups):
+    for name, found in records.all():
         state = state_of(found)
         if request.states and state not in request.states:
             continue

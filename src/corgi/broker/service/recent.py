@@ -1,0 +1,37 @@
+"""What was told of Paxos groups that lie elsewhere is kept for a while: nothing here sees it change."""
+
+from __future__ import annotations
+
+from collections import OrderedDict
+from typing import Generic, TypeVar
+
+from corgi.base.ports import Clock
+
+ENTRIES_MAX = 10_000
+
+K = TypeVar("K")
+V = TypeVar("V")
+
+
+class Recent(Generic[K, V]):
+    """The last ENTRIES_MAX entries, each for ``life_s``."""
+
+    __slots__ = ("_clock", "_entries", "_life_s")
+
+    def __init__(self, clock: Clock, life_s: float) -> None:
+        self._clock = clock
+        self._life_s = life_s
+        self._entries: OrderedDict[K, tuple[float, V]] = OrderedDict()
+
+    def get(self, key: K) -> V | None:
+        found = self._entries.get(key)
+        return found[1] if found is not None and self._clock.now() < found[0] else None
+
+    def put(self, key: K, value: V) -> None:
+        self._entries[key] = self._clock.now() + self._life_s, value
+        self._entries.move_to_end(key)
+        if len(self._entries) > ENTRIES_MAX:
+            self._entries.popitem(last=False)
+
+    def forget(self, key: K) -> None:
+        self._entries.pop(key, None)
