@@ -183,6 +183,7 @@ class Cluster:
             boot=self.boots[member],
             members=self.members,
             founders=self.founders,
+            addresses={node: (f"node-{node}", 1) for node in self.members},
             retention_interval_s=self.retention_interval_s,
             groups=self.group_count,
             recovering=recovering,

@@ -22,6 +22,7 @@ from corgi.broker.service.steps import Steps
 from corgi.broker.services import Services
 from corgi.broker.status import status_reply
 from corgi.paxos.messages import PeerMessage
+from corgi.paxos.quorum import Members
 from corgi.state.commands import encode_epoch
 from corgi.state.machine import Machine
 from corgi.state.outcomes import Outcome
@@ -177,9 +178,9 @@ class OneNode:
             HeldGroup(
                 id=GroupId(number),
                 machine=Machine(GroupId(number), groups),
-                replica=Replica(self.options.node, self.options.members),
+                replica=Replica(self.options.node, Members(self.options.members).order(GroupId(number))),
                 proposals=(),
-                slots=SimpleNamespace(length=lambda slot, number=number: len(self.slots[number, slot])),
+                slots=SimpleNamespace(live_bytes=0, length=lambda slot, number=number: len(self.slots[number, slot])),
             )
             for number in range(groups)
         ]
@@ -188,7 +189,7 @@ class OneNode:
         self.set_changes: list[tuple[GroupId, tuple[NodeId, ...]]] = []
         self.replica_sets = SimpleNamespace(change=lambda *change: self.set_changes.append(change))
         self.repairs = SimpleNamespace(wanted=0, lost=[], lost_ranges=list)
-        self.room = SimpleNamespace(full=False)
+        self.room = SimpleNamespace(is_full=lambda _: False, full=False)
         self.levels = FeatureLevels(self)  # type: ignore[arg-type]
         self.detector = Detector(self.options.node, self.options.members, SUSPICION_S, self)
         self.random = random.Random(1)

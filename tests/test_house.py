@@ -84,6 +84,19 @@ def complaints_about_names(text: str) -> Iterator[str]:
             yield f"names {name}, which is not there"
 
 
+LED = ("term.group", "part.group", "partition.group")  # of a coordinator's term, and of a queue's partition
+
+
+def complaints_about_reaching(text: str) -> Iterator[str]:
+    """Who takes a Paxos group by its number and reads its state leads it, or looks whether it lies on this node."""
+    for function in ast.walk(ast.parse(text)):
+        if isinstance(function, ast.FunctionDef):
+            code = ast.unparse(function)
+            taken = [number for number in re.findall(r"\bgroups\[([^]]+)", code) if number not in LED]
+            if taken and ".machine" in code and not re.search(r"(?<!machine)\.held\b|\.leading\b", code):
+                yield f"{function.name} reaches for the state of group {taken[0]}: ask its leader"
+
+
 def complaints_about_pins(text: str) -> Iterator[str]:
     """Every requirement has one version and at least one hash, and no line says where to get it."""
     for entry in re.sub(r"\\\n", " ", text).splitlines():
@@ -172,6 +185,21 @@ def test_a_module_that_is_not_there_is_noticed(text: str, count: int) -> None:
 def test_modules_that_are_named_are_there() -> None:
     files = [*SOURCE.rglob("*.py"), *(ROOT / "docs").rglob("*.md"), ROOT / "CONTRIBUTING.md"]
     assert not [line for path in files for line in told(path, complaints_about_names(text_of(path)))]
+
+
+@pytest.mark.parametrize(
+    ("line", "count"),
+    [("host.groups[0].machine", 1), ("g = groups[n]; g.machine", 1), ("g = groups[n]; g.held and g.machine", 0)],
+)
+def test_reaching_for_a_group_is_noticed(line: str, count: int) -> None:
+    assert len(list(complaints_about_reaching(f"def read(): {line}"))) == count
+
+
+def test_no_service_reaches_for_a_paxos_group_that_may_lie_elsewhere() -> None:
+    files = [*SOURCE.glob("broker/*/**/*.py"), *SOURCE.glob("kafka/**/*.py")]
+    readers = [path for path in files if path.parent.name != "replica" and ".machine" in text_of(path)]
+    assert readers
+    assert not [line for path in readers for line in told(path, complaints_about_reaching(text_of(path)))]
 
 
 def test_tests_do_not_sleep() -> None:

@@ -43,7 +43,7 @@ def test_who_published_a_message(node: OneNode) -> None:
 
 
 def test_a_transactional_producer_has_another_name_in_each_epoch(node: OneNode) -> None:
-    names = node.services.producer_names
+    names = node.groups[0].machine.producer_names
     client = node.client()
     first = client.call(t.InitTransactions("payments", client="web-3"))
     second = client.call(t.InitTransactions("payments", client="web-4"))

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -31,6 +32,25 @@ def test_it_dials_the_seeds_and_then_everybody_they_tell_of() -> None:
     cluster.connect(1)
     assert [address.port for address in cluster.dials] == [3]
     assert cluster.client.ready
+
+
+def test_it_dials_who_joins_and_forgets_who_was_removed_whatever_a_node_says_that_lags() -> None:
+    cluster = ModelCluster()
+
+    def tell(version: int, *nodes: int) -> None:
+        host = cluster.client.routing.addresses[NodeId(1)].host
+        infos = tuple(m.NodeInfo(NodeId(node), host, node, True, "") for node in nodes)
+        reply = m.MetadataReply("c" * 32, NodeId(1), infos, (), (), 0, version)
+        link: Any = SimpleNamespace(request=lambda _message, _payload, done: done(reply, NOTHING))
+        cluster.client.pushed(link, m.TopicsChanged(("__meta",)), NOTHING)
+
+    cluster.dials.clear()
+    tell(5, 1, 2, 4)
+    tell(4, 1, 2, 3)
+    cluster.cut(3)
+    cluster.clock.time += 2.0
+    cluster.client.advance()
+    assert [address.port for address in cluster.dials] == [4]
 
 
 def test_a_node_has_one_link_whatever_it_is_called() -> None:

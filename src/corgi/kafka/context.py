@@ -15,7 +15,8 @@ from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, LeaderEpoch, NodeId, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
-from corgi.broker.topics.metadata import META_GROUP, replicas_of
+from corgi.broker.service.host import replicas_of
+from corgi.broker.topics.metadata import META_GROUP
 from corgi.kafka.api import AnyApi, AnyCall
 from corgi.kafka.errors import Code
 from corgi.kafka.response_cache import ResponseCache

@@ -9,6 +9,7 @@ from corgi.base.command import Buffer, CommandKind
 from corgi.base.ids import Ballot, GroupId, LeaderEpoch, NodeId, Slot, TopicId
 from corgi.base.levels import Level
 from corgi.base.ports import Clock, Random
+from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.options import NodeOptions
 from corgi.broker.service.steps import Steps
 from corgi.state.catalog import Catalog
@@ -69,6 +70,9 @@ class PaxosGroup(Protocol):
     def epoch(self) -> LeaderEpoch:
         """Its leader epoch: as applied here, or as its leader has told."""
         ...
+
+    @property
+    def newest_set(self) -> ReplicaSet: ...
 
     @property
     def machine(self) -> Machine: ...
@@ -138,3 +142,10 @@ class ServiceHost(Protocol):
 def log_in(group: PaxosGroup, topic: TopicId, partition: int) -> PartitionLog | None:
     """The applied log of a partition, if its group lies on this node and has opened it."""
     return group.machine.partitions.get((topic, partition)) if group.held else None
+
+
+def replicas_of(group: PaxosGroup) -> tuple[NodeId, ...]:
+    """On whom a group lies, in the order in which they lead it; nobody while this node has yet to hear."""
+    if group.held:
+        return group.replica.replicas
+    return group.newest_set.nodes or tuple(filter(None, group.replica.replicas))

@@ -32,7 +32,7 @@ from corgi.base.ids import GroupId, NodeId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.answers import UNSUPPORTED, Answers, Kind, Send
 from corgi.broker.service.barriers import memory_in_use
-from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
 from corgi.broker.service.service import Service
 from corgi.paxos.messages import Answer, Question
 
@@ -293,7 +293,8 @@ class Questions(Service):
             return leader
         if self._host.groups[group].held:
             return NodeId(0)
-        others = sorted(replica.replicas, key=lambda node: node == replica.leader)  # that one may be silent
+        replicas = replicas_of(self._host.groups[group])
+        others = sorted(replicas, key=lambda node: node == replica.leader)  # that one may be silent
         return next((node for node in others if node in self._able), NodeId(0))
 
     def _read(self, one: _Sent) -> None:

@@ -10,11 +10,11 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 
 from corgi.base.errors import BY_NUMBER, UNKNOWN_TOPIC
-from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, GroupId, NodeId, TopicId
+from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, GroupId, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import REQUEST_PARTITIONS_MAX, check_count
-from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.topics.administration import Administration
 from corgi.delivery.limits import CLIENT_BUFFER_HIGH
@@ -33,9 +33,9 @@ CONFIRM_S = 5.0
 META_GROUP = GroupId(0)
 
 
-def replicas_of(group: PaxosGroup) -> tuple[NodeId, ...]:
-    """On whom a group lies, in the order in which they lead it; nobody while this node has yet to hear."""
-    return tuple(filter(None, group.replica.replicas))
+def awaits_topics(host: ServiceHost) -> bool:
+    """A node without group 0 knows no topic after a start, until another one has told it."""
+    return not host.groups[META_GROUP].held and not host.meta.topics.end
 
 
 class _News:
@@ -84,7 +84,10 @@ class MetadataQueries(Service):
         if message.watch:
             self._watchers.setdefault(client, _News())
         names = message.topics
-        missing = names is not None and any(self._administration.topic_info(name).error for name in names)
+        if names is None:
+            missing = awaits_topics(self._host)
+        else:
+            missing = any(self._administration.topic_info(name).error for name in names)
         if not missing and not message.confirm:
             self._answer(client, correlation, names, 0)
             return
@@ -169,7 +172,7 @@ class MetadataQueries(Service):
                 tuple([self.group_info(group) for group in node.groups]),
                 tuple(topics),
                 len(node.groups) - node.options.groups,
-                max(node.meta.end, node.meta.nodes_end),
+                node.meta.nodes.view.version,
             ),
         )
 

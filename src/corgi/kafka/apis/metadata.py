@@ -19,6 +19,7 @@ from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.errors import INVALID_TOPIC_NAME, OK, TOPIC_EXISTS, UNKNOWN_TOPIC, CorgiError
 from corgi.base.ids import CHECKPOINTS, RESERVED_NAMES, SYSTEM_TOPIC_NAMES, GroupId
 from corgi.base.ports import Message
+from corgi.broker.topics.metadata import awaits_topics
 from corgi.kafka.acls import NOT_ASKED
 from corgi.kafka.api import Api, Call
 from corgi.kafka.codec import NO_UUID, Body, NullSince, Since, Until, Uuid, read_body
@@ -56,7 +57,7 @@ class Request(Body, frozen=True):
 def stamp_of(context: KafkaContext) -> tuple[int, object]:
     """Changes whenever an answer may; its second part whenever that of a topic may which has not changed itself."""
     alive = context.alive()
-    leads = tuple([(context.lead(group.id, alive), group.replica.replicas) for group in context.node.groups])
+    leads = tuple([(context.lead(group.id, alive), context.order(group.id)) for group in context.node.groups])
     return context.services.places.topics.end, (alive, leads)
 
 
@@ -96,7 +97,8 @@ class _Query:
         self._uncreated: set[str] = set()  # the client may not make them
 
     def begin(self) -> None:
-        if not self._missing() and all(self._context.topic_of(one.topic_id) for one in self._by_id()):
+        known = not self._missing() and all(self._context.topic_of(one.topic_id) for one in self._by_id())
+        if known and not awaits_topics(self._context.node):
             self._answer()
             return
         # It may just have been made through another node.

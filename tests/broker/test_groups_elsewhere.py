@@ -1,0 +1,151 @@
+"""Requests at a node on which no Paxos group lies: they are answered as at any other, or the client is sent on."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+from test_transaction_takeover import ALL, Caller, code, end_of, opened
+from test_whole_transactions import RisenWorld
+
+from corgi.base.command import Buffer
+from corgi.base.errors import NOT_LEADER, OK, UNSETTLED
+from corgi.base.ids import GroupId, NodeId, Offset
+from corgi.broker.service.share_settings import ATTEMPTS
+from corgi.broker.transactions.decided import Phase
+from corgi.kafka.context import KafkaContext, KafkaOptions
+from corgi.kafka.errors import Code
+from corgi.wire import delay_messages as d
+from corgi.wire import messages as m
+from corgi.wire import transaction_messages as t
+from corgi.wire.node_messages import DrainNode
+from memory_cluster import Cluster
+from one_node import a_batch, produce_of
+
+OUTSIDE = NodeId(4)
+
+
+class Watcher(Caller):
+    """Keeps what is pushed to it."""
+
+    def __init__(self, cluster: Cluster, node: int) -> None:
+        super().__init__(cluster, node)
+        self.pushed: list[Any] = []
+
+    def push(self, message: Any, payload: Sequence[Buffer]) -> None:
+        self.pushed.append(message)
+
+
+class DrainedWorld(RisenWorld):
+    """Node 4 was drained before the topic was made; ``outside`` is its client."""
+
+    def __init__(self) -> None:
+        self.cluster = Cluster(4, 2, rise_after_s=0.0)
+        self.node = self.cluster.nodes[OUTSIDE]
+        self.cluster.run(1.0, step=0.02)
+        self.outside = Watcher(self.cluster, OUTSIDE)
+        self.outside.call(m.Metadata((), watch=True))
+        assert code(Caller(self.cluster, 1).call(DrainNode(OUTSIDE, force=True))) == "ok"
+        for _ in range(100):
+            if any(group.held for group in self.node.groups):
+                self.cluster.run(0.2, step=0.02)
+        self.cluster.run(0.3, step=0.02)
+        self.topic = self.outside.call(m.CreateTopic("t", 2)).topic.topic
+        assert not any(self.topic in group.machine.held for group in self.node.groups)
+        self.begun = 0
+
+    def stored(self) -> list[list[bytes | None]]:
+        self.cluster.run(0.1)
+        return [self.read(1, 0), self.read(1, 1)]
+
+
+@pytest.fixture
+def world() -> DrainedWorld:
+    return DrainedWorld()
+
+
+def test_readers_are_sent_to_the_replicas(world: DrainedWorld) -> None:
+    reply = world.outside.call(m.Fetch(0, 0, ALL, ((world.topic, 0, Offset(0), ALL),)))
+    assert reply.partitions[0][0] == NOT_LEADER
+    assert any("__meta" in one.names for one in world.outside.pushed if isinstance(one, m.TopicsChanged))
+    kafka = KafkaContext(world.node, KafkaOptions(), {})
+    for number, told in enumerate(world.outside.call(m.Metadata()).groups):
+        group, leader = GroupId(number), world.cluster.leader(number)
+        assert (told.leader, sorted(told.replicas)) == (leader, [1, 2, 3])
+        assert kafka.lead(group, kafka.alive()) == (leader, world.cluster.nodes[leader].groups[group].epoch)
+        assert kafka.lead(group, frozenset({OUTSIDE})).leader != OUTSIDE
+        assert kafka.epoch_fault(group, -1) == Code.NOT_LEADER_OR_FOLLOWER
+        assert kafka.lies_elsewhere(group)
+
+
+def test_a_replica_answers_for_a_leader_out_of_reach_and_nobody_is_waited_for_without_one(world: DrainedWorld) -> None:
+    leader = world.cluster.leader(0)
+    world.cluster.partition(OUTSIDE, leader)
+    ends = world.outside.call(m.ListOffsets(((world.topic, 0, -1), (world.topic, 1, -1))))
+    assert [one[:2] for one in ends.partitions] == [(OK, 0)] * 2
+    for node in (1, 2, 3):
+        world.cluster.kill(NodeId(node))
+    assert world.outside.call(m.InitProducer(), seconds=1.0).producer_id > 0
+
+
+def test_a_producers_first_batch_goes_alone(world: DrainedWorld) -> None:
+    def together(*sequences: int) -> list[int]:
+        batches = [a_batch(b"x", producer_id=7, producer_epoch=0, base_sequence=one) for one in sequences]
+        reply = world.outside.call(*produce_of(2, *[(world.topic, 0, batch) for batch in batches]))
+        return [error for error, _, _ in reply.results]
+
+    assert together(0, 1) == [OK, UNSETTLED]
+    assert together(1, 2) == [OK, OK]
+
+
+def test_a_transaction_goes_on_from_node_to_node(world: DrainedWorld) -> None:
+    caller, who = opened(world, OUTSIDE)
+    assert code(Caller(world.cluster, 1).call(end_of(who, commit=True))) == "ok"
+    assert code(caller.call(end_of(who, commit=False))) == "transaction-ended"
+    _, later = opened(world, 2)
+    assert code(caller.call(end_of(who, commit=True))) == "transaction-fenced"
+    assert code(caller.call(end_of(later, commit=True))) == "ok"
+    assert world.stored() == [[b"x", b"x"]] * 2
+    assert world.decisions(1).get("p").state == Phase.DONE
+
+
+def test_a_whole_transaction_is_never_in_doubt_and_may_be_repeated(world: DrainedWorld) -> None:
+    sender = world.begin(OUTSIDE)
+    assert sender.send(b"a") == "ok"
+    message = sender.message(b"b")
+    for _ in range(2):
+        assert [offset for offset, _ in sender.caller.call(*message).stored] == [2, 2]
+    assert world.stored() == [[b"a", b"b"]] * 2
+    assert "transactions_in_doubt" not in world.node.counters
+
+
+def test_a_prepared_message_is_asked_back_for_and_settled_once(world: DrainedWorld) -> None:
+    outside, batch = world.outside, a_batch(b"x")
+    prepare = t.Prepare("one", "shop", world.topic, 0, len(batch), check_ms=500, check_limit=1)
+    assert [code(outside.call(prepare, batch)) for _ in range(2)] == ["ok", "ok"]
+    assert code(outside.call(prepare, a_batch(b"y"))) == "unknown-transaction"
+    outside.call(t.Watch(("shop",)))
+    world.cluster.run(2.0, step=0.02)
+    assert [one.id for one in outside.pushed if isinstance(one, t.CheckBack)] == ["one"]
+    settled = [code(outside.call(t.Settle("one", world.topic, 0, commit))) for commit in (True, True, False)]
+    assert settled == ["ok", "ok", "transaction-ended"]
+    assert world.stored() == [[b"x"], []]
+
+
+def test_setting_and_cancelling_a_timer_may_be_repeated(world: DrainedWorld) -> None:
+    batch, id_ = a_batch(b"x"), b"t" * 12
+    later = d.PublishLater(id_, world.topic, 0, len(batch), delay_ms=60_000)
+    first, again = (world.outside.call(later, batch) for _ in range(2))
+    assert (first.error, again.error, again.due_ms) == (OK, OK, first.due_ms)
+    assert [code(world.outside.call(d.CancelTimer(id_, world.topic, 0))) for _ in range(2)] == ["ok", "ok"]
+
+
+def test_settings_of_a_share_group_are_followed(world: DrainedWorld) -> None:
+    groups = world.node.services.share_groups
+    for attempts in (7, 9):
+        groups.configure("app", {ATTEMPTS: str(attempts)}, lambda *_: None)
+        world.cluster.run(1.1, step=0.02)
+        groups.settings("app")
+        world.cluster.run(0.05)
+        assert groups.settings("app").attempts == attempts
