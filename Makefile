@@ -39,7 +39,7 @@ bench: $(READY) ## Measure a cluster on this machine: make bench ARGS="echo --ra
 	$(BIN)/python -m corgi bench $(ARGS)
 
 campaign: $(READY) ## Run simulations and faults in full: every mutant, 200 seeds, all that once failed
-	CAMPAIGN=1 $(BIN)/python -m pytest $(PYTEST_FLAGS) tests/sim tests/chaos
+	CAMPAIGN=1 $(BIN)/python -m pytest $(PYTEST_FLAGS) tests/sim tests/chaos tests/gossip
 
 clients: ## Fetch Kafka's clients for Node.js, Java and Go by name, for tests that are skipped without them
 	@sh tools/make-clients.sh .clients

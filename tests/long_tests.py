@@ -39,6 +39,8 @@ LONG = (
     "test_full_disks",
     "test_storage",
     "test_campaign",
+    "test_gossip_clusters",
+    "test_neighbours",
     "test_replay",
     "test_step_checks",
 )

@@ -254,7 +254,7 @@ class Cluster:
                     continue
                 self.log.append((sender, to, message))
                 node = self.nodes[to]
-                if type(message).__name__ == "Heartbeat":
+                if type(message).__name__.startswith("Heartbeat"):
                     node.heartbeat(sender, message)
                 else:
                     node.peer_message(sender, message, memoryview(payload))

@@ -30,6 +30,7 @@ from corgi.base.command import (
     split_commands,
 )
 from corgi.base.errors import BY_CODE, CorgiError
+from corgi.base.gossip import Kind, Packet, Rumour, Status
 from corgi.base.ids import META, Ballot, GroupId, NodeId, Offset, Slot, TopicId, make_origin
 from corgi.base.limits import KIB, MIB
 from corgi.base.ports import LogRecord, RecordKind
@@ -171,7 +172,9 @@ def peer_streams() -> list[bytes]:
     group, ballot, one = GroupId(0), Ballot(9 << 16 | 2), value()
     command = bytes(one[VALUE_HEADER_BYTES:])
     entries = ((Slot(1), Ballot(1 << 16 | 2), len(one)), (Slot(3), Ballot(2 << 16 | 2), len(one)))
+    rumours = tuple([Rumour(NodeId(about), 9, status, NodeId(2)) for about in (1, 3) for status in Status])
     return [
+        frames(*[(p.Gossip(Packet(kind, 1, 7, NodeId(3), rumours), 5, 5, True), b"") for kind in Kind]),
         frames((p.Prepare(group, ballot, Slot(1)), b""), (p.Accept(group, ballot, Slot(1), Slot(0)), one)),
         frames(
             (p.Promise(group, ballot, Slot(0), entries), one + one), (p.Refuse(group, ballot, ballot, Slot(0)), b"")

@@ -9,10 +9,11 @@ import pytest
 from net_world import CLUSTER, HOST, Probe, Witness, options, until
 
 from corgi.base.errors import CorgiError
+from corgi.base.gossip import Kind, Packet
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.limits import MIB
 from corgi.broker.options import NodeOptions
-from corgi.paxos.messages import PEER_VERSION, Accept, Commit, Heartbeat, PeerHello, PeerMessage
+from corgi.paxos.messages import PEER_VERSION, Accept, Commit, Gossip, Heartbeat, HeartbeatReply, PeerHello, PeerMessage
 from corgi.runtime import peers as peers_module
 from corgi.runtime.handshake import BEAT, DATA, check_introduction, introduction
 from corgi.runtime.net import Listener
@@ -326,11 +327,19 @@ async def test_beats_do_not_wait_behind_data_that_is_not_read() -> None:
         await beat.close()
 
 
-async def test_silence_on_the_heartbeat_link_cuts_both(monkeypatch: pytest.MonkeyPatch) -> None:
+@pytest.mark.parametrize("asking", [BEATS, Gossip(Packet(Kind.PING, 0), 0, 0, False)], ids=["heartbeat", "ping"])
+async def test_silence_on_the_heartbeat_link_cuts_both(asking: PeerMessage, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(peers_module, "WATCH_S", 0.005)
     async with cluster(options(3, (2, 3))) as machines:
         data = await dial(machines[3], encode_frame(PeerHello.TYPE, hello(), 0, 0))
         beat = await dial(machines[3], encode_frame(PeerHello.TYPE, hello(purpose=BEAT), 0, 0))
+        await until(lambda: machines[3].up(2))
+        looks: list[None] = []
+        monkeypatch.setattr(PeerEnd, "look", lambda _: looks.append(None) or 0)
+        machines[3].peers.beat(NodeId(2), HeartbeatReply(1, 0, 0, 0, ()))
+        await until(lambda: len(looks) > 2 * SILENT_WATCHES)
+        assert machines[3].up(2), "who is asked nothing may be silent"
+        machines[3].peers.beat(NodeId(2), asking)
         await until(lambda: ("lost", 2) in machines[3].facts.facts)
         assert not machines[3].peers._beat
         await data.close()

@@ -56,6 +56,7 @@ RETRANSMIT_S = 0.300  # an Accept without an answer is sent again; links keep or
 RETRANSMIT_MAX_S = 2.400  # ... and each time after twice as long, up to this
 SLOW_BYTES_S = 4 * MIB  # what is on its way may take as long as a slow disk needs for it, before it is sent again
 FORWARD_RETRY_S = 0.250  # a forwarded command without outcome is forwarded again to the same ballot
+GOSSIP_BYTES_S = 6_000  # of a node, headers included; pings and their answers may go beyond
 SCRUB_BYTES_S = 4 * MIB  # of cold data read to find damage: a disk of 300 GB in a day, hardly felt by others
 SCRUB_PAUSE_S = 600.0  # between two passes
 RISE_AFTER_S = 86_400.0  # all members run a new release: from then on so long one can go back to the old one

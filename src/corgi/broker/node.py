@@ -41,6 +41,7 @@ from corgi.broker.replica.beats import Beats
 from corgi.broker.replica.catch_up import CatchUp
 from corgi.broker.replica.detector import Detector
 from corgi.broker.replica.feature_levels import FeatureLevels
+from corgi.broker.replica.gossip import Gossiping
 from corgi.broker.replica.group import Group
 from corgi.broker.replica.holdings import Holdings
 from corgi.broker.replica.identity import Identity
@@ -102,6 +103,7 @@ class Node:
         self.turns_ended = 0  # what was submitted under one number leaves together
         self.origin = make_origin(options.node, options.boot)
         self.detector = Detector(options.node, options.members, options.suspicion_s, clock)
+        self.gossip = Gossiping(self)
         self.timekeeper = Timekeeper(self)
         self.wall_ms = self.timekeeper.now_ms  # for all that is written down; the clock's is one machine's belief
         self.room = Room(self)
@@ -228,6 +230,7 @@ class Node:
         self.incarnations[peer] = incarnation
         self.detector.connected(peer)
         self.announcements.tell(peer)
+        self.gossip.peer_connected(peer)
         self.identity.peer_connected(peer)
         self.repairs.peer_connected(peer, version)
         self.levels.peer_connected(peer, version)
@@ -347,6 +350,7 @@ class Node:
         now = self._advanced_at = self.clock.now()
         self.detector.own_disk(self.wal.unsynced_age())
         if now >= self._beats.at:
+            self.gossip.advance(now)
             self._beats.send(now)
             self._wake = now
             self.outgoing.retry_forwards(now)

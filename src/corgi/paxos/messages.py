@@ -9,6 +9,7 @@ from typing import ClassVar
 
 import msgspec
 
+from corgi.base.gossip import Packet
 from corgi.base.ids import Ballot, GroupId, LeaderEpoch, NodeId, Offset, Origin, Slot
 from corgi.base.replica_sets import ReplicaSet
 
@@ -399,6 +400,22 @@ class Heartbeat(PeerMessage, frozen=True, array_like=True, gc=False):
     lacking: tuple[GroupId, ...] = ()  # groups of which values are on their way to the sender
 
 
+class HeartbeatReply(Heartbeat, frozen=True, array_like=True, gc=False):
+    """A heartbeat that is sent only because the receiver sends some, and that asks for none in return."""
+
+    TYPE: ClassVar[int] = 98
+
+
+class Gossip(PeerMessage, frozen=True, array_like=True, gc=False):
+    """A packet of gossip, with what a heartbeat would tell of its sender's clock and disk."""
+
+    TYPE: ClassVar[int] = 97
+    packet: Packet
+    wall_ms: int
+    durable_to: int
+    full: bool
+
+
 class PeerHello(PeerMessage, frozen=True, array_like=True, gc=False):
     """First frame of a connection between nodes, both ways. ``purpose``: "data" or "beat"."""
 
@@ -417,6 +434,7 @@ class PeerHello(PeerMessage, frozen=True, array_like=True, gc=False):
 PEER_TYPES: dict[int, type[PeerMessage]] = {
     message.TYPE: message
     for message in (
+        Gossip, HeartbeatReply,
         Prepare, Promise, Refuse, LeaderLives, Accept, Accepted, Commit, Forward, ForwardRefused, Learn, Learned,
         Handover, Recall, Remembered, Rejoin, Rejoined, ReadSlot, SlotRead, SnapshotOffer, AskSnapshot, SnapshotPart,
         ReadSlots, SlotsRead, FeatureLevel, Question, Answer, Outcomes, Announce, AskMeta, MetaUpdate,

@@ -1,9 +1,9 @@
 """Links to the other nodes: the ``Network`` port on TCP.
 
-Between two nodes there are two connections, one for data and one for heartbeats, which never wait behind data. The node
-with the lower id dials, the other one listens; whoever lost a connection needs no agreement to get it back. Both sides
-introduce themselves with a PeerHello and refuse, in words, what does not belong together. A new connection of a node
-replaces its old one.
+Between two nodes there are two connections, one for data and one for heartbeats and gossip, which must not wait.
+The node with the lower id dials, the other one listens; whoever lost a connection needs no agreement to get it back.
+Both sides introduce themselves with a PeerHello and refuse, in words, what does not belong together. A new connection
+of a node replaces its old one.
 
 Nothing is kept for a node that is not connected. What waits on a link is bounded by those who send: they go on when
 they are answered (``paxos.followers``, ``broker.replica.outgoing``). A node that reads nothing for seconds loses its
@@ -24,12 +24,13 @@ import msgspec
 from corgi.base import levels
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.gossip import Kind
 from corgi.base.ids import NodeId
 from corgi.base.levels import Level
 from corgi.base.limits import FRAME_BYTES_MAX, MIB
 from corgi.base.ports import Message
 from corgi.broker.options import NodeOptions
-from corgi.paxos.messages import PEER_TYPES, Heartbeat, PeerHello, PeerMessage
+from corgi.paxos.messages import PEER_TYPES, Gossip, Heartbeat, PeerHello, PeerMessage
 from corgi.runtime.connection import FrameConnection
 from corgi.runtime.handshake import DATA, PURPOSES, check_introduction, introduction
 from corgi.runtime.turn import Turn
@@ -44,7 +45,7 @@ RETRY_MAX_S = 0.200  # between attempts to reach a node that does not answer
 REFUSED_RETRY_S = 2.0  # … that answered, and refused or was refused
 CONNECT_S = 2.0  # for a connection and its handshake
 WATCH_S = 1.0
-SILENT_WATCHES = 5  # so many looks without a heartbeat, or without a byte read of what waits, and the links are cut
+SILENT_WATCHES = 5  # so many looks without an answer, or without a byte read of what waits, and the links are cut
 OUTPUT_MAX = 2**62  # however much waits: a node that reads is not cut off
 EAGER_BYTES = 4 * MIB  # a node's frame is given its memory at once, up to this
 TELL_AGAIN_S = 60.0  # a refusal that repeats itself is logged so often
@@ -87,6 +88,7 @@ class PeerEnd:
         "_peers",
         "_sent",
         "_stuck",
+        "asked",
         "connection",
         "greeted",
         "hello",
@@ -105,7 +107,8 @@ class PeerEnd:
         self.purpose = purpose
         self.hello: PeerHello | None = None
         self.up = False
-        self.silent = 0
+        self.asked = False  # for a heartbeat or an answer, and nothing has come since
+        self.silent = 0  # looks since then
         self._sent = 0  # at the last look
         self._stuck = 0
         loop = asyncio.get_running_loop()
@@ -173,8 +176,8 @@ class PeerEnd:
 
     def _message(self, message: msgspec.Struct, payload: memoryview) -> None:
         assert self.peer is not None
-        if type(message) is Heartbeat:
-            self.silent = 0
+        self.asked, self.silent = False, 0
+        if isinstance(message, Heartbeat):
             self._peers.facts.heartbeat(self.peer, message)
         elif isinstance(message, PeerMessage) and not isinstance(message, PeerHello):
             self._peers.facts.peer_message(self.peer, message, payload)
@@ -295,6 +298,8 @@ class Peers:
         end = self._beat.get(peer)
         if end is not None:
             end.put(message)
+            if type(message) is Heartbeat or (type(message) is Gossip and message.packet.kind == Kind.PING):
+                end.asked = True
 
     def require(self, level: Level) -> None:
         """From here on only nodes that know this feature level are peers; links to others are cut."""
@@ -415,7 +420,7 @@ class Peers:
         Looks are counted, not seconds: after a stall of this process one look comes late, and the beats behind it.
         """
         for peer, end in list(self._beat.items()):
-            end.silent += 1
+            end.silent += end.asked
             if end.silent > SILENT_WATCHES:
                 logger.warning("node %d has been silent: its links are cut", peer)
                 end.connection.abort()

@@ -20,7 +20,7 @@ from typing import TYPE_CHECKING
 
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId
-from corgi.paxos.messages import Heartbeat, PeerMessage
+from corgi.paxos.messages import Gossip, Heartbeat, PeerMessage
 from corgi.sim.world import World
 
 if TYPE_CHECKING:
@@ -102,7 +102,7 @@ class SimNetwork:
         self.blocked: set[tuple[NodeId, NodeId]] = set()
         self._connections: dict[tuple[NodeId, NodeId], Connection] = {}
         self._closing: dict[tuple[NodeId, NodeId], float] = {}  # (who, peer): when the last close is told
-        self._beats_held: dict[tuple[NodeId, NodeId], list[Heartbeat]] = {}
+        self._beats_held: dict[tuple[NodeId, NodeId], list[Heartbeat | Gossip]] = {}
         self.dropped = self.doubled = self.overtaken = 0
         self.waiting_max = 0  # bytes that were ever on their way from one node to another
 
@@ -130,10 +130,10 @@ class SimNetwork:
         else:
             self._carry(connection, target, message, payload)
 
-    def beat(self, process: Process, peer: NodeId, message: Heartbeat) -> None:
-        """A heartbeat, on its own connection."""
+    def beat(self, process: Process, peer: NodeId, message: Heartbeat | Gossip) -> None:
+        """A heartbeat or gossip, on their own connection."""
         source = process.id
-        if process.beaten != message.number:
+        if isinstance(message, Heartbeat) and process.beaten != message.number:
             process.beaten = message.number
             process.cluster.ledger.messages.beaten(process, message)
         target = self.processes.get(peer)
@@ -147,7 +147,7 @@ class SimNetwork:
         if self.options.drop and self.chance.random() < self.options.drop:
             self.dropped += 1
             return
-        self.world.after(self._delay(source), target.fact, "heartbeat", source, message)
+        self.world.after(self._delay(source), _hand_beat, target, source, message)
 
     # ---- what happens to processes
 
@@ -190,7 +190,7 @@ class SimNetwork:
         for beat in self._beats_held.pop((source, target), ()):
             receiver = self.processes.get(target)
             if receiver is not None:
-                self.world.after(self._delay(source), receiver.fact, "heartbeat", source, beat)
+                self.world.after(self._delay(source), _hand_beat, receiver, source, beat)
 
     def unblock_all(self) -> None:
         for source, target in sorted(self.blocked):
@@ -299,6 +299,13 @@ class SimNetwork:
         if end.heard:
             end.heard = False
             end.process.fact("peer_lost", end.peer)
+
+
+def _hand_beat(target: Process, source: NodeId, message: Heartbeat | Gossip) -> None:
+    if isinstance(message, Heartbeat):
+        target.fact("heartbeat", source, message)
+    else:
+        target.fact("peer_message", source, message, memoryview(b""))
 
 
 def _pair(one: NodeId, other: NodeId) -> tuple[NodeId, NodeId]:

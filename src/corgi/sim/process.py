@@ -24,7 +24,7 @@ from corgi.base.ports import Hole, LogRecord, Message, SnapshotName
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.broker.replica.group import Group
-from corgi.paxos.messages import Accepted, Heartbeat, PeerMessage, Rejoined
+from corgi.paxos.messages import Accepted, Gossip, Heartbeat, PeerMessage, Rejoined
 from corgi.runtime.drive import LATE_S
 from corgi.sim.checks.disk_memory import DiskMemory
 from corgi.sim.checks.findings import Focus
@@ -372,5 +372,5 @@ class _Port:
         self._network.send(self._process, peer, message, payload)
 
     def beat(self, peer: NodeId, message: Message) -> None:
-        assert isinstance(message, Heartbeat)
+        assert isinstance(message, Heartbeat | Gossip)
         self._network.beat(self._process, peer, message)

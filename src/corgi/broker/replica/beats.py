@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING
 
-from corgi.base.ids import Slot, ballot_node
+from corgi.base.ids import NodeId, Slot, ballot_node
 from corgi.base.limits import BUSY_HEARTBEAT_S, HEARTBEAT_S
-from corgi.paxos.messages import Heartbeat, Lead
+from corgi.paxos.messages import Heartbeat, HeartbeatReply, Lead
 
 if TYPE_CHECKING:
     from corgi.broker.node import Node
@@ -31,13 +31,12 @@ class Beats:
         self.at = min(self.at, max(self._node.detector.beat_sent_at + apart_s, self._node.clock.now()))
 
     def send(self, now: float) -> None:
-        """One to every connected peer."""
+        """One to every connected peer that is watched, or that watches this node."""
         node = self._node
         detector = node.detector
-        ages_ms = {
-            members: detector.quorum_age_ms(members) for members in {g.replica.members for g in node.holdings.here}
-        }
-        leads = tuple([self._lead(group, ages_ms[group.replica.members]) for group in node.holdings.here])
+        ages_ms: dict[tuple[NodeId, ...], int] = {}
+        here = node.holdings.here
+        leads = tuple([self._lead(group, ages_ms) for group in here])
         number = detector.next_beat()
         disk_age_ms = int(detector.own_disk_age_s * 1000)
         leadership = node.leadership
@@ -49,17 +48,21 @@ class Beats:
         asks = len(node.services.liveness) > 0
         lacking = tuple(node.snapshots.installs.lacking())
         facts = (disk_age_ms, leads, unfit, durable_to, node.room.full, barred, asks, *memory, lacking)
-        for peer, view in detector.peers.items():
+        for peer, view in detector.beating().items():
             if view.connected:
-                node.network.beat(peer, Heartbeat(number, view.number, wall_ms, *facts))
-        busy = any(group.busy for group in node.groups)
+                kind = Heartbeat if view.watched else HeartbeatReply
+                node.network.beat(peer, kind(number, view.number, wall_ms, *facts))
+        busy = any(group.busy for group in here)
         self.at = now + min(BUSY_HEARTBEAT_S if busy else HEARTBEAT_S, node.options.suspicion_s / 5)
 
-    def _lead(self, group: Group, own_age_ms: int) -> Lead:
-        """What this node knows of who leads a group; ``own_age_ms`` is how long ago it had a majority itself."""
+    def _lead(self, group: Group, ages_ms: dict[tuple[NodeId, ...], int]) -> Lead:
+        """What this node knows of who leads a group; ``ages_ms`` keeps how long ago it had a majority of each set."""
         replica = group.replica
         prefix = replica.learner.prefix if self._node.identity.unsynced_votes.tells(group.id) else Slot(0)
         ballot = replica.view.ballot
         if replica.proposer.tenure is not None and ballot_node(ballot) == self._node.options.node:
+            own_age_ms = ages_ms.get(replica.members.nodes)
+            if own_age_ms is None:
+                own_age_ms = ages_ms[replica.members.nodes] = self._node.detector.quorum_age_ms(replica.members)
             return Lead(group.id, ballot, prefix, own_age_ms)
         return Lead(group.id, ballot, prefix, self._node.leader_age_ms(group) if ballot else -1, not group.held)

@@ -1,4 +1,8 @@
-"""What this node knows of the other nodes' liveness, from heartbeats and broken links.
+"""What this node knows of the other nodes' liveness, from heartbeats, gossip and broken links.
+
+Neighbours, which share a Paxos group with this node, are watched: they are sent heartbeats, and their silence counts.
+The others are distant, and live while their link is up and gossip does not call them dead. Two nodes may disagree on
+that, so whoever is sent heartbeats sends replies, which ask for none.
 
 It suspects, it decides nothing: a wrong suspicion costs a round, never a message. A peer's disk is suspected only while
 this node's own disk moves, and silence only after this node's own loop was punctual (``loop_lagged``). On a busy
@@ -12,7 +16,7 @@ from collections import deque
 from corgi.base.ids import Ballot, GroupId, NodeId, ballot_node
 from corgi.base.limits import CLOCK_SKEW_MS_MAX, HEARTBEAT_S
 from corgi.base.ports import Clock
-from corgi.paxos.messages import Heartbeat, Lead
+from corgi.paxos.messages import Gossip, Heartbeat, Lead
 from corgi.paxos.quorum import Members
 
 NEVER = float("-inf")
@@ -21,6 +25,9 @@ SYNC_DECAY = 0.998  # as much, of the longest write of the own disk: half forgot
 GAPS_FORGIVEN = 3.0
 PATIENCE_MAX = 2.5  # times the suspicion time
 TRIP_LEARNED = 0.02  # per heartbeat, of a trip that is longer than usual
+WATCH_S = 0.5  # heartbeats go to a distant peer for so long after this node, or the peer, last wanted them
+CLOCKS_MIN = 2  # of others, to outvote the own one: a node with fewer neighbours …
+DISTANT_CLOCKS = 4  # … looks at so many that gossip has told last
 ROUND_MAX_S = 0.5
 DISK_PATIENCE = 8.0  # times the suspicion time, for one write: meanwhile the votes of the others choose values
 
@@ -29,13 +36,38 @@ class PeerView:
     """One peer as seen from here. Times are this node's monotonic seconds."""
 
     __slots__ = (
-        "acknowledged_at", "barred", "beat_at", "beaten", "clock_ms", "connected", "connected_at", "disk_age_ms",
-        "echoed", "full", "gap_s", "heard_at", "lacking", "leads", "memory_barred", "memory_unfit", "number",
-        "patience_s", "trip_s", "unfit",
+        "acknowledged_at",
+        "barred",
+        "beat_at",
+        "beaten",
+        "clock_ms",
+        "connected",
+        "connected_at",
+        "dead",
+        "disk_age_ms",
+        "echoed",
+        "full",
+        "gap_s",
+        "heard_at",
+        "lacking",
+        "leads",
+        "memory_barred",
+        "memory_unfit",
+        "number",
+        "patience_s",
+        "trip_s",
+        "unfit",
+        "wants_until",
+        "watched",
+        "watched_until",
     )  # fmt: skip
 
     def __init__(self, patience_s: float) -> None:
         self.patience_s = patience_s  # silence that makes suspicious
+        self.watched = True  # it is asked for heartbeats
+        self.watched_until = NEVER  # although it is distant
+        self.wants_until = NEVER  # it asks for heartbeats
+        self.dead = False  # by gossip
         self.connected = False
         self.connected_at = NEVER
         self.heard_at = NEVER
@@ -62,6 +94,11 @@ class Detector:
         self.clock = clock
         self.suspicion_s = suspicion_s
         self.peers: dict[NodeId, PeerView] = {node: PeerView(suspicion_s) for node in members if node != me}
+        self.neighbours = dict(self.peers)
+        self.distant: frozenset[NodeId] = frozenset()
+        self.full: set[NodeId] = set()  # peers whose disks were full when they were last heard
+        self._passing: dict[NodeId, PeerView] = {}  # distant peers with which heartbeats are exchanged for a while
+        self._told_by: dict[NodeId, PeerView] = {}  # the distant peers that were heard last
         self.own_disk_age_s = 0.0
         self._own_sync_s = 0.0  # the longest recent write, decaying
         self._number = 0
@@ -74,20 +111,78 @@ class Detector:
 
     def meet(self, peer: NodeId) -> None:
         """A node has joined the cluster."""
-        self.peers.setdefault(peer, PeerView(self.suspicion_s))
+        if peer not in self.peers:
+            self.peers[peer] = self.neighbours[peer] = PeerView(self.suspicion_s)
 
     def forget(self, peer: NodeId) -> None:
         """It was removed."""
-        self.peers.pop(peer, None)
+        for views in (self.peers, self.neighbours, self._passing, self._told_by):
+            views.pop(peer, None)
+        self.distant -= {peer}
+        self.full.discard(peer)
+
+    def set_distant(self, distant: frozenset[NodeId]) -> None:
+        """These peers share no group with this node; all others are its neighbours."""
+        self.distant = distant
+        self._passing |= self.neighbours
+        self.neighbours = {peer: view for peer, view in self.peers.items() if peer not in distant}
+        for peer, view in self.neighbours.items():
+            self._passing.pop(peer, None)
+            self._told_by.pop(peer, None)
+            self._begin_to_watch(view)
+
+    def watch(self, peer: NodeId) -> None:
+        """Ask a peer for heartbeats for a moment, also if it is distant."""
+        if peer in self.distant:
+            view = self._passing[peer] = self.peers[peer]
+            view.watched_until = self.clock.now() + WATCH_S
+            self._begin_to_watch(view)
+
+    def _begin_to_watch(self, view: PeerView) -> None:
+        """Its silence until now proves nothing, and its first heartbeat takes a way there and back."""
+        if not view.watched:
+            view.watched = True
+            view.patience_s = PATIENCE_MAX * self.suspicion_s
+            if view.connected:
+                view.heard_at = self.clock.now()
+
+    def beating(self) -> dict[NodeId, PeerView]:
+        """Who is to be sent a heartbeat now. Who has fallen silent stays watched: gossip may not know yet."""
+        if not self._passing:
+            return self.neighbours
+        now = self.clock.now()
+        for peer, view in list(self._passing.items()):
+            if now >= view.watched_until and (self.linked(peer) or not view.connected):
+                view.watched = False
+            if not view.watched and now >= view.wants_until:
+                del self._passing[peer]
+                view.beaten, view.leads, view.lacking, view.disk_age_ms = False, {}, (), 0
+        return self.neighbours | self._passing
+
+    def told(self, peer: NodeId, message: Gossip) -> None:
+        """Take what a distant peer says of itself."""
+        self._told_by.pop(peer, None)
+        view = self._told_by[peer] = self.peers[peer]
+        if len(self._told_by) > DISTANT_CLOCKS:
+            del self._told_by[next(iter(self._told_by))]
+        view.clock_ms = message.wall_ms - int(self.clock.now() * 1000)
+        self._set_full(peer, full=message.full)
+
+    def _set_full(self, peer: NodeId, *, full: bool) -> None:
+        self.peers[peer].full = full
+        (self.full.add if full else self.full.discard)(peer)
 
     def status(self) -> list[tuple[NodeId, bool, float, float]]:
-        """As ``Node.peer_status``."""
-        now = self.clock.now()
-        own_ms = self._own_clock_ms()
-        return [
-            (peer, view.connected, min(now - view.heard_at, 1e9), float(view.clock_ms - own_ms if view.beaten else 0))
-            for peer, view in self.peers.items()
-        ]
+        """As ``Node.peer_status``. A distant peer is neither silent while it lives, nor connected while it does not."""
+        now, own_ms = self.clock.now(), self._own_clock_ms()
+        found = []
+        for peer, view in self.peers.items():
+            distant = peer in self.distant
+            up = self.linked(peer) if distant else view.connected
+            silent_s = 0.0 if distant and up else min(now - view.heard_at, 1e9)
+            has_clock = view.beaten or (distant and view.clock_ms != 0)
+            found.append((peer, up, silent_s, float(view.clock_ms - own_ms if has_clock else 0)))
+        return found
 
     def connected(self, peer: NodeId) -> None:
         view = self.peers[peer]
@@ -95,11 +190,14 @@ class Detector:
         view.beaten = False
         view.number = 0  # a peer that has restarted counts anew: an echo of its last life would prove what is not true
         view.heard_at = view.connected_at = self.clock.now()
+        if peer in self.distant:
+            self._set_full(peer, full=False)  # or it says so at once
 
     def lost(self, peer: NodeId) -> None:
         view = self.peers[peer]
         view.connected = False
         view.leads = {}
+        self._told_by.pop(peer, None)
 
     def heard(self, peer: NodeId) -> None:
         self.peers[peer].heard_at = self.clock.now()
@@ -111,6 +209,10 @@ class Detector:
         view.heard_at = now
         if message.number <= view.number and view.beaten:
             return
+        if type(message) is Heartbeat:
+            view.wants_until = now + WATCH_S
+        if not view.watched:
+            self._passing[peer] = view
         view.number = message.number
         self._take_echo(view, message.echo, now)
         gap = now - view.beat_at if view.beaten else 0.0
@@ -120,7 +222,8 @@ class Detector:
         view.beaten = True
         view.disk_age_ms = message.disk_age_ms
         view.unfit = message.unfit
-        view.full = message.full
+        if view.full != message.full:
+            self._set_full(peer, full=message.full)
         view.barred = message.barred
         view.memory_unfit = message.memory_unfit
         view.memory_barred = message.barred or message.memory_barred
@@ -156,7 +259,7 @@ class Detector:
         return self._sent[-1][1] if self._sent else NEVER
 
     def next_beat(self) -> int:
-        """The number of the heartbeat that is sent now to all peers."""
+        """The number of the heartbeat that is sent now."""
         self._number += 1
         self._own_sync_s *= SYNC_DECAY
         self._sent.append((self._number, self.clock.now()))
@@ -168,9 +271,9 @@ class Detector:
         self._own_sync_s = max(self._own_sync_s, age_s)
 
     def round_s(self) -> float:
-        """How long a vote takes that is asked for now: the way to the slowest peer and back, without its wait for the
-        next heartbeat, and a write."""
-        trip_s = max((view.trip_s for view in self.peers.values() if view.connected), default=0.0)
+        """How long a vote takes that is asked for now: the way to the slowest neighbour and back, without its wait for
+        the next heartbeat, and a write."""
+        trip_s = max((view.trip_s for view in self.neighbours.values() if view.connected), default=0.0)
         return min(max(trip_s - HEARTBEAT_S, 0.0) + self._own_sync_s, ROUND_MAX_S)
 
     def loop_lagged(self, seconds: float) -> None:
@@ -185,12 +288,12 @@ class Detector:
             view.acknowledged_at = min(view.acknowledged_at + seconds, now)
 
     def linked(self, peer: NodeId) -> bool:
-        """Connected, heard within the suspicion time, and its disk moves as far as one can tell."""
+        """Connected, heard within the suspicion time or alive by gossip, and its disk moves as far as one can tell."""
         view = self.peers.get(peer)
         if view is None or not view.connected:
             return False
         if self.clock.now() - view.heard_at > view.patience_s:
-            return False
+            return not (view.watched or view.dead)
         return view.disk_age_ms == 0 or not self._disk_stuck(view.disk_age_ms)
 
     def _patience_s(self, gap_s: float) -> float:
@@ -206,11 +309,10 @@ class Detector:
         needed = (self.majority if members is None else members.majority) - 1
         if needed == 0:
             return 0.0
-        views = self.peers.items()
-        latest = sorted(
-            (v.acknowledged_at for peer, v in views if members is None or peer in members.bit), reverse=True
-        )
-        return self.clock.now() - latest[needed - 1]
+        peers = self.peers
+        voters = peers if members is None else members.nodes
+        latest = sorted([peers[peer].acknowledged_at for peer in voters if peer in peers], reverse=True)
+        return self.clock.now() - (latest[needed - 1] if len(latest) >= needed else NEVER)
 
     def quorum_age_ms(self, members: Members | None = None) -> int:
         """The same, as heartbeats tell it."""
@@ -262,8 +364,8 @@ class Detector:
 
     def doubt(self, leader: NodeId, group: GroupId, ballot: Ballot) -> tuple[str, str]:
         """Why the leader of ``ballot`` does not count as alive: in a word for a counter, and in words."""
-        view = self.peers[leader]
-        if not view.connected:
+        view = self.peers.get(leader)
+        if view is None or not view.connected:
             return "link", "whose link broke"
         if not self.linked(leader):
             silent_ms = round((self.clock.now() - view.heard_at) * 1000)
@@ -282,16 +384,19 @@ class Detector:
 
     def heirs(self, *, memory: bool = False) -> list[NodeId]:
         """Peers that the leadership of a group, or of a memory group, can be handed to."""
-        able = [peer for peer, view in self.peers.items() if not (view.memory_unfit if memory else view.unfit)]
+        able = [peer for peer, view in self.neighbours.items() if not (view.memory_unfit if memory else view.unfit)]
         return [peer for peer in able if self.linked(peer)]
 
     def heard_all(self) -> bool:
-        return all(view.beaten for view in self.peers.values() if view.connected)
+        return all(view.beaten for view in self.neighbours.values() if view.connected)
 
     def median_clock_ms(self, own_ms: int) -> int:
         """The median of the wall clocks in sight, each as what it showed when this node's monotonic clock was at 0;
         ``own_ms`` is this node's. Of two in the middle the earlier one: what is late can be made good."""
-        clocks = sorted((own_ms, *(view.clock_ms for view in self.peers.values() if view.connected and view.beaten)))
+        clocks = [view.clock_ms for view in self.neighbours.values() if view.connected and view.beaten]
+        if len(clocks) < CLOCKS_MIN:
+            clocks += [view.clock_ms for view in self._told_by.values()]
+        clocks = sorted((own_ms, *clocks))
         return clocks[(len(clocks) - 1) // 2]
 
     def clock_trusted(self, *, memory: bool = False) -> bool:
@@ -301,7 +406,7 @@ class Detector:
         So of any set of nodes that see each other somebody is trusted, however far their clocks are apart.
         """
         own_ms = self._own_clock_ms()
-        seen = [view for view in self.peers.values() if view.connected and view.beaten]
+        seen = [view for view in self.neighbours.values() if view.connected and view.beaten]
         if all(abs(view.clock_ms - own_ms) <= CLOCK_SKEW_MS_MAX for view in seen):
             return True  # the median is one of them
         clocks = sorted((own_ms, *(view.clock_ms for view in seen)))

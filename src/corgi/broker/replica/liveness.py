@@ -5,7 +5,8 @@ closes its sockets one after the other, its clients' some milliseconds before it
 at once; (4) that one, whose own link still seems sound, would name the dead node, and clients that were told so once do
 not ask again for long (librdkafka: 600 ms). So the answer waits for an echo of a heartbeat that was sent after the
 question and asks for it, or for the end of the link: a few milliseconds. Such heartbeats and their echoes keep a
-distance, or two nodes that wait for a third would answer each other without end.
+distance, or two nodes that wait for a third would answer each other without end. A leader that is no neighbour is
+sent heartbeats for that moment.
 
 It decides nothing, and what it waits for is bounded: a node that is silent and not suspected yet holds an answer up for
 WAIT_S at most.
@@ -66,6 +67,8 @@ class LivenessChecks(Service):
         if self._answered(question):
             then()
             return
+        for node in filter(detector.linked, question.nodes):
+            detector.watch(node)
         self._beat_soon(ECHO_APART_S)
         now = self._host.clock.now()
         question.deadline = now + WAIT_S
@@ -94,4 +97,4 @@ class LivenessChecks(Service):
 
     def _answered(self, question: _Question) -> bool:
         detector = self._detector
-        return all(detector.peers[node].echoed > question.beats or not detector.linked(node) for node in question.nodes)
+        return all(not detector.linked(node) or detector.peers[node].echoed > question.beats for node in question.nodes)

@@ -21,6 +21,7 @@ from corgi.paxos.messages import (
     FeatureLevel,
     Forward,
     ForwardRefused,
+    Gossip,
     Handover,
     LeaderLives,
     Learn,
@@ -90,6 +91,7 @@ class PeerDispatch:
             FeatureLevel: lambda sender, m, _: node.levels.on_feature_level(sender, m),
             Question: self._question,
             Answer: self._answer,
+            Gossip: lambda sender, m, _: node.gossip.received(sender, m),
         }
 
     def received(self, sender: NodeId, message: PeerMessage, payload: memoryview) -> None:
