@@ -41,6 +41,7 @@ LONG = (
     "test_campaign",
     "test_gossip_clusters",
     "test_neighbours",
+    "test_knocking",
     "test_replay",
     "test_step_checks",
 )

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import pytest
 from net_world import CLUSTER, HOST, Probe, Witness, options, until
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.gossip import Kind, Packet
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
@@ -158,6 +159,40 @@ async def test_a_new_connection_of_a_node_replaces_its_old_one() -> None:
         again.peers.start({NodeId(2): (HOST, machines[2].port)})
         await until(lambda: machines[2].facts.incarnations[1] == b"x" * 16)
         assert machines[2].facts.facts[:3] == [("connected", 1), ("lost", 1), ("connected", 1)]
+
+
+@pytest.mark.parametrize("node", [1, 2], ids=["dials", "knocks"])
+async def test_a_second_process_of_a_node_is_refused(node: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(peers_module, "WATCH_S", 0.02)
+    async with cluster(*[options(each, (1, 2), level=levels.NEWEST) for each in (1, 2)]) as machines:
+        await until(lambda: machines[1].up(2) and machines[2].up(1))
+        refusals: list[CorgiError] = []
+        copy = machines[11] = Machine(options(node, (1, 2), boot=2, level=levels.NEWEST))
+        copy.peers.displaced = refusals.append
+        copy.peers.start({NodeId(each): (HOST, machines[each].port) for each in (1, 2)})
+        await until(lambda: refusals)
+        assert refusals[0].code == "node-id-in-use"
+        assert copy.facts.facts == []
+        assert machines[3 - node].facts.facts == [("connected", node)]
+
+
+@pytest.mark.parametrize("purposes", [(DATA, BEAT), (DATA,)], ids=str)
+async def test_a_restarted_node_is_taken_although_its_old_links_never_closed(
+    purposes: tuple[str, ...], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(peers_module, "WATCH_S", 0.005)
+    async with cluster(options(3, (2, 3), level=levels.NEWEST)) as machines:
+        old = [await dial(machines[3], encode_frame(PeerHello.TYPE, hello(purpose=each), 0, 0)) for each in purposes]
+        await until(lambda: machines[3].peers.statistics()[0].connects == len(old))
+        again = machines[2] = Machine(options(2, (2, 3), boot=2))
+        refusals: list[CorgiError] = []
+        again.peers.displaced = refusals.append
+        again.peers.start({NodeId(3): (HOST, machines[3].port)})
+        await until(lambda: again.up(3))
+        assert refusals == []
+        assert machines[3].facts.facts == [("connected", 2), ("lost", 2), ("connected", 2)]
+        for probe in old:
+            await probe.close()
 
 
 REFUSALS = [

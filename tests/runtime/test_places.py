@@ -42,7 +42,7 @@ class Guest:
 
 def few(most: int) -> Places:
     places = Places(files=1024)
-    places.most = most
+    places._free = 4 * most
     return places
 
 
@@ -65,6 +65,9 @@ def test_places_are_what_the_files_allow() -> None:
     opened = len(os.listdir("/proc/self/fd"))
     assert 700 <= Places(files=1024 + opened).most <= 768 + 1
     assert Places(files=200 + opened).most == 50, "also where there are few, some are kept"
+    places = Places(files=1024 + opened)
+    before, places.peers = places.most, range(132)
+    assert places.most == before - 200, "the links of a large cluster come first"
 
 
 def test_the_oldest_newcomer_goes_when_there_are_many() -> None:
@@ -127,7 +130,7 @@ async def test_a_client_too_many_is_told_why_and_a_node_still_comes_in() -> None
 
 async def test_a_kafka_client_too_many_is_told_why() -> None:
     async with asyncio.timeout(30), Broker(kafka=True) as broker:
-        broker._driver.places.most = 0
+        broker._driver.places._free = 0
         host, _, port = broker.kafka_servers.partition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(struct.pack(">ihhih", 10, 18, 0, 7, -1))  # ApiVersions

@@ -22,7 +22,7 @@ Code = Literal[
     "inconsistent-protocol", "member-id-required", "generation-over", "rebalancing", "instance-fenced",
     "checkpoint-unstable", "invalid-session-timeout", "metadata-too-large", "authentication-failed",
     "too-many-partitions", "too-many-groups", "too-many-members", "too-many-subscriptions", "timer-over",
-    "member-epoch-over",
+    "member-epoch-over", "node-id-in-use",
 ]  # fmt: skip
 
 
@@ -134,6 +134,8 @@ _ROWS: tuple[ErrorKind, ...] = (
               "close subscriptions that are not needed, or use another client for some"),
     ErrorKind(73, "timer-over", False, "The message was published already, or its timer was cancelled more than a minute ago.", "see which are to come: corgi timer ls"),
     ErrorKind(74, "member-epoch-over", True, "The member of a consumer group has been given another assignment since.", "Kafka clients take it by themselves"),
+    ErrorKind(79, "node-id-in-use", False, "Another process runs as this node.",
+              "a copied data folder makes no new node: give this machine an empty one, and have it join (corgi node invite)"),
 )  # fmt: skip
 
 BY_NUMBER: dict[int, ErrorKind] = {row.number: row for row in _ROWS}

@@ -34,6 +34,7 @@ CLIENT_PENDING_REQUESTS = 4096  # … counted, because a small request costs as 
 FILES_KEPT = (
     256  # open files that clients leave: 82 of readers of the log, 64 of links to nodes, newcomers, a few others
 )
+PEERS_KEPT = 32  # whose links are among them; those of further nodes take the places of clients
 NEWCOMERS_MAX = 64  # connections beyond those of clients: another node may be among them
 GROUPS_DEFAULT = 8
 GROUPS_MAX = 1024

@@ -5,7 +5,7 @@ Frame types 64-127 are the peers'. Fields are only ever added at the end, with a
 
 from __future__ import annotations
 
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 import msgspec
 
@@ -417,7 +417,7 @@ class Gossip(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class PeerHello(PeerMessage, frozen=True, array_like=True, gc=False):
-    """First frame of a connection between nodes, both ways. ``purpose``: "data" or "beat"."""
+    """First frame of a connection between nodes, both ways. ``purpose``: "data", "beat" or "knock"."""
 
     TYPE: ClassVar[int] = 96
     version_min: int
@@ -431,10 +431,18 @@ class PeerHello(PeerMessage, frozen=True, array_like=True, gc=False):
     memory_groups: int = 0
 
 
+class Knock(PeerMessage, frozen=True, array_like=True, gc=False):
+    """The sender, whose id is the higher one, waits to be dialled here."""
+
+    TYPE: ClassVar[int] = 99
+    host: Annotated[str, msgspec.Meta(pattern=r"^[\w.:%-]{1,253}\Z")]
+    port: Annotated[int, msgspec.Meta(ge=1, le=65535)]
+
+
 PEER_TYPES: dict[int, type[PeerMessage]] = {
     message.TYPE: message
     for message in (
-        Gossip, HeartbeatReply,
+        Gossip, HeartbeatReply, Knock,
         Prepare, Promise, Refuse, LeaderLives, Accept, Accepted, Commit, Forward, ForwardRefused, Learn, Learned,
         Handover, Recall, Remembered, Rejoin, Rejoined, ReadSlot, SlotRead, SnapshotOffer, AskSnapshot, SnapshotPart,
         ReadSlots, SlotsRead, FeatureLevel, Question, Answer, Outcomes, Announce, AskMeta, MetaUpdate,

@@ -314,8 +314,11 @@ class Driver:
         )  # fmt: skip
         self.node.identity.recovered = self._recovered
         self.node.levels.note = self._level_noted
-        self.node.roster.met = lambda peer, record: self.peers.meet(peer, (record.host, record.port))
+        self.node.roster.met = self.peers.meet
         self.node.roster.gone = self.peers.forget
+        self.peers.knocked = lambda peer, address: self._fact(self.node.roster.knocked, peer, address)
+        self.peers.displaced = self._fail
+        self.places.peers = self.node.detector.peers
         if self._note_founders is not None:
             self.node.roster.note_founders = self._note_founders
         if self._notes is not None:

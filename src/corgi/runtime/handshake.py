@@ -12,7 +12,8 @@ from corgi.wire.session import common_version
 
 DATA = "data"
 BEAT = "beat"
-PURPOSES = (DATA, BEAT)
+PURPOSES = (DATA, BEAT)  # of links
+KNOCK = "knock"  # of a connection that only asks to be dialled
 
 
 def introduction(options: NodeOptions, purpose: str, level: Level = levels.FIRST) -> PeerHello:
@@ -52,7 +53,8 @@ def check_introduction(
         )
     if hello.node == options.node:
         raise _misconfigured(f"node {options.node} has reached itself, or a second node has its id")
-    if hello.node not in options.members:
+    newer = hello.purpose == KNOCK and options.node < hello.node < 2**16  # it may have joined while this one was away
+    if hello.node not in options.members and not newer:
         raise _misconfigured(f"node {hello.node} is not a member that node {options.node} knows")
     if expected is not None and hello.node != expected:
         raise _misconfigured(f"the address of node {expected} is answered by node {hello.node}")
@@ -66,11 +68,16 @@ def check_introduction(
             hint="their number is fixed when a folder is made: make the wrong one anew, in an empty folder with "
             "--rejoin, and with memory_groups as the others have it",
         )
-    if hello.purpose not in PURPOSES or (purpose is not None and hello.purpose != purpose):
+    if hello.purpose not in (*PURPOSES, KNOCK) or (purpose is not None and hello.purpose != purpose):
         raise CorgiError("malformed-frame", f"a connection for {hello.purpose[:20]!r} is not known")
     if len(hello.incarnation) != len(options.incarnation):
         raise CorgiError("malformed-frame", f"an incarnation has {len(options.incarnation)} bytes")
     return version
+
+
+def same_process(one: PeerHello, other: PeerHello) -> bool:
+    """Whether two introductions under one node id are of one start."""
+    return (one.incarnation, one.boot) == (other.incarnation, other.boot)
 
 
 def _misconfigured(message: str) -> CorgiError:

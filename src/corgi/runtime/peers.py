@@ -5,6 +5,11 @@ The node with the lower id dials, the other one listens; whoever lost a connecti
 Both sides introduce themselves with a PeerHello and refuse, in words, what does not belong together. A new connection
 of a node replaces its old one.
 
+From feature level 2 on a node that is not dialled knocks: the other may have been away when it joined. And a second
+process under one node id is found out, as a story: (1) it dials or knocks, and its introduction is of another start
+than that of the present link; (2) it waits, and that link is pinged; (3) if the link ends, the node has restarted;
+(4) an answer proves that both run, so the one that waits is refused, and stops.
+
 Nothing is kept for a node that is not connected. What waits on a link is bounded by those who send: they go on when
 they are answered (``paxos.followers``, ``broker.replica.outgoing``). A node that reads nothing for seconds loses its
 links.
@@ -15,7 +20,8 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
-from collections.abc import Mapping
+from collections import deque
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, replace
 from typing import Protocol
 
@@ -30,13 +36,13 @@ from corgi.base.levels import Level
 from corgi.base.limits import FRAME_BYTES_MAX, MIB
 from corgi.base.ports import Message
 from corgi.broker.options import NodeOptions
-from corgi.paxos.messages import PEER_TYPES, Gossip, Heartbeat, PeerHello, PeerMessage
+from corgi.paxos.messages import PEER_TYPES, Gossip, Heartbeat, Knock, PeerHello, PeerMessage
 from corgi.runtime.connection import FrameConnection
-from corgi.runtime.handshake import DATA, PURPOSES, check_introduction, introduction
+from corgi.runtime.handshake import DATA, KNOCK, PURPOSES, check_introduction, introduction, same_process
 from corgi.runtime.turn import Turn
 from corgi.wire.codec import Codec
 from corgi.wire.frame import Frame, encode_frame
-from corgi.wire.messages import ErrorReply
+from corgi.wire.messages import ErrorReply, Ping, Pong
 from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import encode_error
 
@@ -52,7 +58,7 @@ TELL_AGAIN_S = 60.0  # a refusal that repeats itself is logged so often
 TOLD_MAX = 1000
 
 logger = logging.getLogger("corgi.peers")
-_CODEC: Codec[msgspec.Struct] = Codec({**PEER_TYPES, ErrorReply.TYPE: ErrorReply})
+_CODEC: Codec[msgspec.Struct] = Codec({**PEER_TYPES, ErrorReply.TYPE: ErrorReply, Ping.TYPE: Ping, Pong.TYPE: Pong})
 
 
 class PeerFacts(Protocol):
@@ -86,6 +92,7 @@ class PeerEnd:
 
     __slots__ = (
         "_peers",
+        "_rivals",
         "_sent",
         "_stuck",
         "asked",
@@ -111,6 +118,7 @@ class PeerEnd:
         self.silent = 0  # looks since then
         self._sent = 0  # at the last look
         self._stuck = 0
+        self._rivals: deque[PeerEnd] = deque()  # each waits for the answer to a Ping on this link
         loop = asyncio.get_running_loop()
         self.greeted: asyncio.Future[CorgiError | None] = loop.create_future()
         self.lost: asyncio.Future[None] = loop.create_future()
@@ -129,8 +137,13 @@ class PeerEnd:
                 self._told(message)
             elif self.up:
                 self._message(message, frame.payload)
-            else:
+            elif type(message) is Knock and self.hello is not None and self.purpose == KNOCK:
+                self._peers.knocked(self.hello.node, (message.host, message.port))
+                self.connection.abort()
+            elif type(message) is PeerHello and self.hello is None:
                 self._greet(message)
+            else:
+                raise CorgiError("malformed-frame", "a node begins with a PeerHello")
         except CorgiError as error:
             self.protocol_failed(error)
 
@@ -158,21 +171,39 @@ class PeerEnd:
             self.lost.set_result(None)
         self._peers.ended(self)
 
-    def _greet(self, message: msgspec.Struct) -> None:
-        if not isinstance(message, PeerHello):
-            raise CorgiError("malformed-frame", "a node begins with a PeerHello")
+    def contest(self, rival: PeerEnd) -> None:
+        """Let another process of this link's node wait until it is known whether this one still runs."""
+        self._rivals.append(rival)
+        self.asked = True
+        self.put(Ping())
+
+    def resume(self) -> None:
+        """Go on with an introduction that had to wait."""
+        if self.hello is not None and not (self.connection.closed or self.connection.ending):
+            try:
+                self._greet(self.hello)
+            except CorgiError as error:
+                self.protocol_failed(error)
+
+    def _greet(self, message: PeerHello) -> None:
         options = self._peers.options
         dialled = self.peer is not None
         self.hello = message
         level = self._peers.level
         version = check_introduction(options, message, expected=self.peer, purpose=self.purpose, level=level)
+        for link in self._peers.of_other_process(message):
+            if not dialled:
+                link.contest(self)
+                return
+            link.connection.abort()  # its address is another's now
         self.peer, self.purpose = message.node, message.purpose
         if not dialled:
             self.put(introduction(options, message.purpose, level))
-        self.up = True
+        self.up = message.purpose != KNOCK
         if not self.greeted.done():
             self.greeted.set_result(None)
-        self._peers.established(self, message, version)
+        if self.up:
+            self._peers.established(self, message, version)
 
     def _message(self, message: msgspec.Struct, payload: memoryview) -> None:
         assert self.peer is not None
@@ -181,6 +212,13 @@ class PeerEnd:
             self._peers.facts.heartbeat(self.peer, message)
         elif isinstance(message, PeerMessage) and not isinstance(message, PeerHello):
             self._peers.facts.peer_message(self.peer, message, payload)
+        elif type(message) is Ping:
+            self.put(Pong())
+        elif type(message) is Pong and self._rivals:
+            here, there = self._peers.options.node, self.connection.remote
+            what = f"node {self.peer} runs already: node {here} has a link to it, at {there}"
+            if not (rival := self._rivals.popleft()).connection.closed:
+                rival.protocol_failed(CorgiError("node-id-in-use", what))
         else:
             raise CorgiError("malformed-frame", "a second introduction")
 
@@ -189,6 +227,8 @@ class PeerEnd:
         error = error_from_number(reply.error, reply.message)
         self._peers.refused(self, error, by_other=True)
         self.connection.abort()
+        if error.code == "node-id-in-use" and self.hello is None:
+            self._peers.displaced(error)
         self._down(error)
 
     def _down(self, error: CorgiError | None) -> None:
@@ -197,6 +237,8 @@ class PeerEnd:
         if self.up:
             self.up = False
             self._peers.broken(self)
+        while self._rivals:
+            self._rivals.popleft().resume()
 
 
 class Peers:
@@ -212,6 +254,8 @@ class Peers:
         self.facts = facts
         self.options = options
         self.level = options.level
+        self.knocked: Callable[[NodeId, tuple[str, int]], None] = lambda *_: None  # raises CorgiError to refuse
+        self.displaced: Callable[[CorgiError], None] = lambda _: None  # another process is this node: it has to stop
         self._turn = turn
         self._scratch = scratch
         self._addresses: dict[NodeId, tuple[str, int]] = {}
@@ -278,6 +322,8 @@ class Peers:
 
     def abort(self) -> None:
         """End all links at once: the node has failed."""
+        if self._watching is not None:
+            self._watching.cancel()
         for task in [task for tasks in self._dialling.values() for task in tasks]:
             task.cancel()
         for end in list(self._ends):
@@ -330,6 +376,13 @@ class Peers:
         self._own(connection, end)
         self._ends.add(end)
         end.frame_received(frame)
+
+    def of_other_process(self, hello: PeerHello) -> list[PeerEnd]:
+        """The links to another process of the node that introduces itself, the quicker one first."""
+        if self.level < levels.REPLICA_SETS:
+            return []
+        links = [table[hello.node] for table in (self._beat, self._data) if hello.node in table]
+        return [link for link in links if link.hello is not None and not same_process(link.hello, hello)]
 
     def established(self, end: PeerEnd, hello: PeerHello, version: int) -> None:
         """Both introductions are done: the link carries messages from here on."""
@@ -385,6 +438,23 @@ class Peers:
             await asyncio.sleep(delay * (0.5 + self._random.random()))
             delay = min(delay * 2, RETRY_MAX_S)
 
+    def _begin_to_knock(self) -> None:
+        """At each node that should dial this one, and has not."""
+        own = self.options.node
+        if self.level < levels.REPLICA_SETS or own not in self._addresses:
+            return
+        for peer in self.options.members:
+            if peer < own and peer not in self._data and peer not in self._dialling and peer in self._addresses:
+                self._dialling[peer] = [asyncio.create_task(self._knock(peer), name=f"corgi knock {peer}")]
+
+    async def _knock(self, peer: NodeId) -> None:
+        end = PeerEnd(self, FrameConnection(self._turn, self._scratch, OUTPUT_MAX), peer, KNOCK)
+        if await self._connect(end) is None:
+            end.put(Knock(*self._addresses[self.options.node]))
+            await asyncio.wait([end.lost], timeout=CONNECT_S)
+            end.connection.abort()
+        del self._dialling[peer]
+
     async def _connect(self, end: PeerEnd) -> CorgiError | None:
         """Connect and introduce; None when the link is up."""
         assert end.peer is not None
@@ -398,7 +468,7 @@ class Peers:
                 self._ends.add(end)
                 end.put(introduction(self.options, end.purpose, self.level))
                 return await end.greeted
-        except (OSError, TimeoutError) as error:
+        except (OSError, TimeoutError, UnicodeError) as error:  # the last: of a name that the DNS cannot hold
             connection.abort()
             return CorgiError("unreachable", str(error))
 
@@ -419,7 +489,7 @@ class Peers:
 
         Looks are counted, not seconds: after a stall of this process one look comes late, and the beats behind it.
         """
-        for peer, end in list(self._beat.items()):
+        for peer, end in [*self._beat.items(), *self._data.items()]:
             end.silent += end.asked
             if end.silent > SILENT_WATCHES:
                 logger.warning("node %d has been silent: its links are cut", peer)
@@ -430,4 +500,5 @@ class Peers:
             if end.look() > SILENT_WATCHES:
                 logger.warning("node %d does not read: its link is cut, %d bytes wait", peer, end.connection.waiting())
                 end.connection.abort()
+        self._begin_to_knock()
         self._watching = self._turn.loop.call_later(WATCH_S, self._watch)

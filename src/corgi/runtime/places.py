@@ -14,10 +14,11 @@ import errno
 import logging
 import os
 import resource
+from collections.abc import Sized
 from typing import Protocol
 
 from corgi.base.errors import CorgiError
-from corgi.base.limits import FILES_KEPT, NEWCOMERS_MAX
+from corgi.base.limits import FILES_KEPT, NEWCOMERS_MAX, PEERS_KEPT
 
 NO_FILES = frozenset({errno.EMFILE, errno.ENFILE})  # it may go in a moment: nothing is wrong with the disk
 FILES_RETRY_S = 0.05
@@ -45,11 +46,16 @@ class Places:
     def __init__(self, files: int | None = None) -> None:
         """``files``: how many may be open, if not what the system tells."""
         self.files = resource.getrlimit(resource.RLIMIT_NOFILE)[0] if files is None else files
-        free = self.files - len(os.listdir("/proc/self/fd"))
-        self.most = max(free - FILES_KEPT, free // 4)
+        self.peers: Sized = ()  # each has two links
+        self._free = self.files - len(os.listdir("/proc/self/fd"))
         self._clients: set[Guest] = set()
         self._newcomers: dict[Guest, None] = {}  # the oldest first; those that were refused and have not gone as well
         self._warned = False
+
+    @property
+    def most(self) -> int:
+        free = max(self._free - 2 * max(len(self.peers) - PEERS_KEPT, 0), 0)
+        return max(free - FILES_KEPT, free // 4)
 
     @property
     def taken(self) -> int:

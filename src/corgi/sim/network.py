@@ -277,6 +277,8 @@ class SimNetwork:
         end.heard = True
         incarnation = connection.ends[end.peer].process.incarnation
         end.process.fact("peer_connected", end.peer, incarnation)
+        if end.peer > end.process.id and end.peer not in end.process.node.detector.peers:
+            end.process.call(end.process.knocked, end.peer)
 
     def _break_if_blocked(self, pair: tuple[NodeId, NodeId], connection: Connection) -> None:
         still = pair in self.blocked or (pair[1], pair[0]) in self.blocked

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import traceback
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -212,6 +213,11 @@ class Process:
             self._inbox.append((function, arguments))
             if not self._turn_due:
                 self._due()
+
+    def knocked(self, peer: NodeId) -> None:
+        """A node that is not known here asks for a link, which needs no address."""
+        with suppress(CorgiError):  # it was removed
+            self.node.roster.knocked(peer, ("", 0))
 
     def synced(self, records: Sequence[LogRecord]) -> None:
         """The disk has these records."""

@@ -40,7 +40,7 @@ class Room:
     def look(self) -> None:
         """See anew in which groups a majority has room. Only full disks restrict: what is not linked is no reason."""
         node, detector = self._node, self._node.detector
-        full = {peer for peer, view in detector.peers.items() if view.full and detector.linked(peer)}
+        full = {peer for peer in detector.full if detector.linked(peer)}
         if self.full:
             full.add(detector.me)
         self.restricted = {group.id for group in node.groups if self._restricts(group, full)} if full else set()

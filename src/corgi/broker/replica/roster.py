@@ -12,7 +12,9 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
+from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
+from corgi.base.limits import NODES_MAX
 from corgi.state.nodes import NodeRecord, Place, View
 
 if TYPE_CHECKING:
@@ -28,7 +30,7 @@ class Roster:
     def __init__(self, node: Node) -> None:
         self._node = node
         self._seen = node.meta.nodes.view
-        self.met: Callable[[NodeId, NodeRecord], None] = lambda *_: None
+        self.met: Callable[[NodeId, tuple[str, int]], None] = lambda *_: None
         self.gone: Callable[[NodeId], None] = lambda _: None
         self.note_founders: Callable[[tuple[NodeId, ...]], None] = lambda _: None  # durable when it returns
 
@@ -74,15 +76,25 @@ class Roster:
                 if node.started:
                     node.holdings.added(group)
 
+    def knocked(self, peer: NodeId, address: tuple[str, int]) -> None:
+        """A node asks to be dialled. One that joined after all that `__meta` tells here becomes a peer, to learn the
+        rest from; a member it is by its record alone. Raises CorgiError "invalid-configuration" for a removed one."""
+        peers = self._node.detector.peers
+        if peer in peers:
+            return
+        if peer <= self._seen.highest or len(peers) >= 2 * NODES_MAX:
+            what = f"node {peer} is not a member that node {self._node.options.node} knows"
+            raise CorgiError("invalid-configuration", what)
+        self._meet(peer, address)
+
     def look(self) -> None:
         """Something was applied in the group that holds `__meta`."""
         view = self._node.meta.nodes.view
         if view is self._seen:
             return
         before, self._seen = self._seen, view
-        if (
-            view.nodes and view.nodes != before.nodes and view.highest >= self._node.options.node
-        ):  # not before it joined
+        changed = (view.nodes, view.highest) != (before.nodes, before.highest)
+        if view.nodes and changed and view.highest >= self._node.options.node:  # not before it joined
             self._compare(view)
         if view.nodes:
             self._node.announcements.spread = True
@@ -101,19 +113,19 @@ class Roster:
             labels={node: record.label for node, record in view.nodes.items()},
         )
         for node in members:
-            if node not in options.members:
-                self._meet(node, view.nodes[node])
-        for node in options.members:
-            if node not in view.nodes and node != options.node:
+            if node not in options.members and node != options.node:
+                self._meet(node, (view.nodes[node].host, view.nodes[node].port))
+        for node in list(self._node.detector.peers):
+            if node not in view.nodes and node <= view.highest:
                 self._forget(node)
 
-    def _meet(self, peer: NodeId, record: NodeRecord) -> None:
+    def _meet(self, peer: NodeId, address: tuple[str, int]) -> None:
         node = self._node
         node.detector.meet(peer)
         node.identity.peer_marks.meet(peer)
         node.repairs.meet(peer)
-        node.note("node-joined", META_GROUP, f"node {peer} at {record.host}:{record.port}")
-        self.met(peer, record)
+        node.note("node-joined", META_GROUP, f"node {peer} at {address[0]}:{address[1]}")
+        self.met(peer, address)
 
     def _forget(self, peer: NodeId) -> None:
         node = self._node
