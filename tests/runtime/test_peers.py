@@ -12,13 +12,14 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.gossip import Kind, Packet
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
-from corgi.base.limits import MIB
+from corgi.base.limits import MIB, NODES_MAX
 from corgi.broker.options import NodeOptions
 from corgi.paxos.messages import PEER_VERSION, Accept, Commit, Gossip, Heartbeat, HeartbeatReply, PeerHello, PeerMessage
 from corgi.runtime import peers as peers_module
 from corgi.runtime.handshake import BEAT, DATA, check_introduction, introduction
 from corgi.runtime.net import Listener
 from corgi.runtime.peers import SILENT_WATCHES, PeerEnd, Peers
+from corgi.runtime.places import raise_file_limit
 from corgi.runtime.turn import Turn
 from corgi.wire.frame import encode_frame
 from corgi.wire.messages import ErrorReply
@@ -97,6 +98,16 @@ async def test_every_pair_has_data_and_beat_links_and_messages_keep_their_order(
         assert from_one == [(1, accept(slot), value[: slot * 500_000]) for slot in range(5)]
         assert [m for m in machines[2].facts.messages if m[0] == 3] == [(3, COMMIT, b"")] * 5
         assert machines[3].facts.beats == [(1, BEATS)]
+
+
+async def test_a_node_keeps_its_links_to_the_most_nodes_that_a_cluster_has() -> None:
+    raise_file_limit()
+    last, others = NODES_MAX, range(1, NODES_MAX)
+    async with cluster(options(last, (*others, last)), *[options(node, (node, last)) for node in others]) as machines:
+        await until(lambda: machines[last].up(*others))
+        for node in others:
+            machines[last].peers.beat(NodeId(node), BEATS)
+        await until(lambda: all(machines[node].facts.beats for node in others))
 
 
 async def test_nothing_is_kept_for_a_node_that_is_away() -> None:

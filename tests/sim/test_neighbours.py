@@ -5,13 +5,16 @@ from __future__ import annotations
 from collections import Counter
 from typing import Any
 
+import pytest
+
+from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.broker.node import Node
 from corgi.broker.replica.detector import WATCH_S
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.process import Process
 from corgi.sim.world import World
-from corgi.wire.node_messages import DrainNode
+from corgi.wire.node_messages import DrainNode, RemoveNode
 
 
 class Spread:
@@ -117,9 +120,25 @@ def test_a_liveness_check_of_a_distant_leader_is_quick_and_its_heartbeats_end() 
     assert not empty.linked(leader), "also before gossip knows"
 
 
+def test_a_removed_node_that_knocks_is_refused_and_a_newer_one_is_no_member_yet() -> None:
+    spread = Spread()
+    empty, leader = spread.distant_pair()
+    gone, process = empty.options.node, spread.cluster.network.processes[leader]
+    spread.drain(gone)
+    spread.run(1.0)
+    spread.cluster.retire(gone)
+    process.call(process.node.client_request, spread, 1, RemoveNode(gone), memoryview(b""))
+    spread.run(1.0)
+    with pytest.raises(CorgiError, match="not a member"):
+        process.node.roster.knocked(gone, ("", 0))
+    process.node.roster.knocked(NodeId(6), ("", 0))
+    spread.run(1.0)
+    assert set(process.node.detector.peers) - set(process.node.options.members) == {6}
+
+
 def test_a_node_without_neighbours_does_not_follow_its_wrong_clock() -> None:
     spread = Spread()
     empty, leader = spread.distant_pair()
-    spread.cluster.computers[empty.options.node].clock.wall_offset_ms -= 3_600_000
+    spread.cluster.computers[empty.options.node].clock.jump(-3_600_000)
     spread.run(0.1)
     assert abs(empty.wall_ms() - spread.nodes[leader - 1].wall_ms()) < 2_000

@@ -73,7 +73,8 @@ class Probes:
         return number
 
     def cancel(self, target: NodeId) -> None:
-        """Wait for no answer of this one."""
+        """Wait for no answer of this one. It was away: that answers come late says nothing of this member."""
+        self._failed.clear()
         self._open = {number: probe for number, probe in self._open.items() if probe.target != target}
 
     def answered(self, number: int) -> None:
