@@ -7,6 +7,7 @@ They begin before all others, those with the longest tests first, so that no wor
 LONG = (
     "test_transaction_history",
     "test_tutorial",
+    "test_grown_cluster",
     "test_groups_on_three_nodes",
     "test_queues_on_three_nodes",
     "test_chaos",
