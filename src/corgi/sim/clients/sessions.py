@@ -195,7 +195,7 @@ class Connections:
 
     def connect(self, node: NodeId, listener: Listener) -> SimSession | None:
         """A connection to a node that listens; None when nobody does."""
-        process = self.cluster.process_of(node)
+        process = self.cluster.process_of(node) if node in self.cluster.computers else None  # it may just join
         if process is None or node in self.unreachable:
             return None
         session = SimSession(self.cluster, self.chance, process, listener)
