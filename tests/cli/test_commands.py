@@ -567,6 +567,24 @@ def test_a_log_that_grows_for_topics_that_stand_still_is_a_problem() -> None:
     assert any("node 1 holds 3 MiB of its log" in words for words in told["problems"])
 
 
+def test_only_the_replicas_of_a_group_count_for_its_health() -> None:
+    def told(number: int, role: str, applied: int, **counters: float) -> StatusReply:
+        replicas = (NodeId(1), NodeId(2))
+        group = GroupStatus(0, NodeId(1), 1, role, applied, applied, 0, 0, 1, 7 if number < 3 else 8, replicas)
+        return StatusReply("c", NodeId(number), "corgi", 1.0, True, (), (group,), counters)
+
+    nodes = [node(number) for number in range(1, 5)]
+    others = [
+        told(1, "leader", 9000),
+        told(3, "absent", 0),
+        told(4, "learner", 9000, values_to_come=5, values_moving=5),
+    ]
+    well = survey("c", nodes, [told(2, "follower", 9000), *others])
+    assert well["problems"] == []
+    assert [one["holds"] for one in well["nodes"]] == [[0], [0], [], []]
+    assert survey("c", nodes, others)["problems"][1:] == ["a replica is missing of group 0"]
+
+
 def test_a_healthy_pair_has_no_problem() -> None:
     assert survey("c", [node(1), node(2)], [reply(1), reply(2)])["problems"] == []
 

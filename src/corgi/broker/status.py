@@ -19,13 +19,13 @@ def status_reply(node: Node, uptime_s: float, counters: dict[str, float]) -> Sta
     disk = {"disk_full": float(node.room.full)}
     damage = {"values_missing": float(node.repairs.wanted), "values_lost": float(len(node.repairs.lost))}
     memory = memory_gauges(node)
-    needed = options.all_groups if memory.get("memory_topics") else options.groups
+    needed = [group for group in groups if memory.get("memory_topics") or not options.is_memory(group.group)]
     return StatusReply(
         options.cluster.hex(),
         options.node,
         options.software,
         uptime_s,
-        not any(group.role == "recovering" for group in groups[:needed]),
+        not any(group.role == "recovering" for group in needed),
         tuple(node.peer_status()),
         groups,
         {
@@ -35,11 +35,28 @@ def status_reply(node: Node, uptime_s: float, counters: dict[str, float]) -> Sta
             **node.snapshots.gauges(),
             **damage,
             **memory,
+            **placement_gauges(node),
             **disk,
             **process,
         },
         tuple(node.repairs.lost_ranges()),
     )
+
+
+def placement_gauges(node: Node) -> dict[str, float]:
+    """How many groups lie here and are on their way here, and how many of those that it leads miss a replica."""
+    view, movers = node.meta.nodes.view, node.services.movers
+    others = [group for group in node.groups if not group.held]
+    coming = [group for group in others if group.id in view.places and node.options.node in view.places[group.id].nodes]
+    led = [group for group in node.groups if group.replica.leading]
+    return {
+        "groups_held": float(len(node.groups) - len(others)),
+        "groups_coming": float(len(coming)),
+        "groups_further": float(node.options.further_groups),
+        "groups_under_replicated": float(sum(map(movers.misses_replicas, led))),
+        "values_moving": float(sum(group.slots.missing for group in others)),
+        "moves_paused": float(view.policy.paused),
+    }
 
 
 def memory_gauges(node: Node) -> dict[str, float]:
@@ -50,9 +67,9 @@ def memory_gauges(node: Node) -> dict[str, float]:
         return {}
     return {
         "memory_groups": float(options.memory_groups),
-        "memory_groups_in_doubt": float(sum(node.identity.recovers(g.id) for g in node.groups[options.groups :])),
+        "memory_groups_in_doubt": float(sum(node.groups[g].held and node.identity.recovers(g) for g in options.memory)),
         "memory_log_bytes_held": float(node.snapshots.held_in_doubt()),
-        "memory_topics": float(sum(topic.first >= options.groups for topic in topics.by_id.values())),
+        "memory_topics": float(sum(options.is_memory(topic.first) for topic in topics.by_id.values())),
     }
 
 
@@ -62,7 +79,7 @@ def group_status(group: Group) -> GroupStatus:
         group.id,
         replica.leader,
         replica.ballot,
-        replica.role,
+        replica.role if group.held else "absent" if group.absent else "learner",
         replica.prefix,
         group.machine.applied,
         replica.open_slots,

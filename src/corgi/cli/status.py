@@ -6,19 +6,23 @@ import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any
 
+from corgi.base import levels
+from corgi.base.errors import CorgiError
 from corgi.cli.common import ClusterOption, connected, run
 from corgi.cli.exits import Exit
 from corgi.cli.feature_level import describe_level, survey_level
 from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.words import lasted, printable, say, sized
+from corgi.cli.words import counted, lasted, printable, say, sized
 
 if TYPE_CHECKING:
     from corgi.base.ids import NodeId
     from corgi.client.corgi import Corgi
     from corgi.client.messages import NodeDescription
+    from corgi.client.nodes import Plan
     from corgi.wire.messages import GroupStatus, StatusReply
 
 LINKS_S = 1.0  # for reaching the nodes that were not named
+PLAN_S = 3.0  # it takes a majority; all else is told without one
 POLL_S = 0.02
 LAG_MAX = 1000  # slots; a node further behind is worth a word
 
@@ -32,21 +36,24 @@ def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
     Example: corgi status --cluster 10.0.0.1:7450
 
     JSON: {"cluster", "healthy", "problems": [text], "nodes": [{"node",
-    "address", "label", "reachable", "voting", "software", "uptime_s", "pid", "leads",
+    "address", "label", "reachable", "voting", "software", "uptime_s", "pid", "holds", "leads",
     "lag", "disk_bytes", "live_bytes", "disk_full", "values_to_come",
     "groups_recovering", "memory_groups_in_doubt", "memory_log_bytes_held",
     "peers": [{"node", "connected", "silent_s", "clock_offset_ms"}],
     "counters": {}, "damage": {"found", "repaired", "missing", "lost",
     "lost_ranges": [{"topic_id", "partition", "first", "last"}]}}], "groups":
     [{"group", "leader", "chosen", "open_slots", "pending", "leadership_changes", "applied": {node: slot},
-    "differing": [node]}],
+    "differing": [node], "replicas": [node], "missing", "live_bytes"}],
+    "moves": as `corgi cluster plan` shows them, "paused",
     "feature_level": as `corgi cluster level` shows it}
     """
 
     async def work() -> dict[str, Any]:
         async with connected(cluster) as mq:
             nodes = await linked_nodes(mq)
-            return survey(mq.cluster, nodes, await mq.status())
+            replies = await mq.status()
+            known = survey_level(nodes, replies)["level"] >= levels.REPLICA_SETS
+            return survey(mq.cluster, nodes, replies, await _plan(mq) if known and _decides(replies) else None)
 
     document = run(work())
     if output == "json":
@@ -58,12 +65,16 @@ def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
     return Exit.OK if document["healthy"] else Exit.UNHEALTHY
 
 
-def survey(cluster: str, nodes: Sequence[NodeDescription], replies: list[StatusReply]) -> dict[str, Any]:
+def survey(
+    cluster: str, nodes: Sequence[NodeDescription], replies: list[StatusReply], plan: Plan | None = None
+) -> dict[str, Any]:
     """Put together what each node says of itself; and what is wrong."""
+    import msgspec
+
     by_node: dict[int, StatusReply] = {reply.node: reply for reply in replies}
-    groups = _groups(replies)
+    groups = _groups(nodes, replies, plan)
     told = [_node(node, by_node.get(node.node), groups) for node in nodes]
-    problems = _problems(told, _used(groups, replies))
+    problems = _problems(told) + _group_problems(told, groups, replies)
     problems += [
         f"nodes {', '.join(map(str, group['differing']))} differ in group {group['group']}: keep the folders, report it"
         for group in groups
@@ -75,15 +86,26 @@ def survey(cluster: str, nodes: Sequence[NodeDescription], replies: list[StatusR
         "problems": problems,
         "nodes": told,
         "groups": groups,
+        "moves": msgspec.to_builtins(plan.moves) if plan else [],
+        "paused": any(reply.counters.get("moves_paused") for reply in replies),
         "feature_level": survey_level(nodes, replies),
     }
 
 
-def _used(groups: list[dict[str, Any]], replies: list[StatusReply]) -> list[dict[str, Any]]:
-    """Without memory groups in which there is no topic: nothing waits for those."""
-    topics = max((reply.counters.get("memory_topics", 0) for reply in replies), default=0)
-    unused = 0 if topics else max((reply.counters.get("memory_groups", 0) for reply in replies), default=0)
-    return groups[: len(groups) - round(unused)]
+def _decides(replies: list[StatusReply]) -> bool:
+    """A majority of the group that holds `__meta` answers."""
+    answering = {reply.node for reply in replies}
+    sets = [reply.groups[0].replicas for reply in replies]
+    return any(2 * len(answering.intersection(nodes)) > len(nodes) for nodes in sets)
+
+
+async def _plan(mq: Corgi) -> Plan | None:
+    import asyncio
+
+    try:
+        return await asyncio.wait_for(mq.nodes.plan(), PLAN_S)
+    except (TimeoutError, CorgiError):
+        return None
 
 
 async def linked_nodes(mq: Corgi) -> Sequence[NodeDescription]:
@@ -98,13 +120,16 @@ async def linked_nodes(mq: Corgi) -> Sequence[NodeDescription]:
         await asyncio.sleep(POLL_S)
 
 
-def _groups(replies: list[StatusReply]) -> list[dict[str, Any]]:
+def _groups(nodes: Sequence[NodeDescription], replies: list[StatusReply], plan: Plan | None) -> list[dict[str, Any]]:
     """Per group: of what the nodes say, the leader of the highest term is believed."""
     groups: list[dict[str, Any]] = []
+    wanted = {group.group: len(group.goal) for group in plan.groups} if plan else {}
     for number in sorted({status.group for reply in replies for status in reply.groups}):
         views = {reply.node: status for reply in replies for status in reply.groups if status.group == number}
         newest = max(views.values(), key=lambda view: view.term)
         led = views.get(newest.leader, newest)
+        replicas = sorted(led.replicas or [node.node for node in nodes])
+        held = {node: view for node, view in views.items() if node in replicas and view.role != "absent"}
         groups.append(
             {
                 "group": number,
@@ -113,8 +138,11 @@ def _groups(replies: list[StatusReply]) -> list[dict[str, Any]]:
                 "open_slots": led.open_slots,
                 "pending": led.pending,
                 "leadership_changes": max(view.leadership_changes for view in views.values()),
-                "applied": {str(node): view.applied for node, view in views.items()},
-                "differing": _differing(views),
+                "applied": {str(node): view.applied for node, view in held.items()},
+                "differing": _differing(held),
+                "replicas": replicas,
+                "missing": max(0, wanted.get(number, len(replicas)) - len(held)),
+                "live_bytes": max(view.live_bytes for view in views.values()),
             }
         )
     return groups
@@ -131,6 +159,7 @@ def _differing(views: Mapping[NodeId, GroupStatus]) -> list[NodeId]:
 
 def _node(node: NodeDescription, reply: StatusReply | None, groups: list[dict[str, Any]]) -> dict[str, Any]:
     me = str(node.node)
+    held = [group for group in groups if node.node in group["replicas"]]
     return {
         "node": node.node,
         "address": f"{node.host}:{node.port}",
@@ -140,12 +169,13 @@ def _node(node: NodeDescription, reply: StatusReply | None, groups: list[dict[st
         "software": reply.software if reply else "",
         "uptime_s": round(reply.uptime_s, 1) if reply else 0.0,
         "pid": round(reply.counters.get("process_id", 0)) if reply else None,
+        "holds": [group["group"] for group in held],
         "leads": [group["group"] for group in groups if group["leader"] == node.node],
-        "lag": max((group["chosen"] - group["applied"].get(me, 0) for group in groups), default=0) if reply else None,
+        "lag": max((group["chosen"] - group["applied"].get(me, 0) for group in held), default=0) if reply else None,
         "disk_bytes": round(reply.counters.get("log_bytes_held", 0)) if reply else None,
         "live_bytes": round(reply.counters.get("log_live_bytes", 0)) if reply else None,
         "disk_full": bool(reply and reply.counters.get("disk_full")),
-        "values_to_come": round(reply.counters.get("values_to_come", 0)) if reply else 0,
+        "values_to_come": _of_replicas(reply.counters, "values_to_come") if reply else 0,
         "peers": [
             {"node": peer, "connected": up, "silent_s": round(silent_s, 3), "clock_offset_ms": round(offset_ms, 1)}
             for peer, up, silent_s, offset_ms in (reply.peers if reply else ())
@@ -158,13 +188,18 @@ def _node(node: NodeDescription, reply: StatusReply | None, groups: list[dict[st
     }
 
 
+def _of_replicas(counters: Mapping[str, float], name: str) -> int:
+    """A count of values without those of groups that are moving to the node: nobody relies on these yet."""
+    return max(0, round(counters.get(name, 0) - counters.get("values_moving", 0)))
+
+
 def _damage(reply: StatusReply | None) -> dict[str, Any]:
     """What the node found wrong with its stored messages, and what became of it."""
     counters = reply.counters if reply else {}
     return {
         "found": int(sum(counters.get(name, 0) for name in ("damaged_records", "log_holes", "scrub_damaged"))),
         "repaired": int(counters.get("repaired_values", 0)),
-        "missing": int(counters.get("values_missing", 0)),
+        "missing": _of_replicas(counters, "values_missing"),
         "lost": int(counters.get("values_lost", 0)),
         "lost_ranges": [
             {"topic_id": topic, "partition": partition, "first": first, "last": last}
@@ -173,7 +208,7 @@ def _damage(reply: StatusReply | None) -> dict[str, Any]:
     }
 
 
-def _problems(nodes: list[dict[str, Any]], groups: list[dict[str, Any]]) -> list[str]:
+def _problems(nodes: list[dict[str, Any]]) -> list[str]:
     problems: list[str] = []
     for node in nodes:
         name = f"node {node['node']}"
@@ -203,9 +238,22 @@ def _problems(nodes: list[dict[str, Any]], groups: list[dict[str, Any]]) -> list
         cut = [str(peer["node"]) for peer in node["peers"] if not peer["connected"]]
         gone = {str(other["node"]) for other in nodes if not other["reachable"]}
         problems.extend(f"{name} has no link to node {peer}" for peer in cut if peer not in gone)
+    return problems
+
+
+def _group_problems(nodes: list[dict[str, Any]], groups: list[dict[str, Any]], replies: list[StatusReply]) -> list[str]:
+    def most(name: str) -> int:
+        return round(max((reply.counters.get(name, 0) for reply in replies), default=0))
+
+    problems: list[str] = []
+    end = len(groups) - most("groups_further")
+    memory = groups[end - most("memory_groups") : end]
+    if not most("memory_topics"):  # nothing waits for those
+        groups = [group for group in groups if group not in memory]
     reachable = {node["node"] for node in nodes if node["reachable"]}
     doubtful = {node["node"] for node in nodes if node["memory_groups_in_doubt"] and not node["voting"]}
-    if doubtful and len(reachable - doubtful) <= len(nodes) // 2:
+    sets = [set(group["replicas"]) for group in memory]
+    if any(found & doubtful and 2 * len(found & (reachable - doubtful)) <= len(found) for found in sets):
         problems.append(
             "topics with durability memory stand still: too few nodes know for sure what they voted for. Start those "
             "that are gone, or, to go on without what is lost, each that recovers once with --accept-loss memory"
@@ -213,6 +261,9 @@ def _problems(nodes: list[dict[str, Any]], groups: list[dict[str, Any]]) -> list
     leaderless = [str(group["group"]) for group in groups if group["leader"] not in reachable]
     if leaderless:
         problems.append(f"no leader is known for group {', '.join(leaderless)}")
+    short = [str(group["group"]) for group in groups if group["missing"] and len(group["replicas"]) < len(nodes)]
+    if short:  # of a group that lies everywhere, the nodes that do not answer tell it all
+        problems.append(f"a replica is missing of group {', '.join(short)}")
     return problems
 
 
@@ -232,7 +283,10 @@ def _show(document: dict[str, Any]) -> None:
     print_table((">node", "address", "label", "state", ">up for", "leads groups", ">lag", ">log", ">live"), rows)
     print()
     groups = [
-        (g["group"], g["leader"] or "?", g["chosen"], g["open_slots"], g["pending"], g["leadership_changes"])
+        (
+            *(g["group"], g["leader"] or "?", g["chosen"], g["open_slots"], g["pending"], g["leadership_changes"]),
+            *(sized(g["live_bytes"]), _lies(g, document["moves"])),
+        )
         for g in document["groups"]
     ]
     found = [
@@ -243,8 +297,23 @@ def _show(document: dict[str, Any]) -> None:
     if found:
         print_table((">node", ">damage found", ">repaired", ">missing", ">lost"), found)
         print()
-    print_table((">group", ">leader", ">chosen", ">open", ">pending", ">changes of leader"), groups)
+    print_table(
+        (">group", ">leader", ">chosen", ">open", ">pending", ">changes of leader", ">live", "on nodes"), groups
+    )
+    if moves := document["moves"]:
+        say(f"{counted(len(moves), 'move')} to go, {sized(sum(move['bytes'] for move in moves))}: corgi cluster plan")
+    if document["paused"]:
+        say("moves are paused, and missing replicas are not replaced: corgi cluster resume")
     for problem in document["problems"]:
         say(f"problem: {printable(problem)}")
     if document["healthy"]:
         say(f"cluster {document['cluster']} is well")
+
+
+def _lies(group: dict[str, Any], moves: list[dict[str, Any]]) -> str:
+    """1,2,3 +4 -3 (1 missing)."""
+    words = [",".join(map(str, group["replicas"]))]
+    for move in moves:
+        if move["group"] == group["group"] and move["begun"]:
+            words += [f"{sign}{node}" for sign, node in (("+", move["target"]), ("-", move["source"])) if node]
+    return " ".join(words) + (f" ({group['missing']} missing)" if group["missing"] else "")

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from corgi.broker.consumers.lags import lags
-from corgi.broker.status import memory_gauges
+from corgi.broker.status import memory_gauges, placement_gauges
 from corgi.runtime.drive import Driver
 from corgi.server.metrics import Sample
 
@@ -17,7 +17,7 @@ def samples(driver: Driver) -> Iterator[Sample]:
     yield from _damage(driver)
     yield from _disk(driver)
     yield from _consumers(driver)
-    for name, value in memory_gauges(driver.node).items():
+    for name, value in (memory_gauges(driver.node) | placement_gauges(driver.node)).items():
         yield Sample(name, value)
     for name, value in driver.node.snapshots.gauges().items():
         yield Sample(name.removesuffix("_s") + "_seconds" if name.endswith("_s") else name, value)
@@ -53,11 +53,14 @@ def _node(driver: Driver) -> Iterator[Sample]:
 def _groups(driver: Driver) -> Iterator[Sample]:
     for group in driver.node.groups:
         replica, label = group.replica, (("group", str(group.id)),)
+        yield Sample("group_pending_commands", len(group.proposals), label)
+        if not group.held:
+            continue
         yield Sample("group_leading", float(replica.leading), label)
         yield Sample("group_chosen_slot", replica.prefix, label)
         yield Sample("group_open_slots", replica.open_slots, label)
         yield Sample("group_leadership_changes", replica.leadership_changes, label, counter=True)
-        yield Sample("group_pending_commands", len(group.proposals), label)
+        yield Sample("group_live_bytes", group.slots.live_bytes, label)
 
 
 def _damage(driver: Driver) -> Iterator[Sample]:

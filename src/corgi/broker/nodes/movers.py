@@ -95,6 +95,11 @@ class Movers(Service):
     def is_there(self, node: NodeId) -> bool:
         return node == self._host.options.node or self._linked(node)
 
+    def misses_replicas(self, group: PaxosGroup) -> bool:
+        """Fewer are in touch than it is to have, and could."""
+        staying = len(self._host.options.members) - sum(record.leaving for record in self._view.nodes.values())
+        return sum(map(self.is_there, group.replica.replicas)) < min(self.replicas_of(group.id), staying)
+
     def holds(self, node: NodeId) -> int:
         """How many groups lie on a node, or are on their way there."""
         return sum(node in (*one.present, *one.place.nodes) for one in map(self._facts_of, self._host.groups))

@@ -1,0 +1,109 @@
+"""What operators ask about nodes, and the moves that follow, in a cluster in memory."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+from typing import Any
+
+import pytest
+
+from corgi.base.ids import NodeId
+from corgi.broker.nodes.movers import AWAY_S, QUIET_S
+from corgi.client.nodes import digest_of
+from corgi.wire.node_messages import DrainNode, InviteNode, JoinCluster, ListNodes, PauseMoves, RemoveNode, SetReplicas
+from memory_cluster import Cluster
+
+ONE, TWO, THREE, FOUR = map(NodeId, (1, 2, 3, 4))
+STEP_S = 0.03
+
+
+class Asker:
+    """A connection that has made one request."""
+
+    closed = False
+    backlog = 0
+
+    def __init__(self, cluster: Cluster, message: Any, node: NodeId = ONE) -> None:
+        self.told: Any = None
+        cluster.nodes[node].client_request(self, 1, message, memoryview(b""))  # type: ignore[arg-type]
+
+    def reply(self, correlation: int, response: Any, payload: Any = ()) -> None:
+        self.told = response
+
+    def push(self, *_: Any) -> None: ...
+
+
+def ask(cluster: Cluster, message: Any) -> Any:
+    asker = Asker(cluster, message)
+    for _ in range(100):
+        cluster.run(STEP_S, STEP_S)
+        if asker.told is not None:
+            return asker.told
+    raise AssertionError("no answer")
+
+
+def held(cluster: Cluster, node: NodeId) -> int:
+    return sum(node in group.present for group in ask(cluster, ListNodes()).groups)
+
+
+@pytest.fixture
+def cluster() -> Cluster:
+    """Four groups on three of four nodes each."""
+    cluster = Cluster(nodes=4, groups=4, rise_after_s=0.0)
+    cluster.run(1.0, STEP_S)
+    assert not ask(cluster, SetReplicas(3)).error
+    cluster.run(1.0, STEP_S)
+    assert [held(cluster, node) for node in cluster.members] == [3, 3, 3, 3]
+    return cluster
+
+
+def test_of_two_drains_at_once_that_leave_too_few_nodes_one_is_refused(cluster: Cluster) -> None:
+    askers = {node: Asker(cluster, DrainNode(node), node) for node in (THREE, FOUR)}
+    cluster.run(1.0, STEP_S)
+    (refused,) = (node for node, asker in askers.items() if asker.told.error)
+    assert "only 2 of 3 replicas" in askers[refused].told.message
+    assert not ask(cluster, DrainNode(refused, force=True)).error
+    cluster.run(3.0, STEP_S)
+    assert {frozenset(group.present) for group in ask(cluster, ListNodes()).groups} == {frozenset((1, 2))}
+
+
+def test_nothing_moves_for_a_question_or_during_a_pause(cluster: Cluster) -> None:
+    foreseen = ask(cluster, ListNodes(drain=(FOUR,))).moves
+    assert [(move.source, move.reason) for move in foreseen] == [(4, "drain")] * 3
+    assert not ask(cluster, ListNodes()).moves
+    ask(cluster, PauseMoves(paused=True))
+    ask(cluster, DrainNode(FOUR))
+    cluster.run(2.0, STEP_S)
+    assert ask(cluster, ListNodes()).moves == foreseen
+    assert "still holds 3 groups" in ask(cluster, RemoveNode(FOUR)).message
+    ask(cluster, PauseMoves(paused=False))
+    cluster.run(2.0, STEP_S)
+    assert not ask(cluster, RemoveNode(FOUR)).error
+
+
+def test_a_dead_node_is_replaced_in_its_time_and_gets_a_share_when_it_is_back(cluster: Cluster) -> None:
+    def under_replicated() -> float:
+        return sum(node.status().counters["groups_under_replicated"] for node in cluster.nodes.values())
+
+    for node in cluster.nodes.values():
+        node.options = replace(node.options, replace_after_s=AWAY_S + 2)
+    cluster.kill(FOUR)
+    cluster.run(AWAY_S + 1, STEP_S)
+    assert held(cluster, FOUR) == under_replicated() == 3
+    cluster.run(3.0, STEP_S)
+    assert held(cluster, FOUR) == under_replicated() == 0
+    cluster.start(FOUR)
+    cluster.run(QUIET_S + 3, STEP_S)
+    assert held(cluster, FOUR) == 3
+
+
+def test_a_word_lets_in_as_many_as_it_was_made_for_each_at_its_own_address(cluster: Cluster) -> None:
+    def joining(number: int) -> JoinCluster:
+        place = cluster.nodes[ONE].options.addresses.get(NodeId(number), ("new", number))
+        return JoinCluster("word", bytes([100 + number]) * 16, place, place)
+
+    ask(cluster, InviteNode(digest_of("word"), 60_000, count=2))
+    assert "node 2 has the address" in ask(cluster, joining(2)).message
+    askers = [Asker(cluster, joining(10 + node), node) for node in (ONE, TWO, THREE)]
+    cluster.run(1.0, STEP_S)
+    assert sorted(asker.told.node for asker in askers) == [0, 5, 6]
