@@ -30,6 +30,8 @@ LONG = (
     "test_local_cluster",
     "test_growing",
     "test_joining",
+    "test_processes",
+    "test_stored_data",
     "test_full_filesystem",
     "test_namespaces",
     "test_sdk_document",

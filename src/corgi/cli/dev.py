@@ -144,6 +144,9 @@ def _watch(cluster: LocalCluster, stop: threading.Event) -> int:
     while not stop.wait(WATCH_S):
         for node, code in cluster.ended():
             how = f"signal {-code}" if code < 0 else f"exit code {code}"
+            if not code and cluster.drop_if_removed(node):
+                say(f"node {node.node} was removed from the cluster, and its folder with it")
+                continue
             say(f"node {node.node} ended ({how}); start it again: corgi server --config {node.config}")
         if not cluster.runs():
             raise CorgiError("closed", "no node is left", hint=f"see the logs in {cluster.options.folder}")

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
+from functools import partial
 from pathlib import Path
-from typing import Annotated, Any, Literal
+from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from cyclopts import Group, Parameter
 
@@ -12,6 +13,10 @@ from corgi.base.errors import CorgiError
 from corgi.cli.exits import Exit
 from corgi.cli.output import OutputOption, print_json
 from corgi.cli.words import say
+
+if TYPE_CHECKING:
+    from corgi.server.config import ServerConfig
+    from corgi.server.joining import Entry
 
 _KEYS = Group("Configuration keys (each wins over the file and the environment)", sort_key=2)
 Key = Parameter(group=_KEYS, show_default=False)
@@ -26,6 +31,7 @@ def server(
     word: str = "",
     label: str = "",
     advertise: str = "",
+    processes: int | None = None,
     accept_loss: Literal["votes", "memory"] | None = None,
     example_config: Annotated[bool, Parameter(negative=())] = False,
     check_config: Annotated[bool, Parameter(negative=())] = False,
@@ -69,7 +75,9 @@ def server(
     --data /var/lib/corgi       (one more machine; corgi node invite prints the
     word)
 
-    JSON, one line when the node listens: {"node", "pid", "native", "kafka",
+    corgi server --config node-1.toml --processes 4     (four cores)
+
+    JSON, one line when a node listens: {"node", "pid", "native", "kafka",
     "cluster", "dir"}
 
     Parameters
@@ -88,9 +96,13 @@ def server(
     word
         What corgi node invite printed.
     label
-        With --join: the machine, rack or zone; copies lie under different ones.
+        With --join or --processes: the machine, rack or zone; replicas lie
+        under different ones.
     advertise
         With --join: HOST:PORT where others reach this node, if not at --listen.
+    processes
+        Run so many nodes, a process each: ports count up, each has a folder
+        under --data, and all have one label, by default the host's name.
     accept_loss
         votes: have a node that is alone in its cluster vote again although its
         log has lost records; what they held is given up. memory: have topics
@@ -156,60 +168,66 @@ def server(
         "kafka_listen": kafka_listen,
         "listen_without_authentication": listen_without_authentication,
     }
-    joining = None if join is None else (join, word, label, advertise)
-    return _run(config, flags, members, bootstrap, rejoin, joining, check_config, stop_with_stdin, output, accept_loss)
-
-
-def _run(
-    path: Path | None,
-    flags: dict[str, Any],
-    members: str | None,
-    bootstrap: bool,
-    rejoin: bool,
-    joining: tuple[str, str, str, str] | None,
-    check_only: bool,
-    stop_with_stdin: bool,
-    output: str,
-    accept_loss: Literal["votes", "memory"] | None,
-) -> int:
-    from corgi.server.config import check, gather, parse_members, warnings_of
-    from corgi.server.joining import join, remembered
-
-    if bootstrap + rejoin + (joining is not None) > 1:
-        raise CorgiError(
-            "invalid-argument",
-            "--bootstrap, --rejoin and --join exclude each other",
-            hint="a new cluster is bootstrapped; a node that lost its disk rejoins; one more machine joins",
-        )
-    flags["members"] = parse_members(members) if members is not None else None
-    values, warnings = gather(path, os.environ, flags)
-    if joining is not None:
-        join(values, *joining)
-    settings = check(remembered(values))
-    for warning in [*warnings, *warnings_of(settings)]:
-        say(f"warning: {warning}")
-    if check_only:
-        import asyncio
-
-        from corgi.server.reach import alone
-
-        if why := asyncio.run(alone(settings)):
-            say(f"warning: none of the other nodes can be reached now: {why}")
-        if output == "json":
-            print_json({"ok": True, "node": settings.node})
-        else:
-            print(f"the configuration of node {settings.node} can be used")
-        return Exit.OK
     import corgi
     from corgi.server.assemble import Mode
+    from corgi.server.config import gather, parse_members, warnings_of
+    from corgi.server.joining import Entry
+    from corgi.server.processes import Machine, run_processes
     from corgi.server.run import run_node
 
+    entry = Entry(bootstrap, join, word, label, advertise)
+    _check_entry(entry, rejoin, processes)
+    flags["members"] = parse_members(members) if members is not None else None
+    values, warnings = gather(config, os.environ, flags)
+    machine = None if processes is None else Machine(values, processes, entry)
+    settings, *_ = map(machine.config, range(machine.count)) if machine else [_settings(values, entry, check_config)]
+    for warning in [*warnings, *warnings_of(settings)]:
+        say(f"warning: {warning}")
+    if check_config:
+        return _checked(settings, output, joins=join is not None and len(settings.everyone) == 1)
     mode = Mode.BOOTSTRAP if bootstrap else Mode.REJOIN if rejoin else Mode.CONTINUE
-    return run_node(
-        settings,
-        mode,
+    run = partial(run_processes, machine) if machine else partial(run_node, settings, mode)
+    return run(
         software=f"corgi {corgi.__version__}",
         on_ready=print_json if output == "json" else None,
         stop_with_stdin=stop_with_stdin,
         accept_loss=accept_loss,
     )
+
+
+def _check_entry(entry: Entry, rejoin: bool, processes: int | None) -> None:
+    if entry.bootstrap + rejoin + (entry.seed is not None) > 1:
+        raise CorgiError(
+            "invalid-argument",
+            "--bootstrap, --rejoin and --join exclude each other",
+            hint="a new cluster is bootstrapped; a node that lost its disk rejoins; one more machine joins",
+        )
+    if rejoin and processes is not None:
+        hint = "a process whose folder is lost joins anew; see: corgi node replace"
+        raise CorgiError("invalid-argument", "--rejoin is for one node, not for --processes", hint=hint)
+
+
+def _settings(values: dict[str, Any], entry: Entry, check_only: bool) -> ServerConfig:
+    """Of a single node, which joins first if it is to."""
+    from corgi.server.config import check
+    from corgi.server.joining import check_newcomer, join, remembered
+
+    if entry.seed is not None:
+        if check_only and remembered(values) == values:
+            return check_newcomer(values, entry.label, entry.advertise)
+        join(values, entry.seed, entry.word, entry.label, entry.advertise)
+    return check(remembered(values))
+
+
+def _checked(settings: ServerConfig, output: str, *, joins: bool) -> int:
+    import asyncio
+
+    from corgi.server.reach import alone
+
+    if why := asyncio.run(alone(settings)):
+        say(f"warning: none of the other nodes can be reached now: {why}")
+    if output == "json":
+        print_json({"ok": True, "node": None if joins else settings.node})
+    else:
+        print(f"the configuration of {'the new node' if joins else f'node {settings.node}'} can be used")
+    return Exit.OK

@@ -8,7 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import os
+import socket
 from collections.abc import Mapping
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -18,10 +20,22 @@ from corgi.client.corgi import connect
 from corgi.runtime.durable import make_folder, replace_file
 from corgi.runtime.folder import ASKING, Folder, Known, joined
 from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, is_wildcard, parse_address
-from corgi.server.kafka_listeners import parse_listeners
+from corgi.server.config import ServerConfig, check
+from corgi.server.kafka_listeners import NONE, parse_listeners
 from corgi.wire.node_messages import JoinCluster, JoinClusterReply, KnownNode
 
 JOIN_S = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """How empty folders become nodes: by ``bootstrap``, or by joining ``seed`` with a ``word``."""
+
+    bootstrap: bool = False
+    seed: str | None = None
+    word: str = ""
+    label: str = ""
+    advertise: str = ""
 
 
 def remembered(values: Mapping[str, Any]) -> dict[str, Any]:
@@ -30,7 +44,23 @@ def remembered(values: Mapping[str, Any]) -> dict[str, Any]:
     if known is None:
         return dict(values)
     node, cluster, members = known
-    return {"node": node, "cluster_id": cluster.hex(), "members": list(members), **values}
+    listed = [{**member, "kafka": _kafka_of(member, node, values)} for member in members]
+    return {"node": node, "cluster_id": cluster.hex(), "members": listed, **values}
+
+
+def check_newcomer(values: Mapping[str, Any], label: str = "", advertise: str = "") -> ServerConfig:
+    """The configuration of a node that is about to join, as if it were alone: what is wrong with it is told before the
+    cluster knows of the node. Raises CorgiError as ``check``, and "invalid-argument"."""
+    if given := sorted({"node", "members"} & values.keys()):
+        what = f"a node that joins is told {' and '.join(given)} by the cluster"
+        raise CorgiError("invalid-argument", what, hint="leave that out of its configuration")
+    return check({**values, "node": 1, "members": [own_member(values, 1, label, advertise)]})
+
+
+def own_member(values: Mapping[str, Any], node: int, label: str, advertise: str) -> Known:
+    """A node as a configuration would list it that does not."""
+    told = _request(values, "", b"", label, advertise)
+    return _known(KnownNode(NodeId(node), told.place, told.advertised, label, told.kafka))
 
 
 def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", advertise: str = "") -> NodeId:
@@ -46,6 +76,7 @@ def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", adver
         return known[0]
     if not word:
         raise CorgiError("invalid-argument", "a node that joins needs a word", hint="corgi node invite prints one")
+    _try_ports(check_newcomer(values, label, advertise))
     request = _request(values, word, _incarnation(path), label, advertise)
     reply = asyncio.run(_ask(seed, request))
     Folder.join(
@@ -60,6 +91,23 @@ def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", adver
     ).close()
     (path / ASKING).unlink()
     return reply.node
+
+
+def _try_ports(config: ServerConfig) -> None:
+    """An address at which the node cannot listen must not become its own."""
+    for address in (config.listen_address, *config.kafka_listeners.values()):
+        try:
+            family, *_ = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
+            socket.create_server(address, family=family).close()
+        except (OSError, UnicodeError) as error:
+            raise CorgiError("port-in-use", f"{address} cannot be used: {error}") from None
+
+
+def _kafka_of(member: Known, own: NodeId, values: Mapping[str, Any]) -> str | int:
+    """Listeners for Kafka's clients may have come or gone since the node joined; those of others `__meta` tells."""
+    if member["node"] != own:
+        return NONE
+    return own_member(values, own, "", str(member["advertised"]))["kafka"]
 
 
 def _incarnation(path: Path) -> bytes:

@@ -12,6 +12,7 @@ from corgi.base.errors import CorgiError
 from corgi.server.address import Address, is_wildcard, parse_address
 
 DEFAULT = "default"  # the name of a listener that was given none
+NONE = "none"  # what a member says that serves none of Kafka's clients
 LISTENERS_MAX = 8
 NAME_MAX = 50
 
@@ -42,6 +43,7 @@ def advertised(
     This node is where it listens unless it says something else. Raises CorgiError "invalid-argument" when one says
     nothing, or what nobody can connect to.
     """
+    members = {number: text for number, text in members.items() if text != NONE}
     told = {number: parse_listeners(text, what=f"kafka of member {number}") for number, text in members.items()}
     found: dict[str, dict[int, Address]] = {}
     for name, own in listeners.items():

@@ -33,11 +33,12 @@ from corgi.base.limits import FOUNDERS_MAX, GROUPS_DEFAULT, GROUPS_MAX, SUSPICIO
 from corgi.client.corgi import Corgi, connect
 from corgi.runtime.durable import replace_file
 from corgi.runtime.folder import LOCK, lock_folder
-from corgi.server.address import LOOPBACK, is_loopback
+from corgi.server.address import LOOPBACK, Address, is_loopback
 from corgi.server.config import UNSAFE_PHRASE
 from corgi.server.example import new_cluster_id
 from corgi.server.joining import join
 from corgi.server.ports import Reservation, reserve_free, reserve_from
+from corgi.server.reach import was_removed
 
 IDENTITY_FILE = "cluster.json"
 START_TIMEOUT_S = 30.0
@@ -187,6 +188,14 @@ class LocalCluster:
 
         nodes = [self.node(number) for number in numbers]
         self._ask(leave)
+
+    def drop_if_removed(self, node: LocalNode) -> bool:
+        """Forget a node that somebody else has removed from the cluster, and delete its folder."""
+        others = [Address(other.host, other.port) for other in self.nodes if other is not node and other.pid]
+        removed = bool(others) and asyncio.run(was_removed(node.node, bytes.fromhex(self.cluster_id), others))
+        if removed:
+            self._drop(node)
+        return removed
 
     def settle(self, timeout_s: float = MOVES_TIMEOUT_S) -> None:
         """Wait until nothing is to move any more. Raises CorgiError "timeout"; "invalid-argument" during a pause."""

@@ -1,14 +1,20 @@
-"""Whether anybody listens where the other members are said to be: a wrong list is told before somebody wonders."""
+"""Whether anybody listens where the other members are said to be: a wrong list is told before somebody wonders.
+
+And whether they still count this node as one of them.
+"""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+from collections.abc import Iterable
 
+from corgi.base.errors import CorgiError
 from corgi.server.address import Address
 from corgi.server.config import ServerConfig
 
 REACH_S = 0.7
+ASK_S = 3.0
 
 
 async def alone(config: ServerConfig) -> str:
@@ -19,6 +25,17 @@ async def alone(config: ServerConfig) -> str:
         return ""
     told = zip(others, found, strict=True)
     return ", ".join(f"node {member.node} at {member.address}: {why}" for member, why in told)
+
+
+async def was_removed(node: int, cluster: bytes, others: Iterable[Address]) -> bool:
+    """Whether the cluster's log tells that it has no such node. They would not talk to one, so it asks as a client."""
+    from corgi.client.corgi import connect
+
+    with contextlib.suppress(CorgiError, TimeoutError):
+        async with asyncio.timeout(ASK_S), connect(",".join(map(str, others))) as mq:
+            nodes = await mq.nodes.list()
+            return mq.cluster == cluster.hex() and all(one.node != node for one in nodes)
+    return False
 
 
 async def _why_not(address: Address) -> str:

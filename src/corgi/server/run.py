@@ -18,19 +18,23 @@ from typing import Any
 
 import uvloop
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.drive import Driver
-from corgi.runtime.folder import Folder
+from corgi.runtime.folder import Folder, joined
 from corgi.runtime.places import raise_file_limit
 from corgi.server import logs
+from corgi.server.address import Address
 from corgi.server.assemble import Loss, Mode, assemble, open_folder, peer_addresses
 from corgi.server.config import ServerConfig
-from corgi.server.reach import alone
+from corgi.server.kafka_listeners import parse_listeners
+from corgi.server.reach import alone, was_removed
 
 EVENTS_S = 0.05  # how often the node's events are moved to the log
 ALONE_S = 0.7  # without any other node, and that is told
 LOOK_S = 0.1
+REMOVED_S = 1.0  # how often a node looks whether it still belongs to the cluster
 KILL_AFTER_S = 5.0  # a node that was told to stop and did not is ended after its stop_timeout_ms and this
 
 Ready = Callable[[dict[str, Any]], None]
@@ -46,7 +50,7 @@ def run_node(
     disk: DiskOptions | None = None,
     accept_loss: Loss | None = None,
 ) -> int:
-    """Run a node until it is told to stop; returns 0 then. Raises the CorgiError that ended it otherwise.
+    """Run a node until it is told to stop, or was removed; returns 0 then. Raises the CorgiError that ended it else.
 
     ``on_ready`` is told, once the node listens: {"node", "pid", "native", "kafka", "cluster", "dir"}.
     ``stop_with_stdin``: stop when stdin ends, that is, when the parent process is gone. ``disk``: how the log is kept,
@@ -132,9 +136,11 @@ class _Life:
                 _settle_memory()
                 took_s = time.monotonic() - began
                 logs.info("listening", node=config.node, address=config.listen, recovery_s=round(took_s, 4))
+                self._warn_of_listeners()
                 self._tell_ready()
                 looking = asyncio.create_task(self._look_around(driver))
                 stack.callback(looking.cancel)
+                stack.callback(asyncio.create_task(self._stop_if_removed(driver)).cancel)
                 await driver.wait()
 
     async def _look_around(self, driver: Driver) -> None:
@@ -147,6 +153,24 @@ class _Life:
         if why and not any(link.data for link in driver.peers.statistics()):
             logs.warning("alone", node=self._config.node, message=f"none of the other nodes can be reached: {why}")
 
+    async def _stop_if_removed(self, driver: Driver) -> None:
+        """The others cut their links to a node that was removed, perhaps before it has heard why."""
+        node, own = driver.node, self._folder.node
+        while True:
+            await asyncio.sleep(REMOVED_S)
+            view = node.meta.nodes.view
+            if own <= view.highest and own not in view.nodes:
+                break
+            if self._folder.level < levels.REPLICA_SETS or any(link.data for link in driver.peers.statistics()):
+                continue
+            known = {peer: Address(one.host, one.port) for peer, one in view.nodes.items()}
+            others = [address for peer, address in (known | peer_addresses(self._config)).items() if peer != own]
+            if others and await was_removed(own, self._folder.cluster, others):
+                break
+        what = f"node {own} was removed from the cluster, and ends; to take part again, join with an empty folder"
+        logs.warning("removed", node=own, message=what)
+        self._stop.set()
+
     async def _end(self, driver: Driver, serving: asyncio.Task[None]) -> None:
         """Hand over and close; a node that has not started yet has nothing to hand over."""
         if self._started:
@@ -155,6 +179,16 @@ class _Life:
         serving.cancel()
         await asyncio.wait({serving})
         raise CorgiError("closed", "the node was stopped before it had started")
+
+    def _warn_of_listeners(self) -> None:
+        """A node that has joined leads partitions like any other, so Kafka's clients have to reach it."""
+        known = joined(self._folder.path)
+        theirs = {
+            name for one in (known[2] if known else ()) for name in parse_listeners(str(one["kafka"]), what="kafka")
+        }
+        for name in sorted(theirs - self._config.kafka_listeners.keys()):
+            what = f"other nodes have the Kafka listener {name!r}; its clients cannot reach this one: set kafka_listen"
+            logs.warning("no-kafka-listener", node=self._config.node, message=what)
 
     def _tell_ready(self) -> None:
         if self._on_ready is not None:

@@ -1,0 +1,59 @@
+"""One node of `corgi server --processes`: reads its ``Order`` from stdin, writes ``Report`` lines to stdout, and stops
+when stdin ends, that is, when its parent is gone."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from typing import Any
+
+import msgspec
+
+from corgi.base.errors import Code, CorgiError
+from corgi.server.assemble import Loss, Mode
+from corgi.server.config import ServerConfig
+from corgi.server.run import run_node
+
+
+class Order(msgspec.Struct, frozen=True):
+    """The arguments of ``run_node``."""
+
+    config: ServerConfig
+    mode: Mode
+    software: str
+    accept_loss: Loss | None
+
+
+class Report(msgspec.Struct, frozen=True):
+    """What the node says when it listens, or else the error that has ended it."""
+
+    ready: dict[str, Any] | None = None
+    code: Code = "closed"
+    message: str = ""
+    hint: str = ""
+
+
+def main() -> int:
+    order = msgspec.json.decode(sys.stdin.buffer.readline(), type=Order)
+    try:
+        return run_node(
+            order.config,
+            order.mode,
+            software=order.software,
+            on_ready=lambda told: _report(Report(told)),
+            stop_with_stdin=True,
+            accept_loss=order.accept_loss,
+        )
+    except CorgiError as error:
+        _report(Report(None, error.code, error.message, error.hint))
+        return 1
+
+
+def _report(report: Report) -> None:
+    with contextlib.suppress(BrokenPipeError):  # the parent is gone
+        os.write(sys.stdout.fileno(), msgspec.json.encode(report) + b"\n")
+
+
+if __name__ == "__main__":
+    sys.exit(main())

@@ -1,0 +1,293 @@
+"""Several nodes on one machine, a process each, so that its cores are used: `corgi server --processes`.
+
+All have one configuration and one label; ports count up, and each has a folder under ``data``. Of a new cluster the
+first is the node that the configuration lists, and the others join it. A process that dies is started again while the
+others go on. They end with this one, however that ends (``child``).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import select
+import signal
+import socket
+import subprocess
+import sys
+import time
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from pathlib import Path
+from typing import Any, NoReturn
+
+import msgspec
+
+from corgi.base.errors import CorgiError
+from corgi.client.corgi import connect
+from corgi.runtime.folder import IDENTITY, joined
+from corgi.server import logs
+from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, parse_address
+from corgi.server.assemble import Loss, Mode
+from corgi.server.child import Order, Report
+from corgi.server.config import ServerConfig, check
+from corgi.server.joining import Entry, check_newcomer, join, own_member, remembered
+from corgi.server.kafka_listeners import parse_listeners
+from corgi.server.run import KILL_AFTER_S, Ready
+
+PROCESSES_MAX = 64
+LOOK_S = 0.5
+RESTART_S = 1.0  # until a process that died is started again; twice as long each time that it does not last
+RESTART_MAX_S = 30.0
+SIGNALS = (signal.SIGINT, signal.SIGTERM)
+
+
+class Machine:
+    """The configurations of ``count`` processes, from the ``values`` of one. Raises CorgiError as ``check`` does."""
+
+    def __init__(self, values: Mapping[str, Any], count: int, entry: Entry) -> None:
+        if not 1 <= count <= PROCESSES_MAX:
+            raise CorgiError("invalid-argument", f"--processes {count}: expected 1 to {PROCESSES_MAX}")
+        if not values.get("data"):
+            raise CorgiError("invalid-argument", "the processes need a folder", hint="name it: --data FOLDER")
+        self.count, self.entry = count, entry
+        self._values, self._data = values, Path(str(values["data"]))
+        self._label, self._advertise = entry.label, entry.advertise
+        if values.get("members"):
+            config = check(values)
+            own = next(member for member in config.everyone if member.node == config.node)
+            self._label, self._advertise = entry.label or own.label, entry.advertise or own.address
+        self._label = self._label or socket.gethostname()
+        if (self._data / IDENTITY).exists():
+            what = f"the data folder {self._data} is that of a single node"
+            raise CorgiError("invalid-configuration", what, hint=f"move what is in it to {self.folder(0)}")
+
+    def folder(self, index: int) -> Path:
+        return self._data / f"process-{index + 1}"
+
+    def is_node(self, index: int) -> bool:
+        return (self.folder(index) / IDENTITY).exists()
+
+    def config(self, index: int) -> ServerConfig:
+        """Of one that has yet to join: as if it were alone."""
+        values = self._own(index)
+        if joined(self.folder(index)) is not None:
+            return check(remembered(values))
+        if index or (self.entry.seed is not None and not self.is_node(index)):
+            return check_newcomer(values, self._label, _shifted(self._advertise, index, "--advertise"))
+        node = self._values.get("node", 1)
+        members = self._values.get("members") or [own_member(values, node, self._label, self._advertise)]
+        labelled = [{**member, "label": self._label} if member["node"] == node else member for member in members]
+        return check({**values, "node": node, "members": labelled})
+
+    def join(self, index: int, seed: str, word: str) -> None:
+        join(self._own(index), seed, word, self._label, _shifted(self._advertise, index, "--advertise"))
+
+    def _own(self, index: int) -> dict[str, Any]:
+        values = {key: value for key, value in self._values.items() if key not in ("node", "members")}
+        kafka = parse_listeners(str(values.get("kafka_listen", "")), what="kafka_listen")
+        return values | {
+            "data": str(self.folder(index)),
+            "listen": _shifted(str(values.get("listen", f"{LOOPBACK}:{NATIVE_PORT}")), index, "listen"),
+            "metrics_listen": _shifted(str(values.get("metrics_listen", "")), index, "metrics_listen"),
+            "kafka_listen": ",".join(f"{name}={Address(at.host, at.port + index)}" for name, at in kafka.items()),
+        }
+
+
+def run_processes(
+    machine: Machine,
+    *,
+    software: str,
+    on_ready: Ready | None = None,
+    stop_with_stdin: bool = False,
+    accept_loss: Loss | None = None,
+) -> int:
+    """Run them until a signal comes or all were removed; returns 0 then. The arguments are those of ``run_node``.
+
+    Raises the CorgiError of a node that cannot join or start for the first time; the others are stopped then.
+    """
+    first = machine.config(0)
+    logs.configure(first.log_level, first.log_format)
+    if machine.is_node(machine.count):
+        logs.warning("not-started", message=f"{machine.folder(machine.count)} holds a node too: raise --processes")
+    children = _Children(on_ready, stop_with_stdin=stop_with_stdin)
+
+    def start(index: int, mode: Mode) -> None:
+        children.start(Order(machine.config(index), mode, software, accept_loss))
+
+    with _interrupting(), contextlib.suppress(KeyboardInterrupt):
+        try:
+            _start_all(machine, children, start)
+            while children.running:
+                children.look()
+        finally:
+            children.stop(first.stop_timeout_ms / 1000 + KILL_AFTER_S)
+    return 0
+
+
+def _start_all(machine: Machine, children: _Children, start: Callable[[int, Mode], None]) -> None:
+    """Those that are nodes already come first: without them there may be no majority to let the others in."""
+    entry = machine.entry
+    new = [index for index in range(machine.count) if not machine.is_node(index)]
+    if new and not entry.bootstrap and entry.seed is None:
+        hint = "a new cluster: --bootstrap; more nodes of one: --join HOST:PORT --word WORD"
+        raise CorgiError("data-folder-empty", f"the data folder {machine.folder(new[0])} holds no node", hint=hint)
+    if entry.bootstrap and 0 in new and len(new) < machine.count:
+        what = f"{machine.folder(0)} is empty, but the other processes belong to a cluster"
+        raise CorgiError("invalid-configuration", what, hint="start with --join; see: corgi node replace")
+    for index in range(machine.count):
+        if index not in new:
+            start(index, Mode.CONTINUE)
+    if entry.bootstrap and 0 in new:
+        start(new.pop(0), Mode.BOOTSTRAP)
+    while children.starting:
+        children.look()
+    seed, word = entry.seed or "", entry.word
+    while entry.bootstrap and new and not seed:
+        own = machine.config(0)
+        address = next(member.address for member in own.everyone if member.node == own.node)
+        try:
+            word, seed = asyncio.run(_invite(address, len(new))), address
+        except CorgiError as error:
+            if not error.retryable:
+                raise
+            logs.warning("waiting", message=f"the other processes join when the cluster serves: {error.message}")
+            children.look()
+    for index in new:
+        machine.join(index, seed, word)
+        start(index, Mode.CONTINUE)
+
+
+async def _invite(address: str, count: int) -> str:
+    async with connect(address) as mq:
+        return await mq.nodes.invite(count=count)
+
+
+class _Child:
+    """One node. ``process`` is None while it waits to be started again."""
+
+    def __init__(self, order: Order) -> None:
+        self.order = order
+        self.process: subprocess.Popen[bytes] | None = None
+        self.listened = False
+        self.start_at = 0.0
+        self._pause_s = 0.0
+
+    def spawn(self) -> None:
+        self.start_at = time.monotonic()
+        self.process = subprocess.Popen(
+            [sys.executable, "-m", "corgi.server.child"],
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            bufsize=0,
+            start_new_session=True,  # Ctrl-C is for the parent, which passes it on once
+        )
+        assert self.process.stdin is not None
+        with contextlib.suppress(BrokenPipeError):  # its end is noticed like any other
+            self.process.stdin.write(msgspec.json.encode(self.order) + b"\n")
+
+    def reap(self) -> int:
+        """Its exit code; negative: the signal."""
+        process, self.process = self.process, None
+        assert process is not None
+        process.communicate()
+        return process.returncode
+
+    def start_later(self) -> float:
+        """Returns in how many seconds."""
+        now = time.monotonic()
+        lasted = now - self.start_at > RESTART_MAX_S
+        self._pause_s = RESTART_S if lasted else min(max(2 * self._pause_s, RESTART_S), RESTART_MAX_S)
+        self.start_at = now + self._pause_s
+        self.order = msgspec.structs.replace(self.order, mode=Mode.CONTINUE, accept_loss=None)  # both are said once
+        return self._pause_s
+
+
+class _Children:
+    def __init__(self, on_ready: Ready | None, *, stop_with_stdin: bool) -> None:
+        self._on_ready = on_ready
+        self._stdin = [sys.stdin.buffer] if stop_with_stdin else []
+        self.running: list[_Child] = []
+
+    @property
+    def starting(self) -> bool:
+        return not all(child.listened for child in self.running)
+
+    def start(self, order: Order) -> None:
+        self.running.append(_Child(order))
+        self.running[-1].spawn()
+
+    def look(self) -> None:
+        """Wait a moment for what they report. Raises KeyboardInterrupt when stdin has ended."""
+        for child in self.running:
+            if child.process is None and time.monotonic() >= child.start_at:
+                child.spawn()
+        pipes = {child.process.stdout: child for child in self.running if child.process and child.process.stdout}
+        for pipe in select.select([*pipes, *self._stdin], [], [], LOOK_S)[0]:
+            line = pipe.readline()
+            if pipe in pipes and line:
+                self._reported(pipes[pipe], msgspec.json.decode(line, type=Report))
+            elif pipe in pipes:
+                self._ended(pipes[pipe])
+            elif not line:
+                raise KeyboardInterrupt
+
+    def stop(self, patience_s: float) -> None:
+        """SIGTERM; SIGKILL for those that are left after so long, or when another signal comes."""
+        alive = [child for child in self.running if child.process is not None]
+        processes = [child.process for child in alive if child.process is not None]
+        try:
+            _terminate(processes, time.monotonic() + patience_s)
+        finally:
+            for process in processes:
+                process.kill()
+            for child in alive:
+                child.reap()
+
+    def _reported(self, child: _Child, report: Report) -> None:
+        node = child.order.config.node
+        if report.ready is not None:
+            child.listened = True
+            if self._on_ready is not None:
+                self._on_ready(report.ready)
+        elif child.listened:
+            logs.error("failed", node=node, code=report.code, message=report.message)
+        else:
+            raise CorgiError(report.code, f"node {node}: {report.message}", hint=report.hint)
+
+    def _ended(self, child: _Child) -> None:
+        node, code = child.order.config.node, child.reap()
+        how = f"signal {-code}" if code < 0 else f"exit code {code}"
+        if not child.listened:
+            raise CorgiError("closed", f"node {node} ended before it listened ({how})", hint="see the log above")
+        if code:
+            logs.error("ended", node=node, message=f"by {how}; it is started again in {child.start_later():.0f} s")
+        else:
+            self.running.remove(child)  # it was removed, or told to stop
+
+
+def _terminate(processes: Sequence[subprocess.Popen[bytes]], deadline: float) -> None:
+    for process in processes:
+        process.terminate()
+    with contextlib.suppress(subprocess.TimeoutExpired):
+        for process in processes:
+            process.wait(max(0.0, deadline - time.monotonic()))
+
+
+@contextlib.contextmanager
+def _interrupting() -> Iterator[None]:
+    def interrupt(number: int, frame: object) -> NoReturn:
+        raise KeyboardInterrupt
+
+    before = [signal.signal(number, interrupt) for number in SIGNALS]
+    try:
+        yield
+    finally:
+        for number, handler in zip(SIGNALS, before, strict=True):
+            signal.signal(number, handler)
+
+
+def _shifted(address: str, by: int, what: str) -> str:
+    """So many ports further; nothing stays nothing."""
+    if not address:
+        return ""
+    host, port = parse_address(address, what=what)
+    return str(Address(host, port + by))

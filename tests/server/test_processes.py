@@ -1,0 +1,111 @@
+"""`corgi server --processes`, and the commands of an operator on the cluster that it makes."""
+
+from __future__ import annotations
+
+import json
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from corgi.base.errors import CorgiError
+from corgi.cli.main import main
+from corgi.server.joining import Entry
+from corgi.server.ports import Reservation, reserve_free, reserve_from
+from corgi.server.processes import Machine
+from server.test_joining import PATIENCE_S, wait_until
+
+
+def ports_in_a_row(count: int) -> Reservation:
+    for _ in range(50):
+        with reserve_free(1) as first, suppress(CorgiError):
+            return reserve_from(first.ports[0], count)
+    raise AssertionError("no ports in a row are free")
+
+
+@contextmanager
+def server(log: Path, *flags: str) -> Iterator[subprocess.Popen[str]]:
+    command = [sys.executable, "-m", "corgi", "server", *flags, "--output", "json", "--stop-with-stdin"]
+    with (
+        log.open("a") as file,
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=file, text=True) as process,
+    ):
+        yield process
+
+
+def ready(process: subprocess.Popen[str]) -> Any:
+    assert process.stdout is not None
+    return json.loads(process.stdout.readline())
+
+
+def test_processes_are_started_again_replaced_and_stopped(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def command(*words: str) -> Any:
+        assert main([*words, "--cluster", first, "-o", "json"]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    with ports_in_a_row(3) as ports:
+        first, second, third = (f"127.0.0.1:{port}" for port in ports.ports)
+        log, counts = tmp_path / "log", ("--groups", "1", "--memory-groups", "0")
+        own = ("--processes", "2", "--listen", first, "--data", str(tmp_path / "a"), "--label", "rack")
+        with server(log, *own, *counts, "--bootstrap") as machine:
+            one, two = ready(machine), ready(machine)
+            assert (two["node"], two["native"], two["dir"]) == (2, second, str(tmp_path / "a" / "process-2"))
+            os.kill(one["pid"], signal.SIGKILL)
+            one = ready(machine)
+            assert one["node"] == 1
+            assert [(n["node"], n["label"]) for n in command("node", "ls")] == [(1, "rack"), (2, "rack")]
+            assert command("cluster", "replicas", "2") == {"replicas": 2}
+            assert command("cluster", "plan", "--drain", "2")["groups"][0]["goal"] == [1]
+
+            word = command("node", "replace", "2")["word"]
+            with server(log, "--join", first, "--word", word, "--listen", third, "--data", str(tmp_path / "b")) as new:
+                assert ready(new)["node"] == 3
+                wait_until(lambda: "node 2 was removed from the cluster" in log.read_text())
+                wait_until(lambda: not command("cluster", "plan")["moves"])
+                told = command("status")
+                assert [(n["node"], n["label"]) for n in told["nodes"]] == [(1, "rack"), (3, "rack")]
+                assert told["groups"][0]["replicas"] == [1, 3]
+                command("node", "drain", "3", "--force")
+                command("node", "remove", "3")
+                assert new.wait(PATIENCE_S) == 0
+            machine.terminate()
+            assert machine.wait(PATIENCE_S) == 0
+            assert not Path(f"/proc/{one['pid']}").exists()
+
+
+def test_all_ports_count_up_and_the_first_process_is_the_member(tmp_path: Path) -> None:
+    members = [
+        {"node": n, "address": f"127.0.0.1:{n}00", "label": f"m{n}", "kafka": f"127.0.0.1:{n}10"} for n in (1, 2)
+    ]
+    ports = {"listen": "127.0.0.1:200", "kafka_listen": "127.0.0.1:210", "metrics_listen": "127.0.0.1:220"}
+    machine = Machine({"node": 2, "data": str(tmp_path), "members": members, **ports}, 3, Entry(bootstrap=True))
+    assert (machine.config(0).node, len(machine.config(0).members)) == (2, 2)
+    last = machine.config(2)
+    assert [getattr(last, key)[-3:] for key in ports] == ["202", "212", "222"]
+    assert [(member.address, member.label) for member in last.members] == [("127.0.0.1:202", "m2")]
+
+
+@pytest.mark.parametrize(
+    ("flags", "words"),
+    [
+        (("--processes", "0"), "expected 1 to 64"),
+        (("--processes", "2", "--rejoin"), "corgi node replace"),
+        (("--processes", "2", "--listen", "127.0.0.1:65535", "--check-config"), "the port must be"),
+        (("--join", "{own}", "--word", "w", "--node", "4"), "is told node by the cluster"),
+        (("--join", "{own}", "--word", "w", "--log-level", "loud"), "log_level"),
+    ],
+)
+def test_what_cannot_work_is_refused_before_anything_is_made(
+    flags: tuple[str, ...], words: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    with reserve_free(1) as ports:
+        given = [flag.format(own=f"127.0.0.1:{ports.ports[0]}") for flag in flags]
+        assert main(["server", "--data", str(tmp_path / "data"), *given]) == 2
+    assert words in capsys.readouterr().err
+    assert not (tmp_path / "data").exists()
