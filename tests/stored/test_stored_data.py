@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import subprocess
 from collections import defaultdict
 from pathlib import Path
@@ -11,6 +12,8 @@ import pytest
 
 import corgi
 from corgi.base import levels
+from corgi.base.errors import CorgiError
+from corgi.server.local import IDENTITY_FILE, LocalCluster, LocalOptions
 from stored.make import DONE, KEYS, MESSAGES
 
 HERE = Path(__file__).resolve().parent
@@ -66,3 +69,34 @@ async def test_a_folder_of_a_release_opens_whole_and_goes_on(folder: Path) -> No
         assert await everything(mq, "doubled") == {**doubled, "a": [b"together"]}
         receipt = await mq.publish("newest", b"new", key="k1")
         assert receipt.offset > 20
+
+
+async def test_a_cluster_of_a_release_grows_and_does_without_its_first_node(folder: Path) -> None:
+    async def state(mq: corgi.Corgi) -> object:
+        topics = {topic.name: await everything(mq, topic.name) for topic in await mq.topics.list()}
+        return topics, (await mq.groups.describe("worker")).lag
+
+    cluster = local_cluster_of(folder)
+    try:
+        await asyncio.to_thread(cluster.start)
+        async with corgi.connect(cluster.native) as mq:
+            before = await state(mq)
+            with pytest.raises(CorgiError, match="feature level"):
+                await mq.nodes.invite()
+            await mq.raise_level()
+        await asyncio.to_thread(cluster.grow, 2)
+        await asyncio.to_thread(cluster.shrink, 1, force=True)
+        async with corgi.connect(cluster.native) as mq:
+            assert [one.node for one in await mq.nodes.list()] == [2, 3]
+            assert await state(mq) == before
+            assert (await mq.publish("newest", b"new", key="k1")).offset > 20
+    finally:
+        cluster.stop(grace_s=0.0)
+
+
+def local_cluster_of(folder: Path) -> LocalCluster:
+    told = json.loads((folder / "node.json").read_text())
+    held = {"cluster": told["cluster"], "nodes": 1, "groups": told["groups"], "made": True}
+    (folder.parent / IDENTITY_FILE).write_text(json.dumps(held))
+    folder.rename(folder.with_name("node-1"))
+    return LocalCluster(LocalOptions(folder.parent, nodes=1, groups=told["groups"]))
