@@ -14,7 +14,7 @@ import asyncio
 import json
 import time
 from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -153,13 +153,17 @@ def terms_ms(
     return terms
 
 
-async def publish_load(mq: Corgi, topic: str, options: FailoverOptions, published: Publishes) -> None:
-    """All partitions in turn, each at its rate, until the time is over and every outcome known."""
+async def publish_load(
+    mq: Corgi, topic: str, options: FailoverOptions, published: Publishes, enough: Callable[[], bool] = lambda: False
+) -> None:
+    """All partitions in turn, each at its rate, until the time is over or it is ``enough``, and every outcome known."""
     stamps = Stamps(options.size)
     rate = options.rate * options.partitions
     count = round(rate * (options.before_s + options.after_s))
     async with asyncio.TaskGroup() as tasks:
         async for number, due in schedule(rate, count):
+            if enough():
+                break
             partition = number % options.partitions
             value = stamps.value(number, due)
             pending = mq.publish_nowait(topic, value, partition=partition)

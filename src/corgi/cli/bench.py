@@ -10,6 +10,7 @@ from corgi.cli.common import run
 from corgi.cli.comparisons import semantics, strategies, volume
 from corgi.cli.consuming import backlog, rebalance
 from corgi.cli.exits import Exit
+from corgi.cli.growing import growth
 from corgi.cli.measuring import (
     Cluster,
     Durability,
@@ -47,7 +48,7 @@ corgi bench gaps --faults stop,isolate,chain --repeat 5""",
     help_format="plaintext",
 )
 
-for measurement in (volume, semantics, strategies, backlog, rebalance, queues, delays):
+for measurement in (volume, semantics, strategies, backlog, rebalance, queues, delays, growth):
     app.command(measurement, help_epilogue="")
 
 

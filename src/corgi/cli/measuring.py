@@ -143,7 +143,7 @@ def report(
         document = {"bench": name, "options": options, "target": described, "runs": runs, "median": median}
         print_json(document)
     else:
-        print_table(("figure", ">value"), list(_flat(median)), title=f"{name} {words(options)}")
+        print_table(("figure", ">value"), list(flat(median)), title=f"{name} {words(options)}")
     complain_of_spoiled(runs)
     return Exit.OK
 
@@ -161,13 +161,14 @@ def complain_of_spoiled(runs: list[dict[str, Any]]) -> None:
         raise CorgiError("invariant-failed", f"records were {', '.join(sorted(set(spoiled)))}")
 
 
-def _flat(figures: dict[str, Any], prefix: str = "") -> list[tuple[str, object]]:
+def flat(figures: dict[str, Any], prefix: str = "") -> list[tuple[str, object]]:
+    """Nested figures as rows of a table."""
     rows: list[tuple[str, object]] = []
     for key, value in figures.items():
         if isinstance(value, list) and value and isinstance(value[0], dict):
             continue  # single runs are for programs
         if isinstance(value, dict):
-            rows += _flat(value, f"{prefix}{key} ")
+            rows += flat(value, f"{prefix}{key} ")
         else:
             rows.append((f"{prefix}{key}", f"{value:,}" if isinstance(value, int | float) else value))
     return rows
