@@ -24,7 +24,8 @@ def test_every_kind_takes_its_turn_before_any_comes_again() -> None:
 def test_disks_are_lost_alone_and_now_and_then_two_faults_meet() -> None:
     every = list(islice(turns(EVERY, 5, 3), 200))
     assert all(
-        [kind.part for kind in turn.kinds] in (["process"], ["links"], ["disk"], ["process", "links"]) for turn in every
+        [kind.part for kind in turn.kinds] in (["process"], ["links"], ["disk"], ["replicas"], ["process", "links"])
+        for turn in every
     )
     assert all(0 <= place < 5 for turn in every for place in turn.places)
 

@@ -17,6 +17,7 @@ from typing import Literal, NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FOUNDERS_MAX
+from corgi.base.replica_sets import REPLICAS_MAX
 from corgi.chaos import queue_clients
 from corgi.chaos.client_processes import TOPIC, ClientProcesses, Load
 from corgi.chaos.cluster import ChaosCluster
@@ -111,6 +112,8 @@ class ChaosOptions:
             ]
         elif self.nodes == 2:
             kinds = [k for k in kinds if k.part != "disk" or k.name == "torn-tail"]
+        if not 2 < self.nodes < REPLICAS_MAX:  # of more nodes not all would get their replicas back
+            kinds = [k for k in kinds if k.part != "replicas"]
         return [kind for kind in kinds if self.network is not None or not kind.needs_packets]
 
 

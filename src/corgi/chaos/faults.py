@@ -7,10 +7,11 @@ time, and only while every other node votes: with a majority gone no protocol ke
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import random
 import time
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Literal, TypeAlias
 
@@ -19,10 +20,12 @@ from corgi.chaos import disks
 from corgi.chaos.cluster import ChaosCluster
 from corgi.chaos.logs import has_event
 from corgi.chaos.network import CLIENTS, PacketNetwork
+from corgi.client.corgi import connect
 from corgi.log.record import LogIdentity
 
-Part: TypeAlias = Literal["process", "links", "disk"]
+Part: TypeAlias = Literal["process", "links", "disk", "replicas"]
 RESETS = 5
+DRAIN_S = 30.0  # for which a drain is waited for, before it is taken back
 SHARES = (0.0, 0.01, 0.05, 0.2)  # of packets that are lost, repeated, or overtaken
 GAP_MAX_S = 2.0  # of one fault that leaves a majority; far above what a takeover needs, below a wait until it is over
 FULL_S = 20.0  # in which a node should have filled the segments that it has
@@ -283,6 +286,22 @@ async def clock_jump(victim: Victim) -> str:
     return f"by {offset_ms / 1000:+g} s"
 
 
+async def move(victim: Victim) -> str:
+    """Every node holds everything before and afterwards, as the other faults expect. Meanwhile the groups have a
+    replica less, so a node is killed on the way only where that leaves a majority."""
+    cluster = victim.cluster
+    async with connect(",".join(node.native for node in cluster.nodes)) as mq:
+        await mq.nodes.drain(victim.node, force=True)
+        with contextlib.suppress(CorgiError):  # taking it back half way is a fault as good
+            await asyncio.to_thread(cluster.settle, DRAIN_S)
+        await victim.wait()
+        await mq.nodes.drain(victim.node, stay=True)
+    await asyncio.sleep(victim.chance.random())
+    killed = replace(victim, node=victim.chance.choice(victim.others) if len(cluster.nodes) > 3 else victim.node)
+    await killed.kill()
+    return f"node {killed.node} was killed on the way back" + await killed.start()
+
+
 KINDS: dict[str, Kind] = {
     kind.name: kind
     for kind in (
@@ -312,6 +331,7 @@ KINDS: dict[str, Kind] = {
         Kind("delete", "disk", delete, "kill -9, a segment of the log is gone"),
         Kind("wipe", "disk", wipe, "kill -9, the disk is empty"),
         Kind("old-disk", "disk", old_disk, "kill -9, an older copy of the disk is put back"),
+        Kind("move", "replicas", move, "a node is drained and gets its replicas back, with a kill -9 on the way"),
     )
 }
 

@@ -45,6 +45,12 @@ def complaints(replies: Sequence[StatusReply], nodes: int) -> list[str]:
         for peer, connected, _, _ in reply.peers
         if not connected
     ]
+    told += [
+        f"node {reply.node} has no replica of group {group.group}"
+        for reply in replies
+        for group in reply.groups
+        if group.replicas and reply.node not in group.replicas
+    ]
     applied: dict[int, list[int]] = {}
     led = set()
     for reply in replies:
