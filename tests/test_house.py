@@ -92,7 +92,7 @@ def complaints_about_reaching(text: str) -> Iterator[str]:
     for function in ast.walk(ast.parse(text)):
         if isinstance(function, ast.FunctionDef):
             code = ast.unparse(function)
-            taken = [number for number in re.findall(r"\bgroups\[([^]]+)", code) if number not in LED]
+            taken = [number for number in re.findall(r"(?<!term\.)\bgroups\[([^]]+)", code) if number not in LED]
             if taken and ".machine" in code and not re.search(r"(?<!machine)\.held\b|\.leading\b", code):
                 yield f"{function.name} reaches for the state of group {taken[0]}: ask its leader"
 

@@ -1,6 +1,6 @@
 """DescribeProducers (61), version 0: the producers that a partition remembers, and what they have open there (KIP-664).
 
-Confirmed through the log, so any node tells the same. The time is that of the log when the last batch was stored.
+Confirmed through the log, so any replica tells the same. The time is that of the log when the last batch was stored.
 """
 
 from __future__ import annotations
