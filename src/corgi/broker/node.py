@@ -165,6 +165,7 @@ class Node:
             self.snapshots.add_group(number)
             self.identity.peer_marks.add_group()
             self.identity.added(number)
+            self.count("groups_added")
             self.group_added(self.groups[number])
 
     # -- recovery -------------------------------------------------------------------------------------------------

@@ -117,6 +117,8 @@ class Services:
         self.shares = Shares(node, self.leading, self.share_groups.settings, self.share_groups.learn, letters)
         offsets = OffsetQueries(node, self.places, self.questions)
         self.movers = Movers(node, node.replica_sets.change, node.linked, node.room.is_full)
+        membership = Membership(node, self.barriers, self.movers, node.incarnations, lambda: node.levels.noted)
+        self.administration.groups_for = membership.groups_for
         self.registered: tuple[Service, ...] = (
             self.metadata,
             self.places,
@@ -149,6 +151,6 @@ class Services:
             Release(node, self.delivering.values),
             ProducerRequests(node, producers, self.producer_names),
             NodeRequests(node.status, node.levels.raise_now),
-            Membership(node, self.barriers, self.movers, node.incarnations, lambda: node.levels.noted),
+            membership,
             self.movers,
         )

@@ -35,6 +35,7 @@ def create(
     /,
     *,
     partitions: int = 1,
+    replicas: int | None = None,
     cleanup: Literal["", "delete", "compact", "compact,delete"] = "",
     durability: Literal["", "fsync", "memory"] = "",
     queues: Annotated[bool, Parameter(negative=())] = False,
@@ -65,6 +66,9 @@ def create(
         1 to 249 letters, digits, '.', '_' or '-'.
     partitions
         How many; they can be added later, never taken away.
+    replicas
+        On how many nodes each partition lies, 3 to 8; decided for good. Without
+        it as the cluster has it: see corgi cluster replicas.
     durability
         When a message counts as stored: once a majority has it on disk
         (fsync, the default), or has written it (memory: faster, and what was
@@ -95,6 +99,8 @@ def create(
             named = {"cleanup": cleanup, "durability": durability, "queues": "true" if queues else ""}
             named["delays"] = "true" if delays else ""
             settings = _settings(config) | {key: value for key, value in named.items() if value}
+            if replicas is not None:
+                settings["replicas"] = str(replicas)
             return await mq.topics.create(
                 name, partitions=partitions, colocate_with=colocate_with, exist_ok=if_not_exists, **settings
             )

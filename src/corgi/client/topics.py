@@ -167,6 +167,7 @@ async def info_of(shell: Shell, topic: str) -> TopicInfo:
 class TopicSettings(TypedDict, total=False):
     """What can be set for a topic; text is taken for numbers too, and None is the default."""
 
+    replicas: int | None
     max_batch_bytes: int | str | None
     retention_ms: int | str | None
     retention_bytes: int | str | None
@@ -208,6 +209,7 @@ class Topics:
         queue_messages_max and queue_age_ms, the limits of each queue (-1: none), and queue_dead_letters (True: what is
         beyond them goes there);
         durability ("fsync", "memory"), and queues (True: each key is a queue, see ``mq.queue``), which never change.
+        Nor does replicas: on so many nodes each partition lies, if not as the cluster has it.
         Raises "topic-exists", "invalid-topic-name", "invalid-argument".
         """
         topic_name(name)

@@ -13,6 +13,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import RESERVED_NAMES
 from corgi.base.levels import Level
 from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, PARTITIONS_MAX, TOPIC_NAME_MAX
+from corgi.base.replica_sets import REPLICAS_MAX
 
 UNLIMITED = -1
 _INT64_MAX = 2**63 - 1
@@ -75,6 +76,8 @@ def check_together(config: Mapping[str, str]) -> None:
     """Raises CorgiError "invalid-argument" for settings of one topic that exclude each other."""
     if has_queues(config) and compacted(config):
         raise CorgiError("invalid-argument", "a topic with queues is not compacted: of a queue every message counts")
+    if in_memory(config) and own_replicas(config):
+        raise CorgiError("invalid-argument", "a topic with durability memory has as many replicas as the cluster")
     if not has_queues(config) and queue_limits(config) != (UNLIMITED, UNLIMITED):
         raise CorgiError("invalid-argument", f"{' and '.join(QUEUE_LIMITS)} are for topics with queues")
 
@@ -83,7 +86,7 @@ def check_level(config: Mapping[str, str] | Mapping[str, str | None], level: Lev
     """Raises CorgiError "unsupported-version" for a setting that releases of this feature level do not know."""
     if level == levels.FIRST:
         for key, value in config.items():
-            if (key in KAFKA_HINTS or key in _SECOND_LEVEL) and value is not None:
+            if (key in KAFKA_HINTS or key in _SECOND_LEVEL or key == "replicas") and value is not None:
                 hint = "see: corgi cluster level"
                 raise CorgiError("unsupported-version", f"{key!r} can be set when the cluster is upgraded", hint=hint)
 
@@ -136,6 +139,11 @@ def has_delays(config: Mapping[str, str]) -> bool:
 def in_memory(config: Mapping[str, str]) -> bool:
     """Whether a message counts as stored once a majority has written it, without waiting for their disks."""
     return config.get("durability") == "memory"
+
+
+def own_replicas(config: Mapping[str, str]) -> int:
+    """On how many nodes each partition lies; 0: as the cluster has it."""
+    return _integer(config.get("replicas", "")) or 0
 
 
 def delete_retention_ms(config: Mapping[str, str]) -> int:
@@ -215,6 +223,7 @@ _KEYS: dict[str, Callable[[str, str], None]] = {
     "delays": _one_of("true", "false"),
     "queue_dead_letters": _one_of("true", "false"),
     **dict.fromkeys(QUEUE_LIMITS, _within(1, _INT64_MAX, unlimited=True)),
+    "replicas": _within(1, REPLICAS_MAX - 1, unlimited=False),
     "delete_retention_ms": _within(0, _INT64_MAX, unlimited=False),
     "min_compaction_lag_ms": _within(0, _INT64_MAX, unlimited=False),
     "min_cleanable_dirty_ratio": _check_ratio,

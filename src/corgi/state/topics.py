@@ -21,7 +21,14 @@ from corgi.base.levels import Level
 from corgi.base.limits import GROUPS_MAX
 from corgi.base.records import decode_batch, encode_batch
 from corgi.state.commands import Unsigned32
-from corgi.state.settings import check_level, check_partition_count, check_settings, check_topic_name, in_memory
+from corgi.state.settings import (
+    check_level,
+    check_partition_count,
+    check_settings,
+    check_topic_name,
+    in_memory,
+    own_replicas,
+)
 
 TOPIC_ID_END = 2**32
 _ANCHOR_END = 2**31
@@ -46,7 +53,7 @@ class Topic(msgspec.Struct, frozen=True):
     """One topic. ``version`` is the offset in `__meta/0` that last changed it.
 
     ``groups`` is the number of groups that it was created under, for ever, and ``first`` the first of them: memory
-    groups lie behind the others.
+    groups lie behind the first ones, and behind those the groups of topics with their own number of replicas.
     """
 
     name: str
@@ -211,7 +218,7 @@ def _created(name: str, present: Topic | None, record: TopicRecord, offset: Offs
         raise CorgiError("topic-exists", f"there is a topic {name!r} already")
     if not 1 <= record.groups <= GROUPS_MAX or record.first > GROUPS_MAX or record.anchor >= _ANCHOR_END:
         raise CorgiError("invalid-argument", f"anchor {record.anchor} and {record.groups} groups place no partition")
-    if in_memory(record.config) != (record.first > 0):
+    if (in_memory(record.config) or own_replicas(record.config) > 0) != (record.first > 0):
         raise CorgiError("invalid-argument", "topics in memory lie in memory groups, others do not")
     topic = created_id(offset)
     if topic >= TOPIC_ID_END:

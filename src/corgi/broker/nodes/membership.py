@@ -20,8 +20,10 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import META, GroupId, NodeId
 from corgi.base.levels import Level
+from corgi.base.limits import GROUPS_MAX
 from corgi.base.ports import ClientSession
-from corgi.broker.nodes.movers import SUBMIT_S, Movers
+from corgi.broker.nodes.movers import REPLICAS, SUBMIT_S, Movers
+from corgi.broker.nodes.placement import Wish, place
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
@@ -30,8 +32,10 @@ from corgi.state.nodes import (
     Change,
     Invite,
     NodeRecord,
+    Place,
     View,
     encode_changes,
+    further_change,
     invite_change,
     node_change,
     policy_change,
@@ -192,6 +196,35 @@ class Membership(Service):
             return [policy_change(replace(view.policy, paused=message.paused))]
 
         self._change(client, message.timeout_ms, make, _answer(client, correlation))
+
+    def groups_for(self, replicas: int) -> tuple[int, bytes]:
+        """The first of the groups for topics with so many replicas, as many as the cluster began with; and, unless they
+        are there, the batch of `__meta` that makes them. Raises CorgiError "invalid-argument" or "no-quorum"."""
+        view, options = self._view, self._host.options
+        staying = {node: record.label for node, record in self._recorded(view).items() if not record.leaving}
+        if replicas > len(staying):
+            raise CorgiError(
+                "invalid-argument", f"{replicas} replicas need as many nodes, and there are {len(staying)}"
+            )
+        if replicas == min(self._movers.replicas, len(staying)):
+            return 0, b""
+        if replicas < REPLICAS:
+            what = f"a topic has the cluster's number of replicas, or {REPLICAS} at least: fewer survive no lost disk"
+            raise CorgiError("invalid-argument", what)
+        for index, founders in enumerate(view.further):
+            if len(founders.nodes) == replicas:
+                return options.first_groups + index, b""
+        first = options.first_groups + len(view.further)
+        if first + options.groups > GROUPS_MAX:
+            raise CorgiError(
+                "invalid-argument", f"that takes more than the {GROUPS_MAX} groups that a cluster may have"
+            )
+        there = {node: label for node, label in staying.items() if self._movers.is_there(node)}
+        if replicas > len(there):
+            raise CorgiError("no-quorum", f"{replicas} replicas need as many nodes, and {len(there)} can be reached")
+        sets = place({GroupId(first + i): Wish((), replicas) for i in range(options.groups)}, there)
+        made = [further_change(group - options.first_groups, Place(nodes)) for group, nodes in sets.items()]
+        return first, encode_changes([unchanged_since(view), *self._founders(view), *made], self._host.wall_ms())
 
     # -- changing the record ----------------------------------------------------------------------------------------
 

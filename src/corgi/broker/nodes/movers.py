@@ -74,7 +74,8 @@ class Movers(Service):
 
     def replicas_of(self, group: GroupId) -> int:
         """How many this group is to have."""
-        return self.replicas
+        index, further = group - self._host.options.first_groups, self._view.further
+        return len(further[index].nodes) if 0 <= index < len(further) else self.replicas
 
     def plan(self, records: Mapping[NodeId, NodeRecord], drain: Collection[NodeId] = ()) -> Plan:
         """By what this node sees of these nodes; ``drain``: as if those were to leave."""

@@ -35,6 +35,7 @@ from corgi.state.settings import (
     check_topic_name,
     has_queues,
     in_memory,
+    own_replicas,
 )
 from corgi.state.topics import Topic, TopicRecord, Topics, created_id, default_anchor, encode_topic_record
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic, TopicInfo
@@ -136,8 +137,9 @@ class Administration(Service):
         cluster is about to have."""
         self._rising_to = rising_to
         self._host = host
-        self._memory_groups = memory_groups
+        self._groups, self._memory_groups = len(host.groups) - memory_groups, memory_groups  # of the bootstrap
         self.when_opened: Callable[[Collection[str]], None] = _nothing  # partitions of these topics changed in a group
+        self.groups_for: Callable[[int], tuple[int, bytes]] = lambda _: (0, b"")  # as ``Membership.groups_for``
         self._reconciler = PartitionReconciler(host)
         self._changed = self._topics.watch()
         self._waiting: dict[TopicId, list[_Waiting]] = {}
@@ -164,6 +166,8 @@ class Administration(Service):
                 raise CorgiError(
                     "invalid-argument", f"anchor is -1 (chosen) or 0 to {ANCHOR_MAX}, not {message.anchor}"
                 )
+            if message.colocate_with and own_replicas(message.config):
+                raise CorgiError("invalid-argument", "colocate_with already decides the replicas; give one of them")
             if message.colocate_with and message.anchor != -1:
                 raise CorgiError("invalid-argument", "colocate_with already decides the anchor; give one of them")
         except CorgiError as error:
@@ -267,7 +271,8 @@ class Administration(Service):
             raise CorgiError("unsettled", "the cluster is rising to the feature level that this needs") from None
 
     def _try_create(self, request: _Request, message: CreateTopic) -> None:
-        groups, first = len(self._host.groups) - self._memory_groups, 0
+        groups, first = self._groups, 0
+        config = dict(message.config)
         if in_memory(message.config):
             groups, first = self._memory_groups, groups
             if not groups:
@@ -275,35 +280,55 @@ class Administration(Service):
                 hint = "memory_groups is fixed when the cluster is bootstrapped"
                 request.done(errors.INVALID_ARGUMENT, f"{what}; {hint}", None)
                 return
+        elif own_replicas(config) and self._topics.get(message.name) is None:
+            found = self._groups_of_its_own(request, own_replicas(config))
+            if found is None:
+                return
+            first = found
+            if not first:
+                del config["replicas"]
         anchor = message.anchor if message.anchor >= 0 else default_anchor(message.name, groups)
         guards = [guard_topic_absent(message.name)]
         if message.colocate_with:
             beside = self._found(request, message.colocate_with)
             if beside is None:
                 return
-            if beside.partitions != message.partitions:
-                request.done(
-                    errors.INVALID_ARGUMENT,
-                    f"{beside.name!r} has {beside.partitions} partitions; a topic beside it needs as many,"
-                    f" not {message.partitions}",
-                    None,
-                )
+            if unlike := _unlike(beside, message):
+                request.done(errors.INVALID_ARGUMENT, unlike, None)
                 return
-            if in_memory(beside.config) != in_memory(message.config):
-                what = f"{beside.name!r} has another durability; a topic beside it needs the same"
-                request.done(errors.INVALID_ARGUMENT, what, None)
-                return
+            if "replicas" in beside.config:
+                config["replicas"] = beside.config["replicas"]
             anchor, groups, first = beside.anchor, beside.groups, beside.first
             guards.append(guard_topic_at(beside.name, beside.topic, beside.version))
-        record = TopicRecord(0, message.partitions, anchor, groups, message.config, first)
-        if first:
+        record = TopicRecord(0, message.partitions, anchor, groups, config, first)
+        if in_memory(config):
             self._when_memory_goes(request, lambda: self._submit(request, message.name, record, guards, None))
         else:
             self._submit(request, message.name, record, guards, None)
 
+    def _groups_of_its_own(self, request: _Request, replicas: int) -> int | None:
+        """The first group of those with so many replicas. None: they are made first, or the request is refused."""
+
+        def made(outcome: Outcome) -> None:
+            if outcome.error in (errors.OK, errors.UNSETTLED) and self._host.clock.now() < request.deadline:
+                request.attempt(request)
+            else:
+                request.done(outcome.error or errors.TIMEOUT, f"groups with {replicas} replicas were not made", None)
+
+        try:
+            first, batch = self.groups_for(replicas)
+        except CorgiError as error:
+            request.done(error.kind.number, error.message, None)
+            return None
+        if not batch:
+            return first
+        body = encode_data([(META, 0, batch)])
+        self._host.submit(_META_GROUP, CommandKind.DATA, body, made, timeout_s=self._left_s(request))
+        return None
+
     def _when_memory_goes(self, request: _Request, then: Callable[[], None]) -> None:
         """Nobody can open a topic in memory groups that stand still, and other requests would wait for it."""
-        left = set(range(len(self._host.groups) - self._memory_groups, len(self._host.groups)))
+        left = set(range(self._groups, self._groups + self._memory_groups))
 
         def passed(group: int, outcome: Outcome) -> None:
             if outcome.error and left:
@@ -336,6 +361,9 @@ class Administration(Service):
             if in_memory(config) != in_memory(topic.config):
                 what = f"the durability of {topic.name!r} was decided when it was created"
                 raise CorgiError("invalid-argument", what)
+            if own_replicas(config) != own_replicas(topic.config):
+                what = f"how many replicas {topic.name!r} has was decided when it was created"
+                raise CorgiError("invalid-argument", f"{what}; for topics without a number: corgi cluster replicas")
             if has_queues(config) != has_queues(topic.config):
                 raise CorgiError("invalid-argument", f"whether {topic.name!r} has queues was decided at its creation")
             check_together(config)
@@ -491,6 +519,16 @@ class Administration(Service):
         if is_open:
             self._infos[topic.topic] = (topic, info)
         return info
+
+
+def _unlike(beside: Topic, message: CreateTopic) -> str:
+    """Why the topic cannot lie beside this one, or nothing."""
+    if beside.partitions != message.partitions:
+        has = f"{beside.name!r} has {beside.partitions} partitions"
+        return f"{has}; a topic beside it needs as many, not {message.partitions}"
+    if in_memory(beside.config) != in_memory(message.config):
+        return f"{beside.name!r} has another durability; a topic beside it needs the same"
+    return ""
 
 
 def _nothing(_names: Collection[str]) -> None:

@@ -1,15 +1,16 @@
 """A simulated operator: has groups lie on three nodes each, lets machines join, drains them, has them back or removes
-them, also those that have died for good."""
+them, also those that have died for good. He may make a topic with more replicas, for all clients to use."""
 
 from __future__ import annotations
 
 import hashlib
+from functools import partial
 
 from corgi.base.ids import NodeId
 from corgi.sim.clients.client import Client
-from corgi.sim.clients.context import RunContext
+from corgi.sim.clients.context import RunContext, Topic
 from corgi.sim.cluster import address_of
-from corgi.wire.messages import WireMessage
+from corgi.wire.messages import CreateTopic, TopicReply, WireMessage
 from corgi.wire.node_messages import DrainNode, InviteNode, JoinCluster, RemoveNode, SetReplicas
 
 REPLICAS = 3
@@ -28,6 +29,7 @@ class Operator(Client):
         self._cluster = context.connections.cluster
         self._until = until
         self._pace_s = self.chance.choice((0.3, 1.0, 2.5))
+        self._makes_topic = self.chance.random() < 0.4
         self._word = self._incarnation = b""  # of the machine that joins
 
     def start(self) -> None:
@@ -60,6 +62,9 @@ class Operator(Client):
         staying = [node for node in view.nodes if node not in leaving and node not in dead]
         if not view.policy.replicas:
             self._order(SetReplicas(REPLICAS, TIMEOUT_MS))
+        elif self._makes_topic and len(staying) > REPLICAS and chance.random() < 0.7:
+            topic = Topic(f"wide{int(self.world.now * 1000)}", 3, config={"replicas": str(min(len(staying), 5))})
+            self.ask(CreateTopic(topic.name, 3, topic.config, timeout_ms=TIMEOUT_MS), b"", partial(self._made, topic))
         elif len(view.nodes) < NODES_MAX and (self._word or len(view.nodes) <= REPLICAS or chance.random() < 0.25):
             self._join(NodeId(view.highest + 1))
         elif (leaving or dead) and chance.random() < 0.5:
@@ -67,7 +72,14 @@ class Operator(Client):
         elif leaving and chance.random() < 0.6:
             self._order(DrainNode(chance.choice(leaving), stay=True, timeout_ms=TIMEOUT_MS))
         elif len(staying) > REPLICAS and not self._pending:
-            self._order(DrainNode(chance.choice(staying), timeout_ms=TIMEOUT_MS))
+            self._order(DrainNode(chance.choice(staying), force=True, timeout_ms=TIMEOUT_MS))
+
+    def _made(self, topic: Topic, reply: WireMessage | None, _: bytes) -> None:
+        if isinstance(reply, TopicReply) and reply.topic is not None and not reply.error and self.context.producing:
+            topic.id, topic.open = reply.topic.topic, topic.partitions
+            self.context.topics[topic.name] = topic
+            self._makes_topic = False
+            self._cluster.count("topics_with_own_replicas")
 
     def _join(self, node: NodeId) -> None:
         if not self._word:
