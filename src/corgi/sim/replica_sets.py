@@ -44,7 +44,7 @@ class SetChanges:
         group = GroupId(self._chance.randrange(self._cluster.options.groups))
         for node in self._cluster.up():
             process = self._cluster.process_of(node)
-            if process is not None and process.node.groups[group].replica.leading:
+            if process is not None and process.node.groups[group].replica.tenure is not None:
                 process.call(self._change, process, group)
 
     def _change(self, process: Process, group: GroupId) -> None:

@@ -13,7 +13,7 @@ import msgspec
 from corgi.base import levels
 from corgi.base.ids import Offset
 from corgi.base.levels import Level
-from corgi.state.group_state import GroupState
+from corgi.state.machine import Machine
 from corgi.state.nodes import Nodes, View
 from corgi.state.topics import Changes, Topics
 
@@ -34,7 +34,7 @@ class Catalog:
     """``level``: the feature level by whose rules topics and nodes are changed. ``nodes_end``: the offset as of which
     ``nodes`` last changed; after a start they are known before the topics are."""
 
-    def __init__(self, state: GroupState) -> None:
+    def __init__(self, state: Machine) -> None:
         """``state`` is that of group 0 on this node."""
         assert state.topics is not None, "group 0 holds the topics"
         self.topics = Topics(state.groups)
@@ -42,7 +42,6 @@ class Catalog:
         self.nodes_end = Offset(0)
         self.level = levels.FIRST
         self._state, self._applied = state, state.topics
-        self._unfollowed = state.topics.watch()
         self._followed = True  # all that is known came from there, step by step
         self._untold = self.topics.watch()
         self._journal: deque[tuple[Offset, str]] = deque()  # names, with the end behind their change
@@ -54,14 +53,13 @@ class Catalog:
 
     def follow(self) -> None:
         """The state of group 0 on this node may have changed."""
-        applied = self._applied
+        applied, changed = self._applied, self._state.take_topic_changes()
         self.level = max(self.level, self._state.level)
         if applied.end > self.topics.end:
-            names = self._unfollowed.values() if self._followed else (*self.topics.by_name, *applied.by_name)
+            names = changed if self._followed else [*self.topics.by_name, *applied.by_name]
             self._commit({name: applied.get(name) for name in names}, applied.end)
             self.take_nodes(self._state.nodes.view, applied.end)
         self._followed = applied.end == self.topics.end
-        self._unfollowed.clear()
 
     def since(self, offset: Offset) -> Update:
         """For a node that knows the partition up to there."""

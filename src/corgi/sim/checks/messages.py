@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING
 from corgi.base.command import Buffer, iter_commands, peek_command, split_commands
 from corgi.base.ids import Ballot, GroupId, NodeId, Origin, Slot, ballot_node, origin_node
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
+from corgi.base.replica_sets import may_change_set
 from corgi.paxos.messages import (
     Accept,
     Accepted,
@@ -36,6 +37,7 @@ class MessageChecks:
         self._findings = findings
         self._committed: dict[tuple[GroupId, Ballot], Slot] = {}  # commit indexes told, per ballot
         self._forwards: dict[tuple[Origin, int], set[Ballot]] = {}  # command, in which ballots it may be proposed
+        self._changes: dict[tuple[GroupId, Ballot], Slot] = {}  # of the replica set: the last slot of its ballot
         self._proposed: dict[tuple[GroupId, Slot], list[Buffer]] = {}
 
     def sent(self, process: Process, peer: NodeId, message: PeerMessage, payload: Buffer) -> None:
@@ -48,6 +50,7 @@ class MessageChecks:
             self._check_doubt(process, message.group, message.ballot)
         elif isinstance(message, Accept):
             self._check_commit(process, message.group, message.ballot, message.commit)
+            self._check_change(process.id, message, payload)
             self._check_proposal(process.id, message, payload)
         elif isinstance(message, Commit):
             self._check_commit(process, message.group, message.ballot, message.commit)
@@ -112,6 +115,19 @@ class MessageChecks:
                     what = f"command {command.counter} of node {origin_node(command.origin)}"
                     text = f"node {node} proposes {what} in {show(message.ballot)}, forwarded in {sorted(ballots)}"
                     self._findings.violate("forward-out-of-ballot", text, Focus(node, message.group, message.slot))
+
+    def _check_change(self, node: NodeId, message: Accept, value: Buffer) -> None:
+        """A new change of the replica set is proposed when all before it is chosen, the leader's epoch record among it,
+        and nothing follows it in its ballot."""
+        group, slot = message.group, message.slot
+        if slot > self._changes.get((group, message.ballot), slot):
+            text = f"node {node} proposes {message} behind a change of the replica set"
+            self._findings.violate("change-out-of-turn", text, Focus(node, group, slot))
+        if may_change_set(value):
+            self._changes.setdefault((group, message.ballot), slot)
+            if message.commit < slot - 1 and value not in self._proposed.get((group, slot), ()):
+                text = f"node {node} proposes a change of the replica set in {message}, with slots open before it"
+                self._findings.violate("change-out-of-turn", text, Focus(node, group, slot))
 
     def _check_doubt(self, process: Process, group: GroupId, ballot: Ballot) -> None:
         memory = group in self._memory

@@ -6,8 +6,10 @@ from collections.abc import Callable
 from dataclasses import replace
 from typing import Any
 
+from corgi.base.command import Buffer
 from corgi.base.ids import NodeId, Slot
 from corgi.paxos.leader import Tenure
+from corgi.paxos.proposer import Proposer
 from corgi.paxos.replica import Replica
 from corgi.sim.mutants.mutant import PLAIN, SAFETY, Mutant
 
@@ -42,13 +44,47 @@ def forget_who_votes() -> tuple[object, str, Callable[..., Any]]:
     return Replica, "set_decided", forgetful
 
 
+def lead_before_the_epoch() -> tuple[object, str, property]:
+    return Replica, "leading", property(lambda self: self.tenure is not None)
+
+
+def _change_at_once(when: Callable[[Tenure], bool]) -> tuple[object, str, Callable[..., Any]]:
+    change_set = Proposer.change_set
+
+    def hasty(self: Proposer, value: Buffer) -> bool:
+        if self.tenure is None or not when(self.tenure):
+            return change_set(self, value)
+        self.tenure.changing = True
+        self.propose(value)
+        return True
+
+    return Proposer, "change_set", hasty
+
+
+def change_before_the_epoch() -> tuple[object, str, Callable[..., Any]]:
+    return _change_at_once(lambda tenure: tenure.proposes and tenure.epoch_slot in tenure.flights)
+
+
+def change_twice() -> tuple[object, str, Callable[..., Any]]:
+    return _change_at_once(lambda tenure: tenure.changing)
+
+
+OUT_OF_TURN = ("change-out-of-turn", *SAFETY)
 SETS = replace(PLAIN, sets=True, rough=True, faults=("kill", "kill-in-flight", "isolate", "split", "mumble"))
 
 REPLICA_SET_MUTANTS: dict[str, Mutant] = {
+    "change-before-epoch": Mutant(
+        "a leader changes the set when its epoch record is chosen",
+        (lead_before_the_epoch, change_before_the_epoch),
+        OUT_OF_TURN,
+        0.3,
+        SETS,
+    ),
+    "two-changes-open": Mutant("one change of a set at a time", (change_twice,), OUT_OF_TURN, 0.3, SETS),
     "observer-votes": Mutant(
         "who only follows a group chooses nothing in it", (count_observers,), SAFETY, options=SETS
     ),
-    "old-set-leads-on": Mutant("a ballot has one replica set", (lead_on_with_the_old_set,), SAFETY, options=SETS),
+    "old-set-leads-on": Mutant("a ballot has one replica set", (lead_on_with_the_old_set,), OUT_OF_TURN, options=SETS),
     "old-set-prepares": Mutant(
         "a ballot is prepared by the last set", (forget_who_votes,), ("node-failed", *SAFETY), options=SETS
     ),

@@ -1,0 +1,226 @@
+"""Paxos groups that move between whole simulated nodes: what a node keeps, forgets, and may vote for afterwards."""
+
+from __future__ import annotations
+
+from dataclasses import replace
+
+import pytest
+from test_full_disks import FullScene
+from test_storage import BUSY, KIB
+
+from corgi.base import errors
+from corgi.base.command import CommandKind, encode_data
+from corgi.base.ids import META
+from corgi.broker.nodes.movers import Movers
+from corgi.broker.replica.identity import Identity
+from corgi.sim.cluster import Cluster, ClusterOptions, address_of
+from corgi.sim.world import World
+from corgi.state.nodes import NodeRecord, Place, encode_changes, node_change, place_change
+from corgi.wire.messages import CreateTopic
+
+MEMORY = BUSY + 1
+
+
+@pytest.fixture(autouse=True)
+def nobody_plans(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(Movers, "_decide", lambda *_: None)
+
+
+class Moves(FullScene):
+    """All groups lie on nodes 1 to 3, and move only as the test has it."""
+
+    def __init__(self, nodes: int = 4, **options) -> None:
+        self.world = World(1)
+        shape = ClusterOptions(groups=BUSY + 1, segment_bytes=64 * KIB, tail_bytes_max=16 * KIB, snapshot_segments=1)
+        self.cluster = Cluster(self.world, replace(shape, **options))
+        self.cluster.start_all()
+        self.number = 0
+        self.run(0.1)
+        self.until(lambda: self.node(1).levels.gauges()["feature_level"] > 1)
+        assert self.create(1, "busy", anchor=BUSY)[0] == errors.OK
+        records = {n: NodeRecord(*address_of(n), address_of(n), bytes([n]) * 16) for n in range(1, nodes + 1)}
+        self.record(*(node_change(*one) for one in records.items()))
+        for n in range(4, nodes + 1):
+            self.cluster.join(n, records[n].incarnation)
+        self.run(1.0)
+
+    def node(self, number: int):
+        return self.cluster.process_of(number).node
+
+    def record(self, *changes) -> None:
+        body = encode_data([(META, 0, encode_changes(list(changes), 1))])
+        self.submit(self.cluster.up()[0], 0, CommandKind.DATA, body)
+
+    def create(self, node: int, name: str, anchor: int = -1, **config: str):
+        told = []
+        message = CreateTopic(name, 1, config, anchor=anchor)
+        self.call(node, lambda: self.node(node).services.administration.create(message, lambda *a: told.append(a)))
+        self.until(lambda: bool(told))
+        return told[0]
+
+    def holders(self, group: int) -> set[int]:
+        return {n for n in self.cluster.up() if not self.node(n).groups[group].absent}
+
+    def move(self, group: int, *nodes: int) -> None:
+        self.record(place_change(group, Place(nodes)))
+        self.until(lambda: self.holders(group) == set(nodes) and all(self.node(n).groups[group].held for n in nodes))
+
+    def restart(self, *nodes: int) -> None:
+        for node in nodes:
+            self.cluster.kill(node, power=True)
+        for node in nodes:
+            self.cluster.start(node)
+
+    def part(self, node: int, *others: int) -> None:
+        for other in others:
+            self.cluster.network.block(node, other, reset=True)
+            self.cluster.network.block(other, node)
+
+
+def test_a_group_leaves_room_behind_and_comes_back_whole() -> None:
+    scene = Moves()
+    scene.write(1, 200, trim=False)
+    before = len(scene.cluster.computers[3].disk.segments)
+    scene.move(BUSY, 1, 2, 4)
+    scene.write(3, 5, trim=False)
+    scene.run(1.0)
+    assert len(scene.cluster.computers[3].disk.segments) <= before // 2
+    scene.restart(3)
+    assert scene.holders(BUSY) == {1, 2, 4}
+    scene.move(BUSY, 1, 3, 4)
+    scene.restart(1, 3, 4)
+    scene.until(scene.equal)
+    assert scene.stored(3) == scene.stored(4) == list(range(1, 206))
+
+
+@pytest.mark.parametrize("after_s", [0.0, 0.01, 0.06])
+def test_the_power_fails_while_a_group_is_given_up(after_s: float) -> None:
+    scene = Moves()
+    scene.write(1, 40, trim=False)
+    scene.record(place_change(BUSY, Place((1, 2, 4))))
+    while not scene.node(3).groups[BUSY].absent and scene.world.now < 20:
+        scene.run(0.0005)
+    scene.run(after_s)
+    scene.restart(3)
+    scene.until(lambda: scene.holders(BUSY) == {1, 2, 4})
+    scene.move(BUSY, 1, 2, 3)
+    assert scene.stored(3) == list(range(1, 41))
+
+
+def test_who_gave_a_group_up_helps_no_laggard_to_lead_it() -> None:
+    """Node 2 knows only the first set, of which node 3 would make it a majority that has heard of nothing since."""
+    scene = Moves(5)
+    scene.cluster.kill(2)
+    scene.write(1, 5, trim=False)
+    scene.move(BUSY, 1, 3, 4)
+    scene.move(BUSY, 1, 4, 5)
+    scene.run(0.5)
+    scene.part(2, 1, 4, 5)
+    scene.restart(2, 3)
+    assert scene.try_write(2) != errors.OK
+    scene.cluster.network.unblock_all()
+    scene.until(scene.equal)
+    assert scene.stored(5) == [1, 2, 3, 4, 5]
+
+
+def old_disk_votes() -> bool:
+    """The group has gone to 1, 4 and 5. Nodes 2 and 3 have new disks, and are all that an old one of node 1 reaches."""
+    scene = Moves(5)
+    image = scene.cluster.image(1)
+    for group in range(BUSY + 1):
+        scene.move(group, 1, 2, 4)
+        scene.move(group, 1, 4, 5)
+    scene.write(1, 5, trim=False)
+    for node in (1, 2, 3):
+        scene.cluster.kill(node)
+    scene.cluster.put_back(1, image)
+    for node in (2, 3):
+        scene.cluster.wipe(node)
+        scene.cluster.start(node)
+    scene.until(lambda: scene.cluster.trusted(2) and scene.cluster.trusted(3))
+    scene.part(1, 4, 5)
+    scene.cluster.start(1)
+    scene.world.run(scene.world.now + 1.0)
+    if scene.node(1).identity.voting:
+        return True
+    scene.cluster.network.unblock_all()
+    scene.until(lambda: scene.cluster.trusted(1) and scene.equal())
+    assert scene.node(1).counters["recoveries"] == 1
+    return False
+
+
+def test_an_old_disk_is_not_trusted_by_those_who_know_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert not old_disk_votes()
+    monkeypatch.setattr(Identity, "_are_enough", lambda self, peers: len(peers) >= 2)
+    assert old_disk_votes(), "the story does not catch who asks just anybody"
+
+
+def test_a_node_without_group_0_knows_topics_and_nodes() -> None:
+    scene = Moves()
+    scene.move(0, 1, 2, 4)
+    assert scene.create(3, "there")[0] == errors.OK
+    scene.run(0.3)
+    scene.cluster.kill(3, power=True)
+    assert scene.create(1, "meanwhile")[0] == errors.OK
+    scene.cluster.start(3)
+    assert scene.node(3).options.members == (1, 2, 3, 4), "from its own disk"
+    scene.until(lambda: set(scene.node(3).meta.topics.by_name) == {"busy", "there", "meanwhile"})
+    assert scene.node(3).groups[0].machine.applied == 0
+
+
+def test_a_move_keeps_to_its_bandwidth() -> None:
+    scene = Moves(move_bytes_per_s=100 * KIB)
+    scene.write(1, 150, trim=False)
+    began = scene.world.now
+    scene.move(BUSY, 1, 2, 4)
+    assert 2.9 < scene.world.now - began < 4.5
+
+
+def test_only_the_disks_of_its_members_count_for_a_group() -> None:
+    scene = Moves(5)
+    scene.limit(2, 3)
+    assert scene.write_until_full() == errors.DISK_FULL
+    scene.run(3.0)
+    assert [scene.try_write(node) for node in (1, 5)] == [errors.DISK_FULL] * 2
+
+
+def test_a_learner_of_a_memory_group_begins_anew_when_the_members_go_on_with_a_loss() -> None:
+    scene = Moves(memory_groups=1)
+    for node in (1, 2, 3):
+        scene.node(node).services.movers._change_set = lambda *_: None
+    scene.record(place_change(MEMORY, Place((1, 2, 4))))
+    scene.until(lambda: 4 in scene.holders(MEMORY))
+    for _ in range(5):
+        scene.submit(1, MEMORY, CommandKind.BARRIER, b"")
+    scene.restart(1, 2, 3)
+    scene.until(lambda: scene.holders(MEMORY) == {1, 2, 4} and scene.equal())
+    assert MEMORY in scene.cluster.ledger.restarted
+    assert scene.node(4).counters["groups_taken_on"] >= 2
+
+
+def test_topics_with_more_replicas_share_groups_that_outlive_restarts_and_a_lost_disk() -> None:
+    scene = Moves(5)
+    first = len(scene.node(1).groups)
+    made = [scene.create(5, name, anchor=0, replicas="5")[2] for name in ("a", "b")]
+    assert [topic.groups for topic in made] == [(first,), (first,)]
+    assert scene.holders(first) == {1, 2, 3, 4, 5}
+    scene.restart(1, 2, 3, 4, 5)
+    scene.until(lambda: all(map(scene.cluster.trusted, scene.cluster.members)))
+    scene.cluster.kill(4)
+    scene.cluster.wipe(4)
+    scene.cluster.start(4)
+    scene.until(lambda: scene.cluster.trusted(4))
+    scene.cluster.kill(1)
+    scene.cluster.kill(2)
+    scene.submit(4, first, CommandKind.BARRIER, b"")
+    assert (made[0].topic, 0) in scene.node(4).groups[first].machine.partitions
+
+
+def test_numbers_of_replicas_that_cannot_be_are_refused() -> None:
+    scene = Moves()
+    for replicas in ("2", "5", "0", "many"):
+        assert scene.create(1, "t", replicas=replicas)[0] == errors.INVALID_ARGUMENT
+    told = scene.alter(1, {"replicas": "4"})
+    assert scene.create(1, "t", replicas="3")[2].config == {}
+    assert told[0][0] == errors.INVALID_ARGUMENT
+    assert scene.node(1).options.further_groups == 0
