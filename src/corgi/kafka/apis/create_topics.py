@@ -1,8 +1,8 @@
 """CreateTopics (19), versions 2 to 7: each topic by itself, with a result of its own.
 
--1 partitions or replicas are the node's defaults. Every node holds every partition: a replication factor up to the
-number of nodes, and an assignment to any of them, is fulfilled and more than that. Configuration keys as in
-``kafka.topic_config``. Since version 5 the answer tells the topic's configuration, since 7 its id.
+-1 partitions or replicas are the node's defaults. A replication factor above the cluster's number of replicas becomes
+the topic's own; a lower one is fulfilled and more than that. Of an assignment only the numbers count. Configuration
+keys as in ``kafka.topic_config``. Since version 5 the answer tells the topic's configuration, since 7 its id.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import NO_UUID, Body, Int8, Int16, Int32, Since, Tag, Uuid
 from corgi.kafka.errors import Code, code_of
 from corgi.kafka.several import Several, failure_of, repeated, timeout_of, too_many, with_topics
-from corgi.state.settings import check_topic_name
+from corgi.state.settings import check_topic_name, own_replicas
 from corgi.wire.messages import CreateTopic, TopicReply
 
 _FLEXIBLE = 5
@@ -102,6 +102,9 @@ def _begin(call: Call[Request], topic: Wanted, several: Several[Result], i: int)
         raise _RefusedError(refused, f"you may not create the topic {topic.name!r}")
     partitions = _partitions(call, topic)
     settings = _settings(call, topic)
+    replicas = max([topic.replicas, *(len(one.nodes) for one in topic.assignments)])
+    if replicas > call.context.replication():
+        settings["replicas"] = str(replicas)
 
     def created(reply: Message, _payload: object) -> None:
         code, why = failure_of(reply)
@@ -175,7 +178,9 @@ def _told(call: Call[Request], name: str, uuid: bytes, partitions: int, settings
     configs = [
         ToldConfig(told.key, told.value, told.read_only, told.source) for told in call.context.topic_keys.told(settings)
     ]
-    return Result(name, uuid, OK, None, 0, partitions, call.context.replication(), tuple(configs))
+    return Result(
+        name, uuid, OK, None, 0, partitions, own_replicas(settings) or call.context.replication(), tuple(configs)
+    )
 
 
 API = Api(19, "CreateTopics", (2, 7), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)
