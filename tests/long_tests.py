@@ -32,6 +32,7 @@ LONG = (
     "test_joining",
     "test_processes",
     "test_stored_data",
+    "test_without_majority",
     "test_full_filesystem",
     "test_namespaces",
     "test_sdk_document",

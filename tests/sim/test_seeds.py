@@ -162,7 +162,9 @@ SOUGHT = {
 @pytest.mark.parametrize("what", SOUGHT)
 def test_rare_things_hold_too(what: str) -> None:
     options, counters = SOUGHT[what]
-    options = replace(options, groups=False, transactions=False, classic=False, queues=False, sets=False)
+    options = replace(
+        options, groups=False, transactions=False, classic=False, queues=False, sets=False, available=False
+    )
     run_until_met(counters, FIRST_SOUGHT, least=3, most=18, options=options)
 
 
@@ -170,7 +172,7 @@ def test_rare_things_hold_too(what: str) -> None:
 def test_a_seed_that_once_failed(seed: str) -> None:
     number, _, how = seed.partition("+")
     both = how == "groups"
-    options = Options(short=True, sets=how == "sets")
+    options = Options(short=True, sets=how == "sets", available=False)
     chosen = replace(options, groups=both, transactions=both, classic=False, queues=how == "queues")
     run(int(number), 1, replace(options, queues=False) if how == "drawn" else chosen)
 

@@ -267,7 +267,8 @@ def test_settings(key: str, value: str, good: bool) -> None:
 
 def test_an_unknown_setting_is_told_the_known_ones() -> None:
     with pytest.raises(
-        CorgiError, match="only cleanup, delays, delete_retention_ms, durability, max_batch_bytes, min_cleanable"
+        CorgiError,
+        match="only availability, cleanup, delays, delete_retention_ms, durability, max_batch_bytes, min_cleanable",
     ):
         check_settings({"color": "red"})
     check_settings({"cleanup": None})

@@ -173,6 +173,7 @@ def test_the_settings_of_a_topic_are_those_of_the_code() -> None:
         "cleanup": "compact",
         "durability": "memory",
         "queues": "true",
+        "availability": "available",
         "delays": "true",
         "queue_messages_max": "100",
         "queue_age_ms": "-1",

@@ -62,6 +62,7 @@ class CommandKind(IntEnum):
     BARRIER = 13  # changes nothing: a read that went through the log
     COMPACTED = 14  # what compaction by key leaves of some batches
     LOG_TIME = 15  # sets log time back that ran ahead (feature level 2)
+    SPOOLED = 16  # batches that a node took without a majority (feature level 2)
 
 
 class Command(NamedTuple):

@@ -23,6 +23,7 @@ Code = Literal[
     "checkpoint-unstable", "invalid-session-timeout", "metadata-too-large", "authentication-failed",
     "too-many-partitions", "too-many-groups", "too-many-members", "too-many-subscriptions", "timer-over",
     "member-epoch-over", "node-id-in-use",
+    "spool-full",
 ]  # fmt: skip
 
 
@@ -136,6 +137,8 @@ _ROWS: tuple[ErrorKind, ...] = (
     ErrorKind(74, "member-epoch-over", True, "The member of a consumer group has been given another assignment since.", "Kafka clients take it by themselves"),
     ErrorKind(79, "node-id-in-use", False, "Another process runs as this node.",
               "a copied data folder makes no new node: give this machine an empty one, and have it join (corgi node invite)"),
+    ErrorKind(80, "spool-full", True, "No majority takes the messages, and the node has no room to keep more until one does.",
+              "bring the other nodes back (see: corgi status), or give the node room: its disk, and spool_bytes"),
 )  # fmt: skip
 
 BY_NUMBER: dict[int, ErrorKind] = {row.number: row for row in _ROWS}

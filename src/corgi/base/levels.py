@@ -21,6 +21,7 @@ STAGED_TRANSACTIONS = Level(2)  # … and a transaction may be sent whole, in on
 QUEUES = Level(2)  # … and topics may have queues
 DELAYS = Level(2)  # … and messages may be published later
 PRODUCER_NAMES = Level(2)  # … and the log knows producers by their names
+SPOOLS = Level(2)  # … and topics may take messages without a majority
 REPLICA_SETS = Level(2)  # … and a Paxos group may lie on other nodes than the cluster began with
 
 PEER_VERSIONS = {FIRST: 1, NEWEST: 4}  # the version between nodes that the oldest release of a level speaks

@@ -25,6 +25,7 @@ UNWRITTEN_BYTES_MAX = 8 * MIB  # of values fetched from peers that wait for the 
 TAIL_BYTES_MAX = 24 * MIB  # recent values kept in memory per node, over all groups
 KEYS_BYTES_MAX = 64 * MIB  # the newest offset of each key that one pass of compaction remembers
 SEGMENT_BYTES = 64 * MIB  # one WAL segment
+SPOOL_BYTES = 1024 * MIB  # that a node keeps of messages which it took without a majority
 RESTART_WORK_MAX = 200_000  # commands left to the next start before snapshots are taken: two seconds of one core
 CLIENT_OUTPUT_LOW = 64 * KIB  # output waiting for a client below which ``client_drained`` tells that pushing may go on
 CLIENT_OUTPUT_HIGH = 1 * MIB  # … above which its requests are no longer read, so that it reads its answers first

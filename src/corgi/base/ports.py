@@ -213,6 +213,28 @@ class Snapshots(Protocol):
         ...
 
 
+class SpoolName(NamedTuple):
+    """A file of what ``node`` has spooled for a group; they are drained in the order of their numbers."""
+
+    group: GroupId
+    number: int
+    node: NodeId
+
+
+class SpoolFiles(Protocol):
+    """The files of the node's spool. Every ``done`` is called later, when what was asked is durable."""
+
+    def write(self, name: SpoolName, offset: int, data: bytes, done: Stored) -> None:
+        """Write at the end of what is durable; a file is begun at offset 0."""
+        ...
+
+    def read(self, name: SpoolName, done: Callable[[bytes | CorgiError], None]) -> None: ...
+
+    def delete(self, name: SpoolName, done: Stored, *, keep: bool) -> None:
+        """Take a file out of the spool, if it is there. ``keep``: set it aside for people to look at."""
+        ...
+
+
 class Network(Protocol):
     """Links to the other nodes. Messages to a peer that is not connected are dropped; order per link is kept."""
 

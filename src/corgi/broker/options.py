@@ -20,6 +20,7 @@ from corgi.base.limits import (
     RISE_AFTER_S,
     SCRUB_BYTES_S,
     SCRUB_PAUSE_S,
+    SPOOL_BYTES,
     SUSPICION_S,
     TAIL_BYTES_MAX,
     VALUE_BYTES_MAX,
@@ -62,6 +63,7 @@ class NodeOptions:
     far_slots: int = FAR_SLOTS  # a node that lags more would rather have a snapshot, if that is less
     rewrite_below: float = 0.25  # a segment in which a smaller part lives is emptied
     rewrite_bytes_per_s: int = 8 * MIB
+    spool_bytes: int = SPOOL_BYTES
     trace_bytes: int = 16 * MIB  # of what consumer groups have done, in each Paxos group
     retention_interval_s: float = 1.0  # how often a leader looks what has become too old or too much
     producer_idle_s: float = PRODUCER_IDLE_S

@@ -41,6 +41,7 @@ from corgi.broker.service.places import Places
 from corgi.broker.service.producer_names import PRODUCER_NAME, NameNotes
 from corgi.broker.service.questions import Questions
 from corgi.broker.service.service import Service
+from corgi.broker.spool.spools import Spools
 from corgi.broker.topics.administration import OPENED, Administration
 from corgi.broker.topics.compaction import Compaction
 from corgi.broker.topics.deletions import Deletions
@@ -86,6 +87,7 @@ class Services:
         self.liveness = LivenessChecks(node, node.detector, node.beat_soon)
         self.delivering = Delivering(node, node.values.read)
         self.produces = Produces(node, self.places)
+        self.spools = Spools(node, self.places)
         self.fetches = Fetches(node, self.places, self.barriers, self.delivering.polls)
         self.subscriptions = Subscriptions(node, self.places, self.barriers, self.delivering.pushes)
         self.metadata = MetadataQueries(node, self.administration, self.barriers)
@@ -129,6 +131,7 @@ class Services:
             self.subscriptions,
             self.fetches,
             self.produces,
+            self.spools,
             offsets,
             Deletions(node, self.places, offsets),
             self.administration,

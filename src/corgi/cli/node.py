@@ -186,7 +186,14 @@ def drain(
 
 
 @app.command(help_epilogue="")
-def remove(node: int, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def remove(
+    node: int,
+    /,
+    *,
+    force: Annotated[bool, Parameter(negative=())] = False,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
     """Forget a node on which nothing lies. Its id is never given again.
 
     Example: corgi node remove 2
@@ -197,13 +204,18 @@ def remove(node: int, /, *, cluster: ClusterOption = None, output: OutputOption 
     ----------
     node
         Its id, as corgi node ls shows it.
+    force
+        Also if messages wait in its spool.
     """
 
-    async def work() -> None:
+    async def work() -> int | None:
         async with connected(cluster) as mq:
-            await mq.nodes.remove(node)
+            return await mq.nodes.remove(node, force=force)
 
-    run(work())
+    spooled = run(work())
+    if spooled != 0:
+        what = "did not answer, and may have" if spooled is None else "has"
+        say(f"node {node} {what} spooled messages: copy spool/ from its data folder to that of a stopped node")
     if output == "json":
         print_json({"removed": node})
     else:

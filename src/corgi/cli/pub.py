@@ -9,7 +9,7 @@ import shlex
 import sys
 import threading
 import time
-from collections import deque
+from collections import Counter, deque
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 from cyclopts import Parameter
@@ -58,7 +58,8 @@ def pub(
     left out.
 
     It ends when every message is acknowledged: durable on a majority of the
-    nodes.
+    nodes. Without a majority, a topic with availability=available has them
+    spooled on one node, and that is told.
 
     Examples:
 
@@ -74,7 +75,8 @@ def pub(
 
     echo "Time to go" | corgi pub reminders --delay 1h30m
 
-    JSON: {"topic", "published", "bytes", "seconds"}
+    JSON: {"topic", "published", "bytes", "seconds"}, and if some of them were
+    spooled, "spooled": {node: messages}
 
     Parameters
     ----------
@@ -129,15 +131,18 @@ def pub(
         press.count_all()
         if press.acknowledged or press.open:
             say(press.told())
+        press.tell_spooled()
         raise
     press.clear()
     took_s = time.monotonic() - began
     if output == "json":
         document = {"topic": topic, "published": press.acknowledged, "bytes": press.bytes, "seconds": round(took_s, 3)}
-        print_json(document)
+        spooled = {str(node): count for node, count in sorted(press.spooled.items())}
+        print_json(document | ({"spooled": spooled} if spooled else {}))
     else:
         what = "published" if delay is None else f"stored, to be published in {delay}:"
         say(f"{what} {counted(press.acknowledged, 'message')} in {took_s:.1f} s")
+        press.tell_spooled()
     return Exit.OK
 
 
@@ -168,6 +173,7 @@ class _Press:
         self._told = False
         self.acknowledged = 0
         self.bytes = 0
+        self.spooled: Counter[int] = Counter()  # of those acknowledged, by node
 
     @property
     def open(self) -> int:
@@ -179,6 +185,10 @@ class _Press:
         told = f"published {counted(self.acknowledged, 'message')}, {self.open} "
         told += "has no acknowledgement" if self.open == 1 else "have no acknowledgement"
         return f"{told}, from line {self._open[0][1]} on" if self._open else told
+
+    def tell_spooled(self) -> None:
+        for node, count in sorted(self.spooled.items()):
+            say(f"{counted(count, 'message')} spooled on node {node}: on its disk alone until a majority is back")
 
     async def run(self, mq: Corgi, chunks: Iterator[list[bytes]]) -> None:
         """Until the lines end. Raises the error of the first message that failed, also while no line comes."""
@@ -228,7 +238,9 @@ class _Press:
     def count_all(self) -> None:
         """Once the client is closed: count what was acknowledged behind a message that was not."""
         left = [(pending, number) for pending, number in self._open if not _is_stored(pending)]
-        self.acknowledged += len(self._open) - len(left)
+        for pending, _ in self._open:
+            if _is_stored(pending):
+                self._count(pending)
         self._open = deque(left)
 
     def clear(self) -> None:
@@ -266,11 +278,15 @@ class _Press:
         """Take the acknowledged ones off the front; raises the error of one that failed."""
         try:
             while self._open and self._open[0][0].done:
-                self._open[0][0].result()
+                self._count(self._open[0][0])
                 _ = self._open.popleft()
-                self.acknowledged += 1
         except CorgiError as error:
             raise _of_line(self._open[0][1], error) from None
+
+    def _count(self, pending: PendingReceipt | _Later) -> None:
+        if node := getattr(pending.result(), "spooled_on", 0):
+            self.spooled[node] += 1
+        self.acknowledged += 1
 
     def _tell(self) -> None:
         now = time.monotonic()

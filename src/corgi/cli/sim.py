@@ -40,6 +40,7 @@ def sim(
     classic: bool | None = None,
     queues: bool | None = None,
     sets: bool | None = None,
+    available: bool | None = None,
     short: Annotated[bool, Parameter(negative=())] = False,
     mutant: str = "",
     trace: Annotated[bool, Parameter(negative=())] = False,
@@ -98,6 +99,8 @@ def sim(
         The same of a topic with queues.
     sets
         The same of Paxos groups that move between the nodes.
+    available
+        The same of a topic that takes messages without a majority.
     short
         8 virtual seconds of faults in each seed instead of 24.
     mutant
@@ -112,7 +115,7 @@ def sim(
     count = seeds if seeds is not None else SEEDS_UNLESS_TOLD if seed is None else 1
     first = secrets.randbelow(2**32) if seed is None else seed
     population = {"groups": groups, "transactions": transactions, "years": years, "classic": classic, "queues": queues}
-    population["sets"] = sets
+    population |= {"sets": sets, "available": available}
     asked = {"nodes": nodes, "rough": rough, **population, "short": short or None}
     task = _task(faults, asked, mutant, trace=trace)
     _check(count, first, jobs)

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 LINKS_S = 1.0  # for reaching the nodes that were not named
 PLAN_S = 3.0  # it takes a majority; all else is told without one
 POLL_S = 0.02
+SPOOL = ("messages", "bytes", "full", "dropped_messages", "unreadable_bytes")
 LAG_MAX = 1000  # slots; a node further behind is worth a word
 
 
@@ -40,6 +41,7 @@ def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
     "lag", "disk_bytes", "live_bytes", "disk_full", "values_to_come",
     "groups_recovering", "memory_groups_in_doubt", "memory_log_bytes_held",
     "peers": [{"node", "connected", "silent_s", "clock_offset_ms"}],
+    "spool": {"messages", "bytes", "full", "dropped_messages", "unreadable_bytes"},
     "counters": {}, "damage": {"found", "repaired", "missing", "lost",
     "lost_ranges": [{"topic_id", "partition", "first", "last"}]}}], "groups":
     [{"group", "leader", "chosen", "open_slots", "pending", "leadership_changes", "applied": {node: slot},
@@ -185,6 +187,7 @@ def _node(node: NodeDescription, reply: StatusReply | None, groups: list[dict[st
         "memory_groups_in_doubt": round(reply.counters.get("memory_groups_in_doubt", 0)) if reply else 0,
         "memory_log_bytes_held": round(reply.counters.get("memory_log_bytes_held", 0)) if reply else 0,
         "damage": _damage(reply),
+        "spool": {name: round(reply.counters.get(f"spool_{name}", 0)) if reply else 0 for name in SPOOL},
     }
 
 
@@ -227,6 +230,7 @@ def _problems(nodes: list[dict[str, Any]]) -> list[str]:
             )
         if node["disk_full"]:
             problems.append(f"the disk of {name} is full: shorten retention, delete topics, or give it room")
+        problems += _of_spool(name, node["spool"])
         damage = node["damage"]
         if damage["lost"]:
             problems.append(f"{name} cannot read {damage['lost']} values, and no other node can")
@@ -267,6 +271,15 @@ def _group_problems(nodes: list[dict[str, Any]], groups: list[dict[str, Any]], r
     return problems
 
 
+def _of_spool(name: str, spool: dict[str, int]) -> list[str]:
+    told = {
+        "bytes": f"holds {counted(spool['messages'], 'message')} ({sized(spool['bytes'])}) until there is a majority",
+        "full": "is full: bring a majority back, or give it room (its disk, spool_bytes)",
+        "unreadable_bytes": f"had {sized(spool['unreadable_bytes'])} that were torn or damaged: see the node's log",
+    }
+    return [f"the spool of {name} {text}" for key, text in told.items() if spool[key]]
+
+
 def _where(node: dict[str, Any]) -> str:
     doubtful = node["memory_groups_in_doubt"]
     return " in groups of topics with durability memory" if doubtful and doubtful == node["groups_recovering"] else ""
@@ -304,6 +317,9 @@ def _show(document: dict[str, Any]) -> None:
         say(f"{counted(len(moves), 'move')} to go, {sized(sum(move['bytes'] for move in moves))}: corgi cluster plan")
     if document["paused"]:
         say("moves are paused, and missing replicas are not replaced: corgi cluster resume")
+    for node in document["nodes"]:
+        if dropped := node["spool"]["dropped_messages"]:
+            say(f"node {node['node']} has dropped {counted(dropped, 'spooled message')}: its log tells why")
     for problem in document["problems"]:
         say(f"problem: {printable(problem)}")
     if document["healthy"]:

@@ -38,6 +38,7 @@ def create(
     replicas: int | None = None,
     cleanup: Literal["", "delete", "compact", "compact,delete"] = "",
     durability: Literal["", "fsync", "memory"] = "",
+    availability: Literal["", "consistent", "available"] = "",
     queues: Annotated[bool, Parameter(negative=())] = False,
     delays: Annotated[bool, Parameter(negative=())] = False,
     config: Settings = (),
@@ -73,6 +74,10 @@ def create(
         When a message counts as stored: once a majority has it on disk
         (fsync, the default), or has written it (memory: faster, and what was
         acknowledged last is lost when a majority loses its power).
+    availability
+        What happens without a majority: messages are refused (consistent, the
+        default), or kept on the disk of the node that took them until there
+        is one (available).
     queues
         All messages with one key are a queue, and each is settled for itself;
         see corgi queue. Decided for good, as is the number of partitions then.
@@ -86,7 +91,7 @@ def create(
         KEY=VALUE; may be given several times: max_batch_bytes, retention_ms,
         retention_bytes (-1: no limit), cleanup, durability, delete_retention_ms,
         min_compaction_lag_ms, min_cleanable_dirty_ratio, queues, delays,
-        queue_messages_max, queue_age_ms, queue_dead_letters.
+        queue_messages_max, queue_age_ms, queue_dead_letters, availability.
     colocate_with
         A topic of as many partitions, whose partitions are to share Paxos
         groups with these.
@@ -98,6 +103,7 @@ def create(
         async with connected(cluster) as mq:
             named = {"cleanup": cleanup, "durability": durability, "queues": "true" if queues else ""}
             named["delays"] = "true" if delays else ""
+            named["availability"] = availability
             settings = _settings(config) | {key: value for key, value in named.items() if value}
             if replicas is not None:
                 settings["replicas"] = str(replicas)
@@ -191,6 +197,7 @@ def alter(
     /,
     *,
     partitions: int = 0,
+    availability: Literal["", "consistent", "available"] = "",
     config: Settings = (),
     cluster: ClusterOption = None,
     output: OutputOption = "table",
@@ -212,9 +219,13 @@ def alter(
         The topic.
     partitions
         How many there are to be; keys go to other partitions from then on.
+    availability
+        Whether messages are taken without a majority; see corgi topic create.
     config
         KEY=VALUE, or KEY= for the default; may be given several times.
     """
+    if availability:
+        config = (*config, f"availability={availability}")
     if not partitions and not config:
         raise CorgiError("invalid-argument", "nothing is to be changed", hint="give --partitions or --config")
 

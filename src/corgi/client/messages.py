@@ -42,16 +42,20 @@ class Message(msgspec.Struct, Generic[V], gc=False):
         return None
 
 
-class Receipt(msgspec.Struct, frozen=True, gc=False):
+class Receipt(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, repr_omit_defaults=True):
     """The cluster holds a message. ``offset`` -1: not told (acks none and leader).
 
     ``timestamp``: the log's time when the message was decided, in ms since 1970; -1 where the offset is not told.
+
+    ``spooled_on``: 0, or the node that took the message without a majority (topics with availability "available"). It
+    is on that node's disk alone until there is one, and has no offset yet.
     """
 
     topic: str
     partition: int
     offset: int
     timestamp: int
+    spooled_on: int = 0
 
     @property
     def time(self) -> datetime:

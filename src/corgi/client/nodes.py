@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import hashlib
 from collections import Counter
 from collections.abc import Sequence
@@ -30,6 +31,7 @@ from corgi.wire.node_messages import (
 )
 
 INVITE_S = 3600.0
+LINK_LOOKS, LINK_LOOK_S = 50, 0.02  # for the link to a node that a new client was not told of at first
 
 
 class ClusterNode(msgspec.Struct, frozen=True):
@@ -147,9 +149,26 @@ class Nodes:
         Raises "invalid-argument" if fewer nodes would be left than replicas are wanted, unless by ``force``."""
         await ask_for(self._shell, DrainNode(_node(node), stay, force=force), NodesReply)
 
-    async def remove(self, node: int) -> None:
-        """Forget a node on which nothing lies. Raises "invalid-argument" if something does."""
+    async def remove(self, node: int, *, force: bool = False) -> int | None:
+        """Forget a node on which nothing lies. Raises "invalid-argument" if something does, or, unless by ``force``, if
+        messages wait in its spool. Returns the bytes that are left there; None if the node does not answer."""
+        spooled = await self._spooled(_node(node))
+        if spooled and not force:
+            text = f"{spooled} bytes of messages wait for a majority in the spool of node {node}, and nowhere else"
+            hint = "wait until corgi status no longer tells of them, or leave them in its data folder: --force"
+            raise CorgiError("invalid-argument", text, hint=hint)
         await ask_for(self._shell, RemoveNode(_node(node)), NodesReply)
+        return spooled
+
+    async def _spooled(self, node: NodeId) -> int | None:
+        """The node itself is asked: one that has spooled may be cut off from the others."""
+        routing = self._shell.core.routing
+        for _ in range(LINK_LOOKS):
+            if node in routing.links:
+                break
+            await asyncio.sleep(LINK_LOOK_S)
+        told = await ask_each_node(self._shell, Status(), StatusReply)
+        return next((round(one.counters.get("spool_bytes", 0)) for one in told if one.node == node), None)
 
     async def join(self, request: JoinCluster) -> JoinClusterReply:
         """Let a node in that was invited: what ``corgi server --join`` asks for."""

@@ -177,6 +177,7 @@ class TopicSettings(TypedDict, total=False):
     queue_messages_max: int | str | None
     queue_age_ms: int | str | None
     queue_dead_letters: bool | str | None
+    availability: str | None
     durability: str | None
     delete_retention_ms: int | str | None
     min_compaction_lag_ms: int | str | None
@@ -207,7 +208,7 @@ class Topics:
         "compact,delete"), and for compaction by key delete_retention_ms, min_compaction_lag_ms and
         min_cleanable_dirty_ratio (0 to 1); delays (True: headers may delay a message, for Kafka's clients);
         queue_messages_max and queue_age_ms, the limits of each queue (-1: none), and queue_dead_letters (True: what is
-        beyond them goes there);
+        beyond them goes there); availability ("consistent", or "available": messages are taken without a majority);
         durability ("fsync", "memory"), and queues (True: each key is a queue, see ``mq.queue``), which never change.
         Nor does replicas: on so many nodes each partition lies, if not as the cluster has it.
         Raises "topic-exists", "invalid-topic-name", "invalid-argument".

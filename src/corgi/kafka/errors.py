@@ -134,6 +134,7 @@ _MEANING = {
     "member-id-required": Code.MEMBER_ID_REQUIRED,
     "generation-over": Code.ILLEGAL_GENERATION,
     "member-epoch-over": Code.STALE_MEMBER_EPOCH,
+    "spool-full": Code.NOT_ENOUGH_REPLICAS,
     "rebalancing": Code.REBALANCE_IN_PROGRESS,
     "instance-fenced": Code.FENCED_INSTANCE_ID,
     "checkpoint-unstable": Code.UNSTABLE_OFFSET_COMMIT,

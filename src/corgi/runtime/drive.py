@@ -34,6 +34,7 @@ from corgi.runtime.net import Listener, ListenerStatistics
 from corgi.runtime.peers import LinkStatistics, Peers
 from corgi.runtime.places import Places
 from corgi.runtime.snapshots import SnapshotFiles
+from corgi.runtime.spool import SpoolFolder
 from corgi.runtime.store import NodeSnapshots, NodeWal, restore
 from corgi.runtime.turn import Turn
 from corgi.wire.messages import ErrorReply, WireMessage
@@ -135,6 +136,7 @@ class Driver:
         self.node: Node
         self.disk: DiskLog
         self.snapshots: SnapshotFiles
+        self._spool: SpoolFolder
         self.peers: Peers
         self.listener: Listener | None = None
         self.places: Places
@@ -307,6 +309,7 @@ class Driver:
         )
         self._opened = True
         self.snapshots = SnapshotFiles(self._data, self._loop)
+        self._spool = SpoolFolder(self._data, self._loop, self._own, headroom=2 * self.disk.segment_bytes)
         wal: Wal = NodeWal(self.disk, self._own)
         self.node = self._make_node(
             options, self._clock, self._random, wal, self.peers,
@@ -329,6 +332,7 @@ class Driver:
         except CorgiError as error:
             self._sync_failed = error.code == "disk-failed"
             raise
+        self.node.services.spools.open(self._spool, self._spool.sizes())
         self._started = True
         assert self.listener is not None
         await self.listener.listen()
@@ -400,6 +404,7 @@ class Driver:
         self._started = False
         if self._opened:
             self.snapshots.close()
+            self._spool.close()
             rests = self.disk.failed is None
             await self.disk.close()
             if rests and self.failure is None and self._notes is not None and self.disk.at_rest:

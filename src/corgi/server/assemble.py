@@ -110,6 +110,7 @@ def assemble(
         rewrite_bytes_per_s=config.rewrite_bytes_per_s,
         move_bytes_per_s=config.move_bytes_per_s,
         replace_after_s=config.replace_after_ms / 1000,
+        spool_bytes=config.spool_bytes,
         trace_bytes=config.trace_bytes,
         compaction_bytes_per_s=config.compaction_bytes_per_s,
         compaction_bytes_min=config.compaction_min_bytes,

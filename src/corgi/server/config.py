@@ -28,6 +28,7 @@ from corgi.base.limits import (
     NODES_MAX,
     PARTITIONS_MAX,
     SCRUB_BYTES_S,
+    SPOOL_BYTES,
     SUSPICION_S,
     TAIL_BYTES_MAX,
 )
@@ -109,6 +110,8 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     move_bytes_per_s: Annotated[int, Meta(ge=64 * KIB, le=16384 * MIB)] = 32 * MIB
     # How long a node may be away before its replicas are made anew on others.
     replace_after_ms: Annotated[int, Meta(ge=1000, le=30 * 86_400_000)] = 600_000
+    # Kept on this node's disk of messages that it took without a majority, in bytes.
+    spool_bytes: Annotated[int, Meta(ge=MIB, le=64 * 1024 * MIB)] = SPOOL_BYTES
     # Read per second for compaction by key, in bytes.
     compaction_bytes_per_s: Annotated[int, Meta(ge=64 * KIB, le=1024 * MIB)] = 8 * MIB
     # New bytes of a partition before compaction begins, at least.

@@ -29,6 +29,7 @@ tail_bytes = {tail_bytes}                  # recent messages kept in memory
 snapshot_segments = {snapshot_segments}                  # of 64 MiB, between two snapshots of a group
 rewrite_bytes_per_s = {rewrite_bytes_per_s}          # old values moved so that sparse segments can go
 trace_bytes = {trace_bytes}                 # of what consumers have done, for corgi trace, in each Paxos group
+spool_bytes = {spool_bytes}               # of messages taken without a majority (availability=available)
 scrub_bytes_per_s = {scrub_bytes_per_s}            # cold data read to find damage early; 0: none
 compaction_bytes_per_s = {compaction_bytes_per_s}       # read for compaction by key
 compaction_min_bytes = {compaction_min_bytes}         # new bytes of a partition before it begins
@@ -108,6 +109,16 @@ def _defaults() -> tuple[str, ...]:
     compaction = ("compaction_bytes_per_s", "compaction_min_bytes", "compaction_keys_bytes")
     kafka = ("kafka_partitions", "kafka_mechanisms")
     moves = ("move_bytes_per_s", "replace_after_ms")
-    names = ("suspicion_ms", "stop_timeout_ms", *storage, *compaction, *moves, "log_level", "log_format", *kafka)
+    names = (
+        "suspicion_ms",
+        "stop_timeout_ms",
+        *storage,
+        "spool_bytes",
+        *compaction,
+        *moves,
+        "log_level",
+        "log_format",
+        *kafka,
+    )
     assert set(names) <= set(ServerConfig.__struct_fields__)
     return names

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, NamedTuple
 
 from corgi.base.errors import CorgiError, check
 from corgi.base.ids import Position
-from corgi.base.ports import Hole, LogRecord, SnapshotName
+from corgi.base.ports import Hole, LogRecord, SnapshotName, SpoolName
 from corgi.log.record import (
     DATA_FROM,
     RECORD_HEADER_BYTES,
@@ -69,6 +69,8 @@ class SimDisk:
         self.segment_bytes = segment_bytes
         self.segments: dict[int, bytearray] = {}
         self.snapshots: dict[SnapshotName, bytes] = {}
+        self.spool: dict[SpoolName, bytes] = {}
+        self.wipes = 0
         self.freed: set[int] = set()  # segments that the node has deleted
         self.groups = 1  # whose snapshots tell where a scan begins
         self.sync_min = 0.000_15
@@ -173,6 +175,8 @@ class SimDisk:
         self.freed.add(segment)
 
     def wipe(self) -> None:
+        self.wipes += 1
+        self.spool.clear()
         self.segments.clear()
         self.snapshots.clear()
         self.freed.clear()

@@ -31,9 +31,11 @@ from corgi.sim.checks.disk_memory import DiskMemory
 from corgi.sim.checks.findings import Focus
 from corgi.sim.disk import SimDisk, SimWal
 from corgi.sim.snapshots import SimSnapshots
+from corgi.sim.spool import SimSpool
 from corgi.sim.world import SimClock, World
 from corgi.state.machine import Outcome
 from corgi.wire.messages import DeleteRecords
+from corgi.wire.spool_messages import Spool
 
 if TYPE_CHECKING:
     from corgi.sim.cluster import Cluster
@@ -111,6 +113,7 @@ class Process:
         self.wal = SimWal(self.world, computer.disk, self)
         chance = self.world.stream(f"node/{self.id}/{computer.starts}")
         self.snapshots = SimSnapshots(self.world, computer.disk, self)
+        self.spool = SimSpool(self)
         self.node = Node(options, self.clock, chance, self.wal, _Port(self), self.snapshots)
         self.seen: list[int] = []  # chosen prefixes that the ledger has checked
         self.held: set[GroupId] = set()  # when the last turn ended
@@ -158,6 +161,7 @@ class Process:
             for group in self.node.groups:
                 self.cluster.log_starts.compare(self.id, group.machine)
             self.node.start()
+            self.node.services.spools.open(self.spool, self.spool.sizes())
         except Exception:  # noqa: BLE001 - whatever a node raises is a finding
             self._failed()
             return False
@@ -296,6 +300,8 @@ class Process:
                 note(self.name, (session.listener.name, number, message))
                 if isinstance(message, DeleteRecords):
                     self.cluster.log_starts.asked(message)
+                elif isinstance(message, Spool):
+                    self.cluster.on_spool(self.id, message, arguments[3])
             elif call not in ("log_synced", "log_written"):  # noted when it was
                 note(self.name, call)
             getattr(self.node, call)(*arguments)
@@ -361,6 +367,7 @@ class Process:
         self.alive = False
         self._inbox.clear()
         self.wal.crash()
+        self.spool.crash()
 
 
 class _Port:

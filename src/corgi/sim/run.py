@@ -13,6 +13,8 @@ from corgi.base.limits import PROMISE_CHUNK_BYTES, RESTART_WORK_MAX
 from corgi.history.checks import check_history
 from corgi.history.model import History, Violation
 from corgi.sim.checks.findings import NOWHERE, Focus
+from corgi.sim.clients.available_topic import AvailableTopic
+from corgi.sim.clients.available_topic import wanted as available_wanted
 from corgi.sim.clients.client import Client
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.memory_topic import MemoryTopicReader, MemoryTopicWriter
@@ -67,6 +69,7 @@ class Options:
     classic: bool | None = None  # is there a group of Kafka's classic protocol?
     queues: bool | None = None  # is there a topic with queues?
     sets: bool | None = None  # do replica sets change?
+    available: bool | None = None  # is there a topic that takes messages without a majority?
     short: bool = False  # a third of the time under faults
     minimum: bool = True  # a run with too few operations is a failure of the simulator
 
@@ -81,18 +84,10 @@ class Options:
             flags.append(f"--nodes {self.nodes}")
         if self.rough is not None:
             flags.append("--rough" if self.rough else "--smooth")
-        if self.groups is not None:
-            flags.append("--groups" if self.groups else "--no-groups")
-        if self.transactions is not None:
-            flags.append("--transactions" if self.transactions else "--no-transactions")
-        if self.years is not None:
-            flags.append("--years" if self.years else "--no-years")
-        if self.classic is not None:
-            flags.append("--classic" if self.classic else "--no-classic")
-        if self.queues is not None:
-            flags.append("--queues" if self.queues else "--no-queues")
-        if self.sets is not None:
-            flags.append("--sets" if self.sets else "--no-sets")
+        for name in ("groups", "transactions", "years", "classic", "queues", "sets", "available"):
+            wanted = getattr(self, name)
+            if wanted is not None:
+                flags.append(f"--{name}" if wanted else f"--no-{name}")
         if self.short:
             flags.append("--short")
         return " ".join(["", *flags])
@@ -166,7 +161,8 @@ class _Run:
         queues = queues_wanted(self.world, options.queues)
         shape = self._shape()
         sets = sets_wanted(self.world, options.sets) and shape.nodes != 1
-        if queues or sets:  # they need the newest feature level
+        available = available_wanted(self.world, options.available)
+        if queues or sets or available:  # they need the newest feature level
             shape = replace(shape, rise_after_s=0.0)
         spread = sets and self.world.stream("spread").random() < SPREAD_SHARE
         if spread:
@@ -195,6 +191,7 @@ class _Run:
             transactions=options.transactions,
             classic=options.classic,
             queues=queues,
+            available=AvailableTopic(self.context, self.phases.heal_at_s) if available else None,
         )
         ledger = self.cluster.ledger
         self.memory_topic = MemoryTopicWriter(self.context, lambda group: group in ledger.restarted)
@@ -252,6 +249,8 @@ class _Run:
         self.years.start(self.phases.heal_at_s)
         if self.cluster.options.memory_groups:
             self.memory_topic.start()
+        if self.workload.available is not None:
+            self.workload.available.start()
         self.faults.start(at=1.0)
         if self.set_changes is not None:
             self.set_changes.start(self.phases.heal_at_s)

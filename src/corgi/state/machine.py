@@ -35,6 +35,7 @@ from corgi.state.compaction import apply_compacted
 from corgi.state.group_state import GroupState
 from corgi.state.index import Dropped, PartitionLog
 from corgi.state.outcomes import AppendResult, Outcome, admit
+from corgi.state.spooled import apply_spooled
 from corgi.state.transaction_rules import apply_marker
 
 __all__ = ["AppendResult", "Machine", "Outcome"]
@@ -157,17 +158,20 @@ class Machine(GroupState):
             outcome = self._refused(origin, counter, rules.UNSUPPORTED, f"command format {version}, flags {flags:#x}")
         elif kind == _DATA:
             outcome = self._data(value, at, end, flags, origin, counter)
-        elif kind == CommandKind.COMPACTED:
-            error, detail = apply_compacted(self, value, at, end)
-            outcome = Outcome(origin, counter, error, (), self.log_time_ms, detail)
-        elif kind == CommandKind.MARKER:
-            error, detail = apply_marker(self, value, at, end)
-            outcome = Outcome(origin, counter, error, (), self.log_time_ms, detail)
+        elif kind == CommandKind.SPOOLED:
+            outcome = Outcome(origin, counter, *apply_spooled(self, value, at, end), self.log_time_ms)
         else:
-            error, detail = rules.apply_rule(self, kind, value[at:end])
+            error, detail = self._other(kind, value, at, end)
             outcome = Outcome(origin, counter, error, (), self.log_time_ms, detail)
         window.outcomes[counter] = outcome
         return outcome
+
+    def _other(self, kind: int, value: Buffer, at: int, end: int) -> rules.Verdict:
+        if kind == CommandKind.COMPACTED:
+            return apply_compacted(self, value, at, end)
+        if kind == CommandKind.MARKER:
+            return apply_marker(self, value, at, end)
+        return rules.apply_rule(self, kind, value[at:end])
 
     def _data(self, value: Buffer, at: int, end: int, flags: int, origin: Origin, counter: int) -> Outcome:
         batch_at = at + _SINGLE_BYTES

@@ -1,7 +1,7 @@
 """Idempotent producers (KIP-98): the last five batches of each producer in a partition, as replicated state.
 
-Invariant: of one (producer id, epoch, sequence) at most one batch is stored, in sequence order and without a gap; a
-batch that is refused changes nothing here.
+Invariant: of one (producer id, epoch, sequence) at most one batch is stored, in sequence order and without a gap,
+unless it was spooled; a batch that is refused changes nothing here.
 """
 
 from __future__ import annotations
@@ -27,15 +27,19 @@ class Producer:
 
     ``window`` holds (first sequence, base offset) of the last batches, oldest first. They follow each other without a
     gap, so a batch ends where the next begins, and the last one before ``next_sequence``.
+
+    ``holes``: ranges of sequences below that, (first, after the last), which are not known to be stored: they may yet
+    come from a spool (``spooled``).
     """
 
-    __slots__ = ("epoch", "log_time_ms", "next_sequence", "window")
+    __slots__ = ("epoch", "holes", "log_time_ms", "next_sequence", "window")
 
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch
         self.next_sequence = 0
         self.log_time_ms = 0  # log time of its last batch: who is silent for long may be forgotten
         self.window: array[int] = array("q")
+        self.holes: tuple[tuple[int, int], ...] = ()
 
     def remember(self, first: int, delta: int, base_offset: Offset, log_time_ms: int) -> None:
         """A batch of sequences ``first`` to ``first + delta`` was stored at ``base_offset``."""
@@ -63,6 +67,7 @@ class Producer:
         twin.next_sequence = self.next_sequence
         twin.log_time_ms = self.log_time_ms
         twin.window = self.window[:]
+        twin.holes = self.holes
         return twin
 
 
@@ -78,7 +83,9 @@ def judge(
     if known is None:
         if first != 0 and not expired:
             return OUT_OF_ORDER, None
-        return None, Producer(epoch)
+        new = Producer(epoch)
+        new.holes = ((0, first),) if first else ()
+        return None, new
     if epoch < known.epoch:
         return FENCED, None
     if epoch > known.epoch:

@@ -29,7 +29,8 @@ KAFKA_HINTS = frozenset(
 )  # fmt: skip
 _HINT_CHARACTERS_MAX = 100
 QUEUE_LIMITS = ("queue_messages_max", "queue_age_ms")
-_SECOND_LEVEL = ("queues", "delays", "queue_dead_letters", *QUEUE_LIMITS)  # the first feature level has none of these
+# The first feature level has none of these.
+_SECOND_LEVEL = ("availability", "queues", "delays", "queue_dead_letters", *QUEUE_LIMITS)
 _CLEANUPS = ("delete", "compact", "compact,delete")
 DELETE_RETENTION_MS_DEFAULT = 24 * 3600 * 1000
 DIRTY_RATIO_DEFAULT = 0.5
@@ -78,6 +79,8 @@ def check_together(config: Mapping[str, str]) -> None:
         raise CorgiError("invalid-argument", "a topic with queues is not compacted: of a queue every message counts")
     if in_memory(config) and own_replicas(config):
         raise CorgiError("invalid-argument", "a topic with durability memory has as many replicas as the cluster")
+    if is_available(config) and (in_memory(config) or has_delays(config)):
+        raise CorgiError("invalid-argument", "availability=available goes with neither durability=memory nor delays")
     if not has_queues(config) and queue_limits(config) != (UNLIMITED, UNLIMITED):
         raise CorgiError("invalid-argument", f"{' and '.join(QUEUE_LIMITS)} are for topics with queues")
 
@@ -134,6 +137,11 @@ def keeps_expired(config: Mapping[str, str]) -> bool:
 def has_delays(config: Mapping[str, str]) -> bool:
     """Whether headers of a message tell when it is to be published."""
     return config.get("delays") == "true"
+
+
+def is_available(config: Mapping[str, str]) -> bool:
+    """Whether a node takes messages without a majority, and keeps them in its spool until there is one."""
+    return config.get("availability") == "available"
 
 
 def in_memory(config: Mapping[str, str]) -> bool:
@@ -219,6 +227,7 @@ _KEYS: dict[str, Callable[[str, str], None]] = {
     "retention_bytes": _within(1, _INT64_MAX, unlimited=True),
     "cleanup": _one_of(*_CLEANUPS),
     "durability": _one_of("fsync", "memory"),
+    "availability": _one_of("consistent", "available"),
     "queues": _one_of("true", "false"),
     "delays": _one_of("true", "false"),
     "queue_dead_letters": _one_of("true", "false"),

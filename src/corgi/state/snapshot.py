@@ -118,6 +118,12 @@ class _Producer(msgspec.Struct, frozen=True, array_like=True):
     window: list[int]
 
 
+class _ProducerWithHoles(_Producer, frozen=True, array_like=True):
+    """Written only where there are some, which is not before levels.SPOOLS."""
+
+    holes: tuple[tuple[int, int], ...] = ()
+
+
 class _LogTime(msgspec.Struct, frozen=True, array_like=True):
     was_ms: int
     marks: list[tuple[int, int]]
@@ -307,7 +313,9 @@ def _partition_sections(log: FrozenLog) -> Iterator[Section]:
     )  # fmt: skip
     for first in range(0, len(log.producers), PIECE):
         some = [
-            _Producer(number, p.epoch, p.next_sequence, p.log_time_ms, list(p.window))
+            _ProducerWithHoles(number, p.epoch, p.next_sequence, p.log_time_ms, list(p.window), p.holes)
+            if p.holes
+            else _Producer(number, p.epoch, p.next_sequence, p.log_time_ms, list(p.window))
             for number, p in log.producers[first : first + PIECE]
         ]
         yield SectionKind.PRODUCERS, [_encode(some)]
@@ -472,13 +480,14 @@ class Restorer:
         self.partitions[frozen.topic, frozen.partition] = frozen
         self._wanted = [(frozen, told.producers, told.blocks)]
 
-    def _take_producers(self, told: list[_Producer]) -> None:
+    def _take_producers(self, told: list[_ProducerWithHoles]) -> None:
         producers = self._wanted[0][0].producers
         for one in told:
             producer = Producer(one.epoch)
             producer.next_sequence = one.next_sequence
             producer.log_time_ms = one.log_time_ms
             producer.window = array("q", one.window)
+            producer.holes = one.holes
             producers.append((one.producer_id, producer))
 
     def _check_last(self) -> None:
@@ -506,7 +515,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.PRODUCER_NAMES: (list[tuple[bytes, str]], Restorer._take_producer_names),
     SectionKind.TRANSACTIONS: (_Transactions, Restorer._take_transactions),
     SectionKind.PARTITION: (_Partition, Restorer._take_partition),
-    SectionKind.PRODUCERS: (list[_Producer], Restorer._take_producers),
+    SectionKind.PRODUCERS: (list[_ProducerWithHoles], Restorer._take_producers),
 }
 
 

@@ -21,6 +21,7 @@ from corgi.wire.node_bounds import NODE_CHECKS
 from corgi.wire.queue_bounds import QUEUE_CHECKS
 from corgi.wire.queue_messages import SettleMessages
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_place, check_range, check_text
+from corgi.wire.spool_messages import Spool
 from corgi.wire.trace_messages import FindTogether
 from corgi.wire.transaction_bounds import TRANSACTION_CHECKS, check_batches
 from corgi.wire.transaction_messages import Atomic, Prepare, Transact
@@ -43,6 +44,8 @@ def check_request(message: m.WireMessage, payload: memoryview) -> None:
         check_batches([length for _, _, length in message.results], payload)
     elif type(message) is Prepare or type(message) is PublishLater:
         check_batches([message.length], payload)
+    elif type(message) is Spool:
+        _produce(m.Produce(ACKS_MAX, 0, message.batches), payload)
     elif payload:
         raise CorgiError("malformed-frame", f"a {type(message).__name__} carries no payload, {len(payload)} bytes came")
     check = _CHECKS.get(type(message))

@@ -8,6 +8,7 @@ from corgi.wire import messages as m
 from corgi.wire import node_messages as n
 from corgi.wire import queue_messages as q
 from corgi.wire import transaction_messages as t
+from corgi.wire.spool_messages import Spool, SpoolReply
 from corgi.wire.trace_messages import FindTogether, FindTogetherReply
 
 REQUESTS: dict[int, type[m.WireMessage]] = {
@@ -21,7 +22,7 @@ REQUESTS: dict[int, type[m.WireMessage]] = {
         t.Atomic, t.Transact,
         q.Work, q.SettleMessages, q.StopWork, q.StillWorking, q.FindQueues,
         q.FindHotQueues,
-        d.PublishLater, d.CancelTimer, d.ListTimers, FindTogether,
+        d.PublishLater, d.CancelTimer, d.ListTimers, FindTogether, Spool,
         n.ListNodes, n.InviteNode, n.JoinCluster, n.DrainNode, n.RemoveNode, n.SetReplicas, n.PauseMoves,
     )
 }  # fmt: skip
@@ -38,7 +39,7 @@ REPLIES: dict[int, type[m.WireMessage]] = {
         t.WatchReply, t.ListTransactionsReply, t.AtomicReply, t.TransactReply, t.CheckBack,
         q.WorkReply, q.SettleMessagesReply, q.StopWorkReply, q.StillWorkingReply, q.FindQueuesReply, q.Taken,
         q.WorkEnded, q.FindHotQueuesReply,
-        d.PublishLaterReply, d.CancelTimerReply, d.ListTimersReply, FindTogetherReply,
+        d.PublishLaterReply, d.CancelTimerReply, d.ListTimersReply, FindTogetherReply, SpoolReply,
         n.ListNodesReply, n.JoinClusterReply, n.NodesReply,
     )
 }  # fmt: skip

@@ -68,7 +68,7 @@ class Together(Service):
         """What lies in the same command, and the node that made it."""
         for command in iter_commands(value):
             here = command.body_at <= entry.at < command.body_at + len(command.body)
-            if command.kind == CommandKind.DATA and here:  # or compaction has written the message anew
+            if here and command.kind in (CommandKind.DATA, CommandKind.SPOOLED):  # or compaction has written it anew
                 return self._together(group, entry, command), origin_node(command.origin)
         return (), 0
 

@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 MESSAGES_SHARE = 1 / 2  # of the last segment are not for messages, …
 FLIGHT_SHARE = 1 / 4  # … but for those in flight when too few nodes have room, for values that are moved or learned
 FLOOR_SHARE = 1 / 16  # nothing is taken below; promises of a candidate and the states of a restart go on
+_WITH_MESSAGES = (CommandKind.COMPACTED, CommandKind.SPOOLED)
 
 
 class Room:
@@ -88,7 +89,7 @@ def holds_messages(value: Buffer) -> bool:
     """Whether a value appends to a user's topic, or holds what compaction leaves of one: that takes room first. Raises
     CorgiError if it makes no sense."""
     return any(
-        command.kind == CommandKind.COMPACTED
+        command.kind in _WITH_MESSAGES
         or (
             command.kind == CommandKind.DATA
             and any(_is_users(append.topic) for append in decode_data(command.body, command.body_at).appends)
@@ -101,7 +102,7 @@ def is_message(command: Buffer) -> bool:
     """Whether an encoded command appends to a user's topic, or holds what compaction leaves of one."""
     kind = peek_command(command)[0]
     if kind != CommandKind.DATA:
-        return kind == CommandKind.COMPACTED
+        return kind in _WITH_MESSAGES
     return any(_is_users(topic) for topic, _, _ in iter_data(command))
 
 

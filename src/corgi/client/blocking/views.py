@@ -163,8 +163,8 @@ class Nodes:
     def drain(self, node: int, *, stay: bool = False, force: bool = False) -> None:
         self._thread.call(lambda: self._nodes.drain(node, stay=stay, force=force))
 
-    def remove(self, node: int) -> None:
-        self._thread.call(lambda: self._nodes.remove(node))
+    def remove(self, node: int, *, force: bool = False) -> int | None:
+        return self._thread.call(lambda: self._nodes.remove(node, force=force))
 
 
 class Groups:

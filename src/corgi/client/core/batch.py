@@ -63,6 +63,7 @@ class Outcome:
         "error",
         "given_up",
         "partition",
+        "spooled_on",
         "timestamp_ms",
         "topic",
         "unobserved",
@@ -73,6 +74,7 @@ class Outcome:
         self.partition = partition
         self.base_offset = UNKNOWN_OFFSET
         self.timestamp_ms = -1
+        self.spooled_on = 0  # the node that keeps the records until there is a majority
         self.error: CorgiError | None = None
         self.done = False
         self.given_up = 0  # publishers who were told that their time is over
@@ -204,6 +206,7 @@ class PartitionQueue:
         "doubtful",
         "filling",
         "group",
+        "has_spooled",
         "identity",
         "in_flight",
         "last_error",
@@ -214,6 +217,7 @@ class PartitionQueue:
         "retry_at",
         "safe",
         "sealed",
+        "spooling",
         "stale",
         "topic",
         "topic_name",
@@ -241,6 +245,8 @@ class PartitionQueue:
         self.refused = False  # ... after a pause, because a node said so
         self.renew = acks == QUORUM  # an identity is needed; the held batches get it when those before are answered
         self.last_error: CorgiError | None = None
+        self.spooling = False  # its batches go to a node's spool (``spooling``), …
+        self.has_spooled = False  # … or did so once
         self.doubtful = False  # a batch was refused for good that an earlier sending may have stored
 
     def __bool__(self) -> bool:

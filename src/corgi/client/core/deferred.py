@@ -53,6 +53,7 @@ class Deferred(Outcome):
             if self.done:
                 return
             self.partition = outcome.partition
+            self.spooled_on = outcome.spooled_on
             if outcome.error is not None:
                 outcome.hear()
                 self.fail(outcome.error)

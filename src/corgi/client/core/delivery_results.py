@@ -96,7 +96,7 @@ class DeliveryResults:
             return
         self._counters.refused += 1
         queue.refused = True
-        if number in SEQUENCE_TROUBLE and queue.safe:
+        if number in SEQUENCE_TROUBLE and queue.safe and not queue.spooling:
             self._sequence_trouble(batch, error)
         elif BY_NUMBER.get(number, error.kind).retryable:
             queue.stale = True
@@ -122,7 +122,7 @@ class DeliveryResults:
 
     def _refuse_for_good(self, batch: OutgoingBatch, error: CorgiError) -> None:
         queue = batch.queue
-        if queue.safe:
+        if queue.safe and not queue.spooling:  # a spool takes what follows in spite of the gap
             self._hold_from(queue, queue.in_flight.index(batch) + 1)
             queue.doubtful |= batch.unknown
         if batch.unknown:

@@ -27,7 +27,7 @@ class TopicRoute:
     """A topic as the producer needs it; replaced when the topic's metadata changes."""
 
     __slots__ = (
-        "batch_bytes_max", "groups", "info", "keyed", "name", "needs_key", "partitions", "queues", "topic",
+        "available", "batch_bytes_max", "groups", "info", "keyed", "name", "needs_key", "partitions", "queues", "topic",
     )  # fmt: skip
 
     def __init__(self, info: TopicInfo) -> None:
@@ -38,6 +38,7 @@ class TopicRoute:
         self.partitions = len(info.groups)
         self.keyed = KeyedPartitions(self.partitions)
         self.queues = info.config.get("queues") == "true"
+        self.available = info.config.get("availability") == "available"
         self.needs_key = self.queues or "compact" in info.config.get(_CLEANUP, "")
         text = info.config.get(_MAX_BATCH_BYTES, "")
         self.batch_bytes_max = int(text) if text.isdecimal() else BATCH_BYTES_DEFAULT

@@ -13,6 +13,7 @@ How order is kept and nothing is stored twice:
    stored, so they then take the producer's next epoch and are sent again; but if the refused one had a sending of
    unknown outcome, those of theirs that had one too are reported as unknown. What comes of the older epoch after that
    is refused.
+6. Topics that take messages without a majority add to this: ``spooling``.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ from corgi.client.core.links import Answer, Chance, Clock, Link
 from corgi.client.core.options import ACKS, QUORUM, ClientOptions
 from corgi.client.core.pace import Pace
 from corgi.client.core.routing import NO_NODE, Routing, TopicRoute
+from corgi.client.core.spooling import ANSWER_S, Spooling, SpoolQueue
 from corgi.wire.messages import Produce, ProduceReply
+from corgi.wire.spool_messages import Spool, SpoolReply
 
 LOOK_S = 0.025  # between looks at requests that are late
 SCAN_S = 0.25  # how exactly deadlines of batches are kept
@@ -74,6 +77,7 @@ class Sender:
         self._out: dict[Sending, None] = {}  # oldest first
         self._times = ResponseTimes(options.hedge_s)
         self._pace = Pace(options.requests_in_flight)
+        self._spooling = Spooling(routing)
         self._scan_at = 0.0
         self._looked_at = 0.0
 
@@ -111,7 +115,7 @@ class Sender:
 
     def stir(self) -> None:
         """Something changed that may let batches leave: a link, a leader, room in a socket."""
-        for group in self._groups.values():
+        for group in (*self._groups.values(), *self._spooling.groups.values()):
             if group.ready:
                 self._dirty[group] = None
 
@@ -125,6 +129,9 @@ class Sender:
             self._scan_at = now + SCAN_S
             for queue in list(self._results.active):
                 self._results.expire(queue, now)
+            self._leave_hanging_spools(now)
+            for queue in self._spooling.look(self._results.active, self._queues.values(), now):
+                self._results.settle(queue, now)
 
     def next_deadline(self) -> float | None:
         waits = (self._results.next_deadline(), self._pace.next_deadline())
@@ -164,7 +171,7 @@ class Sender:
     def _flush_group(self, group: GroupQueue, now: float) -> None:
         routing = self._routing
         while group.ready and self._pace.allows(group, self._routing.preferred(group.group), now):
-            node = self._node_for(group)
+            node = self._spooling.node_for(group) if type(group) is SpoolQueue else self._node_for(group)
             if node == NO_NODE:
                 return
             link = routing.links[node]
@@ -214,7 +221,7 @@ class Sender:
                 taken += queue.in_flight
             queue.stale = False
             self.counters.resent += len(taken)
-        elif queue.in_flight and queue.via != node:
+        elif queue.in_flight and (queue.via != node or queue.spooling):
             return taken
         queue.via = node
         room -= sum([len(batch.encoded) for batch in taken])
@@ -255,7 +262,7 @@ class Sender:
         """
         before = queue.identity
         identity = Identity(before.producer_id, before.epoch + 1)
-        if not 0 < identity.epoch <= EPOCH_MAX:
+        if not 0 < identity.epoch <= EPOCH_MAX or queue.has_spooled:
             if self.identity is None or self.identity.producer_id == before.producer_id:
                 queue.group.ready[queue] = None
                 self._need_identity()
@@ -287,7 +294,11 @@ class Sender:
         self._out[sending] = None
         group.requests += 1
         group.sent_at = now
-        link.request(produce, payload, partial(self._answered, sending))
+        link.request(
+            Spool(entries, placed=True) if type(group) is SpoolQueue else produce,
+            payload,
+            partial(self._answered, sending),
+        )
 
     # Back
 
@@ -298,16 +309,7 @@ class Sender:
                 return  # closed meanwhile
             sending.group.requests -= 1
             self._dirty[sending.group] = None
-        results: tuple[tuple[int, int, int], ...]
-        message = ""
-        if isinstance(answer, ProduceReply) and len(answer.results) == len(sending.batches):
-            results, message = answer.results, answer.message
-            self._times.note(now - sending.sent_at)
-            self._pace.answered(sending.node, now - sending.sent_at)
-        else:
-            error = answer if isinstance(answer, CorgiError) else CorgiError("timeout", "the answer was no answer")
-            results = ((error.kind.number, UNKNOWN_OFFSET, -1),) * len(sending.batches)
-            message = error.message
+        results, message = self._read(sending, answer, now)
         if results[0][0] != OUTCOME_UNKNOWN:
             self._routing.suspected.pop(sending.node, None)
         for batch, attempt, (number, base_offset, timestamp_ms) in zip(
@@ -319,8 +321,25 @@ class Sender:
                 self._results.succeed(batch, base_offset, timestamp_ms)
             elif attempt == batch.attempt:
                 self._results.failed(batch, sending.node, number, message)
+        if type(sending.group) is SpoolQueue:
+            draining = isinstance(answer, SpoolReply) and answer.draining
+            self._spooling.answered(sending.group, sending, results, now, draining=draining)
         for queue in {batch.queue: None for batch in sending.batches}:
             self._results.settle(queue, now)
+
+    def _read(self, sending: Sending, answer: Answer, now: float) -> tuple[tuple[tuple[int, int, int], ...], str]:
+        """Error number, offset and time of each batch, and the words for what was refused."""
+        if isinstance(answer, ProduceReply) and len(answer.results) == len(sending.batches):
+            self._times.note(now - sending.sent_at)
+            self._pace.answered(sending.node, now - sending.sent_at)
+            return answer.results, answer.message
+        if isinstance(answer, SpoolReply) and len(answer.results) == len(sending.batches):
+            for batch, (number, offset, _) in zip(sending.batches, answer.results, strict=True):
+                if not number and offset < 0 and not batch.done:
+                    batch.spooled_on = sending.node
+            return answer.results, answer.message
+        error = answer if isinstance(answer, CorgiError) else CorgiError("timeout", "the answer was no answer")
+        return ((error.kind.number, UNKNOWN_OFFSET, -1),) * len(sending.batches), error.message
 
     # Time
 
@@ -338,8 +357,8 @@ class Sender:
         for sending in self._out:
             if now - sending.sent_at < patience_s:
                 break
-            if sending.group.acks != QUORUM:
-                continue  # not safe to ask twice
+            if sending.group.acks != QUORUM or type(sending.group) is SpoolQueue:
+                continue  # not safe to ask twice, or not worth the order
             link = self._routing.links.get(sending.node)
             if link is not None and now - max(sending.sent_at, link.heard_at()) >= patience_s:
                 silent.add(sending.node)
@@ -349,6 +368,7 @@ class Sender:
             sending
             for sending in self._out
             if sending.group.acks == QUORUM
+            and type(sending.group) is not SpoolQueue
             and (sending.node in silent or (sending.node in left and self._misplaced(sending)))
         ]
         if late:
@@ -358,6 +378,12 @@ class Sender:
             self._times.lost_patience()
             self._routing.suspected |= dict.fromkeys(silent, now)
             self._hedge(late, now)
+
+    def _leave_hanging_spools(self, now: float) -> None:
+        late = [one for one in self._out if type(one.group) is SpoolQueue and now - one.sent_at >= ANSWER_S]
+        for sending in late:
+            sending.group.refused_by.add(sending.node)
+        self._hedge(late, now)
 
     def _misplaced(self, sending: Sending) -> bool:
         return self._routing.preferred(sending.group.group) != sending.node

@@ -107,6 +107,7 @@ class Publisher:
         chooses. ``timestamp`` defaults to now. ``acks`` "leader": on one disk, offset unknown, not safe to retry;
         "none": not awaited at all. ``timeout`` bounds the whole call (default: the client's publish_timeout). After a
         time-out the message may be stored or not; one that was sent may still be stored later, in its place.
+        Without a majority, a topic with availability "available" takes it on one node: see ``Receipt.spooled_on``.
 
         ``delay`` or ``deliver_at``: the message is as safe, and nobody sees it until then. What is returned is a Timer,
         with ``cancel()``; ``timestamp`` defaults to the time when it is due.

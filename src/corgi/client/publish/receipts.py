@@ -24,7 +24,10 @@ def receipt_of(outcome: Outcome, index: int) -> Receipt:
     if error is not None:
         raise error
     offset = outcome.base_offset
-    return Receipt(outcome.topic, outcome.partition, offset + index if offset >= 0 else offset, outcome.timestamp_ms)
+    if offset >= 0:
+        return Receipt(outcome.topic, outcome.partition, offset + index, outcome.timestamp_ms)
+    node = outcome.spooled_on
+    return Receipt(outcome.topic, outcome.partition, offset, -1 if node else outcome.timestamp_ms, node)
 
 
 def _future_of(outcome: Outcome) -> asyncio.Future[None]:

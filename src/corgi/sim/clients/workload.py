@@ -5,6 +5,7 @@ from __future__ import annotations
 from corgi.base import errors
 from corgi.history.model import Partition
 from corgi.sim.clients import classic_members
+from corgi.sim.clients.available_topic import AvailableTopic
 from corgi.sim.clients.classic_members import ClassicGroup
 from corgi.sim.clients.client import TRANSIENT, Client, failure
 from corgi.sim.clients.context import RunContext, Topic
@@ -146,6 +147,7 @@ class Workload:
         transactions: bool | None = None,
         classic: bool | None = None,
         queues: bool = False,
+        available: AvailableTopic | None = None,
     ) -> None:
         """``busy`` asks for bursts of requests, so that several slots are in flight; None leaves it to the seed.
         ``groups``, ``transactions`` and ``classic``: whether there are any, None as above; so with ``queues``."""
@@ -178,6 +180,7 @@ class Workload:
         some = drawn.random() < classic_members.SHARE if classic is None else classic
         self.classic = ClassicGroup(context, drawn) if some else None
         self.queues = QueueTopic(context) if queues else None
+        self.available = available
 
     @property
     def clients(self) -> list[Client | SdkClient]:
@@ -275,13 +278,14 @@ class Workload:
         """Every write has its outcome."""
         if not all(client.idle() for client in self.writers):
             return False
-        loads = (self.population, self.classic, self.queues)
+        loads = (self.population, self.classic, self.queues, self.available)
         return all(load.idle() for load in loads if load is not None)
 
     def unfinished(self) -> list[str]:
         classic = self.classic.unfinished() if self.classic is not None else []
         waiting = [client.describe() for client in self.clients if not client.idle()]
         queues = self.queues.unfinished() if self.queues is not None else []
+        waiting += self.available.unfinished() if self.available is not None else []
         return [*waiting, *self.population.unfinished(), *classic, *queues]
 
     def wind_up(self) -> None:
@@ -289,3 +293,5 @@ class Workload:
         self.population.wind_up()
         if self.queues is not None:
             self.queues.wind_up()
+        if self.available is not None:
+            self.available.wind_up()

@@ -9,6 +9,7 @@ from corgi.sim.mutants.mutant import Mutant
 from corgi.sim.mutants.queues import QUEUE_MUTANTS
 from corgi.sim.mutants.replica_sets import REPLICA_SET_MUTANTS
 from corgi.sim.mutants.requests import REQUEST_MUTANTS
+from corgi.sim.mutants.spool import SPOOL_MUTANTS
 from corgi.sim.mutants.storage import STORAGE_MUTANTS
 
 __all__ = ["MUTANTS", "Mutant"]
@@ -23,4 +24,5 @@ MUTANTS: dict[str, Mutant] = {
     **CLASSIC_MUTANTS,
     **DELAY_MUTANTS,
     **QUEUE_MUTANTS,
+    **SPOOL_MUTANTS,
 }

@@ -15,7 +15,7 @@ from typing import Any
 from corgi.sim.run import Options
 
 Change = Callable[[], "tuple[object, str, Any]"]
-PLAIN = Options(groups=False, transactions=False, classic=False, queues=False, sets=False)
+PLAIN = Options(groups=False, transactions=False, classic=False, queues=False, sets=False, available=False)
 SAFETY = ("agreement", "chosen-without-quorum", "diverged", "learned-unchosen")  # checks that any of them may wake
 MISS = 1e-6  # chance that a mutant goes unnoticed
 

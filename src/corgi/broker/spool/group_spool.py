@@ -1,0 +1,277 @@
+"""What a node has spooled for one Paxos group: files that are written at one end and drained at the other.
+
+All requests that wait become one write with one sync. The oldest file is read, proposed one command at a time, and
+deleted. How far that has come is written nowhere: after a restart the file is proposed again, and the partitions know
+what they have (``state.spooled``).
+
+Invariant: a request is answered only when it is durable; a file is deleted only when all in it has its outcome.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+
+from corgi.base import errors
+from corgi.base.batch import parse_header
+from corgi.base.command import CommandKind, encode_data
+from corgi.base.errors import CorgiError
+from corgi.base.ids import GroupId, Offset
+from corgi.base.ports import SpoolFiles, SpoolName
+from corgi.broker.service.host import ServiceHost
+from corgi.log.spool import Entry, decode_file, encode_frame, file_name
+from corgi.state.outcomes import Outcome
+
+COMMAND_BATCHES_MAX = 256  # so that applying one does not hold the loop
+FILE_BATCHES_MAX = 2_048  # likewise for reading a file
+SUBMIT_TIMEOUT_S = 5.0
+RETRY_S = 0.25
+READS_MAX = 20  # that fail, before a file is set aside
+HOLD_S = 0.5  # an answer waits for its offsets while the spool drains, which also lets draining catch up
+LIFE_BITS = 20  # of a file's number; the others tell the life of its node, so that no name comes twice
+
+Result = tuple[int, Offset, int]
+SPOOLED: Result = (errors.OK, Offset(-1), -1)
+
+
+@dataclass(slots=True, eq=False)
+class _File:
+    """``messages`` that wait, -1 until they are counted. ``sealed``: nothing more is written to it. ``batches`` and
+    ``results`` are known of files of this life only."""
+
+    name: SpoolName
+    size: int = 0
+    messages: int = 0
+    sealed: bool = False
+    damaged: bool = False
+    failed_reads: int = 0
+    batches: int = 0
+    results: list[Result] = field(default_factory=list)
+
+
+@dataclass(slots=True)
+class _Request:
+    entries: Sequence[Entry]
+    done: Callable[[list[Result] | CorgiError], None]
+
+
+@dataclass(slots=True)
+class _Held:
+    """A request that is durable, as the batches from ``first`` to before ``after`` of a file, and not yet answered."""
+
+    file: _File
+    first: int
+    after: int
+    until: float
+    done: Callable[[list[Result]], None]
+
+
+class GroupSpool:
+    """``bytes``: in its files; ``unwritten``: bytes on their way there."""
+
+    def __init__(self, host: ServiceHost, disk: SpoolFiles, group: GroupId) -> None:
+        self.bytes = 0
+        self.unwritten = 0
+        self._host = host
+        self._disk = disk
+        self._group = group
+        self._files: deque[_File] = deque()
+        self._number = host.options.boot << LIFE_BITS
+        self._waiting: deque[_Request] = deque()
+        self._writing: _File | None = None
+        self._held: deque[_Held] = deque()
+        self._left: list[Entry] | None = None  # of the oldest file, once it is read
+        self._busy = False  # reading, proposing or deleting
+        self._retry_at = 0.0
+        self._begun_at = self._drained_at = float("-inf")
+
+    @property
+    def messages(self) -> int:
+        """That wait; after a start only those that were counted so far."""
+        return sum([max(file.messages, 0) for file in self._files])
+
+    @property
+    def draining(self) -> bool:
+        """A majority took something of it a moment ago."""
+        return self._host.clock.now() - self._drained_at < HOLD_S
+
+    def recover(self, sizes: Sequence[tuple[SpoolName, int]]) -> None:
+        """Begin with the files of earlier lives, oldest first. None is written to again: its end may be torn."""
+        self._files.extend(_File(name, size, messages=-1, sealed=True) for name, size in sizes)
+        self.bytes = sum([size for _, size in sizes])
+        self._number = max(self._number, sizes[-1][0].number)
+        self._count(list(self._files))
+
+    def take(self, entries: Sequence[Entry], done: Callable[[list[Result] | CorgiError], None]) -> None:
+        """Write batches down; ``done`` is called later, with the result of each or with what the disk said."""
+        self._waiting.append(_Request(entries, done))
+        self.unwritten += _bytes(entries)
+        self._write()
+
+    def advance(self) -> None:
+        """Do what can be done now. Draining comes before writing, which would never let go of the only file."""
+        self._drain()
+        self._write()
+        self._answer()
+
+    def _count(self, files: list[_File]) -> None:
+        """Count the messages of one file after the other, from the newest until draining is met."""
+        if not files or files[-1].messages >= 0:
+            return
+        file = files.pop()
+
+        def read(content: bytes | CorgiError) -> None:
+            if file.messages < 0 and isinstance(content, bytes):
+                file.messages = _messages(decode_file(self._host.options.cluster, content)[0])
+            self._count(files)
+
+        self._disk.read(file.name, read)
+
+    # -- in -----------------------------------------------------------------------------------------------------------
+
+    def _write(self) -> None:
+        if self._writing is not None or not self._waiting:
+            return
+        options = self._host.options
+        if not self._files or self._files[-1].sealed:
+            self._number += 1
+            self._files.append(_File(SpoolName(self._group, self._number, options.node)))
+        file = self._writing = self._files[-1]
+        requests: list[_Request] = []
+        entries: list[Entry] = []
+        size = 0
+        while self._waiting and size < options.value_bytes_max and len(entries) < FILE_BATCHES_MAX:
+            requests.append(self._waiting.popleft())
+            entries += requests[-1].entries
+            size += _bytes(requests[-1].entries)
+        frame = encode_frame(options.cluster, file.size, entries)
+        self._disk.write(file.name, file.size, frame, partial(self._written, file, requests, len(frame)))
+
+    def _written(self, file: _File, requests: list[_Request], size: int, error: CorgiError | None) -> None:
+        now = self._host.clock.now()
+        self._writing = None
+        for request in requests:
+            self.unwritten -= _bytes(request.entries)
+            if error is not None:
+                request.done(error)
+                continue
+            first, messages = file.batches, _messages(request.entries)
+            file.batches += len(request.entries)
+            file.messages += messages
+            self._host.count("spool_taken_messages", messages)
+            self._held.append(_Held(file, first, file.batches, now + HOLD_S, request.done))
+        if error is None:
+            if not self.bytes:
+                self._begun_at = now
+            self.bytes += size
+            file.size += size
+            file.sealed = file.size >= self._host.options.value_bytes_max or file.batches >= FILE_BATCHES_MAX
+        self.advance()
+
+    def _answer(self) -> None:
+        """Tell offsets where there are some, and "spooled" where none are to be expected soon."""
+        if not self._held:
+            return
+        now = self._host.clock.now()
+        untried = now - self._begun_at < HOLD_S and self._host.groups[self._group].replica.route() != 0
+        patient = (untried or self.draining) and not self._host.stopping
+        while self._held:
+            held = self._held[0]
+            known = len(held.file.results) >= held.after and not held.file.damaged
+            if not known and patient and now < held.until:
+                return
+            self._held.popleft()
+            held.done(held.file.results[held.first : held.after] if known else [SPOOLED] * (held.after - held.first))
+
+    # -- out ----------------------------------------------------------------------------------------------------------
+
+    def _drain(self) -> None:
+        host = self._host
+        if self._busy or not self._files or self._files[0] is self._writing or host.clock.now() < self._retry_at:
+            return
+        if self._group >= len(host.groups):
+            return  # a group that was made later, and that this life has not heard of yet
+        file = self._files[0]
+        self._busy = file.sealed = True
+        if self._left is None and file.size:
+            self._disk.read(file.name, partial(self._read, file))
+        elif self._left:
+            body = encode_data(_portion(self._left, host.options.value_bytes_max))
+            done = partial(self._decided, file)
+            host.submit(self._group, CommandKind.SPOOLED, body, done, timeout_s=SUBMIT_TIMEOUT_S)
+        else:
+            self._disk.delete(file.name, self._deleted, keep=file.damaged)
+
+    def _read(self, file: _File, content: bytes | CorgiError) -> None:
+        if isinstance(content, CorgiError):
+            file.failed_reads += 1
+            if file.failed_reads < READS_MAX:
+                self._go_on(RETRY_S)
+                return
+            content = b""
+        content = content[: file.size]  # behind it may lie what a write left that failed
+        self._left, unreadable = decode_file(self._host.options.cluster, content)
+        unreadable += file.size - len(content)
+        file.messages = _messages(self._left)
+        if unreadable:
+            file.damaged = True
+            self._host.count("spool_unreadable_bytes", unreadable)
+            self._host.note("spool-unreadable", self._group, f"{unreadable} bytes of {file_name(file.name)}")
+        self._go_on()
+
+    def _decided(self, file: _File, outcome: Outcome) -> None:
+        """An outcome that tells of no batch, as without a majority, has the command proposed again."""
+        assert self._left is not None
+        host = self._host
+        dropped: dict[str, int] = {}
+        done = 0
+        for (topic, _, batch), (error, offset) in zip(self._left, outcome.appends, strict=False):
+            gone = error == errors.PARTITION_NOT_OPEN
+            if gone and not host.meta.topics.deleted(topic):
+                break  # it is yet to be opened
+            messages = parse_header(batch).record_count
+            if error:
+                why = f"topic {topic}: {'it was deleted' if gone else errors.BY_NUMBER[error].code}"
+                dropped[why] = dropped.get(why, 0) + messages
+            host.count("spool_dropped_messages" if error else "spool_drained_messages", messages)
+            file.messages -= messages
+            file.results.append((errors.UNKNOWN_TOPIC if gone else error, offset, outcome.timestamp_ms))
+            done += 1
+        for why, messages in dropped.items():
+            host.note("spool-dropped", self._group, f"{messages} messages of {why}")
+        del self._left[:done]
+        if done:
+            self._drained_at = host.clock.now()
+        self._go_on(0.0 if done else RETRY_S)
+
+    def _deleted(self, error: CorgiError | None) -> None:
+        if error is not None:  # the next life proposes it again, to no effect
+            self._host.note("spool-not-deleted", self._group, error.message)
+        self.bytes -= self._files.popleft().size
+        self._left = None
+        self._go_on()
+
+    def _go_on(self, after_s: float = 0.0) -> None:
+        self._busy = False
+        self._retry_at = self._host.clock.now() + after_s
+        self.advance()
+
+
+def _portion(entries: list[Entry], bytes_max: int) -> list[Entry]:
+    """The first ones, for one command."""
+    size = 0
+    for count, (_, _, batch) in enumerate(entries):
+        size += len(batch)
+        if count == COMMAND_BATCHES_MAX or (count and size > bytes_max):
+            return entries[:count]
+    return entries
+
+
+def _bytes(entries: Sequence[Entry]) -> int:
+    return sum([len(batch) for _, _, batch in entries])
+
+
+def _messages(entries: Sequence[Entry]) -> int:
+    return sum([parse_header(batch).record_count for _, _, batch in entries])

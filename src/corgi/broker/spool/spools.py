@@ -1,0 +1,143 @@
+"""Spool requests: what a node takes without a majority, and how much. Each Paxos group has a spool of its own, for
+majorities come back one by one. It needs nothing of a group's state, so a node that does not hold it does as well.
+
+Invariant: of one partition no batch is taken behind one that is refused for the moment.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from itertools import groupby
+from typing import cast
+
+from corgi.base.batch import check_batch
+from corgi.base.errors import CorgiError
+from corgi.base.ids import GroupId, Offset, TopicId
+from corgi.base.limits import MIB
+from corgi.base.ports import ClientSession, SpoolFiles, SpoolName
+from corgi.broker.service.bounds import REQUEST_BATCHES_MAX, check_count
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.places import Places, check_writable
+from corgi.broker.service.service import Handler, Service
+from corgi.broker.spool.group_spool import GroupSpool, Result
+from corgi.log.spool import Entry
+from corgi.state.settings import is_available
+from corgi.state.spooled import may_be_spooled
+from corgi.wire.messages import ErrorReply
+from corgi.wire.spool_messages import Spool, SpoolReply
+
+UNWRITTEN_BYTES_MAX = 32 * MIB  # that wait for the disk
+FULL_S = 5.0  # for so long after a refusal the spool is told to be full
+
+
+class Spools(Service):
+    """All spools of a node. It has no deadline: it is advanced with the heartbeats, which is often enough."""
+
+    def __init__(self, host: ServiceHost, places: Places) -> None:
+        self._host = host
+        self._places = places
+        self._disk: SpoolFiles | None = None
+        self._groups: dict[GroupId, GroupSpool] = {}
+        self._full_until = float("-inf")
+
+    def open(self, disk: SpoolFiles, sizes: Mapping[SpoolName, int]) -> None:
+        """The node has started; ``sizes`` are those of the files that it finds."""
+        self._disk = disk
+        for group, found in groupby(sorted(sizes.items()), key=lambda one: one[0].group):
+            self._of(group).recover(list(found))
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {Spool: cast("Handler", self.received)}
+
+    def received(self, client: ClientSession, correlation: int, message: Spool, payload: memoryview) -> None:
+        """Raises CorgiError "invalid-argument", "spool-full", "overloaded", "unsettled" for the request as a whole."""
+        check_count("batches", len(message.batches), REQUEST_BATCHES_MAX)
+        groups, entries, refused = self._sort(message, payload)
+        if len(groups) > 1:
+            raise CorgiError("invalid-argument", "the batches of one Spool are of one Paxos group")
+        spool = self._of(groups.pop()) if groups else None
+
+        def answer(told: list[Result] | CorgiError) -> None:
+            if client.closed:
+                return
+            if isinstance(told, CorgiError):
+                error = self._full(told.message)
+                client.reply(correlation, ErrorReply(error.kind.number, error.message))
+                return
+            for i, error in refused.items():
+                told.insert(i, (error.kind.number, Offset(-1), -1))
+            detail = next((error.message for error in refused.values()), "")
+            client.reply(correlation, SpoolReply(tuple(told), detail, spool is not None and spool.draining))
+
+        if spool is None:
+            answer([])
+        else:
+            self._check_room(spool, len(payload))
+            spool.take(entries, answer)
+
+    def advance(self, now: float) -> None:
+        for spool in self._groups.values():
+            spool.advance()
+
+    def gauges(self) -> dict[str, float]:
+        spools = self._groups.values()
+        return {
+            "spool_messages": sum([spool.messages for spool in spools]),
+            "spool_bytes": sum([spool.bytes + spool.unwritten for spool in spools]),
+            "spool_full": float(self._host.clock.now() < self._full_until),
+        }
+
+    def _of(self, group: GroupId) -> GroupSpool:
+        assert self._disk is not None, "the spools are opened before clients are served"
+        if group not in self._groups:
+            self._groups[group] = GroupSpool(self._host, self._disk, group)
+        return self._groups[group]
+
+    def _sort(self, message: Spool, payload: memoryview) -> tuple[set[GroupId], list[Entry], dict[int, CorgiError]]:
+        """The batches that are taken with their groups, and why the others are not, by their place."""
+        groups: set[GroupId] = set()
+        entries: list[Entry] = []
+        refused: dict[int, CorgiError] = {}
+        at = 0
+        for i, (topic, partition, length) in enumerate(message.batches):
+            batch = payload[at : at + length]
+            at += length
+            try:
+                groups.add(self._admit(topic, partition, batch, placed=message.placed))
+                entries.append((topic, partition, bytes(batch)))
+            except CorgiError as error:
+                refused[i] = error
+        return groups, entries, refused
+
+    def _admit(self, topic: TopicId, partition: int, batch: memoryview, *, placed: bool) -> GroupId:
+        """The group of a batch that may be spooled. Raises CorgiError."""
+        if not may_be_spooled(check_batch(batch)):
+            text = "only batches of idempotent producers are spooled, and nothing of a transaction"
+            raise CorgiError("invalid-argument", text)
+        place = self._places.to_write(topic, partition)
+        found = self._places.topics.by_id.get(topic)
+        if found is None or not is_available(found.config) or place.group >= len(self._host.groups):
+            raise CorgiError("unsettled", f"this node does not know topic {topic} as one with availability=available")
+        check_writable(place, batch, placed=placed)
+        return place.group
+
+    def _check_room(self, spool: GroupSpool, size: int) -> None:
+        """An empty spool takes one request whatever the others hold: its group may have a majority."""
+        options = self._host.options
+        record = self._host.meta.nodes.view.nodes.get(options.node)
+        if record is not None and record.leaving:
+            raise CorgiError("unsettled", f"node {options.node} leaves the cluster, and spools nothing more")
+        unwritten = sum([one.unwritten for one in self._groups.values()])
+        if unwritten > UNWRITTEN_BYTES_MAX:
+            raise CorgiError("overloaded", f"{unwritten} bytes wait for the disk of node {options.node}")
+        held = unwritten + sum([one.bytes for one in self._groups.values()])
+        if held + size > options.spool_bytes and spool.bytes + spool.unwritten:
+            raise self._full(f"it holds {held} bytes, spool_bytes is {options.spool_bytes}")
+
+    def _full(self, why: str) -> CorgiError:
+        now = self._host.clock.now()
+        if now >= self._full_until:
+            self._host.note("spool-full", GroupId(0), why)
+        self._full_until = now + FULL_S
+        self._host.count("spool_refused_requests")
+        return CorgiError("spool-full", f"the spool of node {self._host.options.node} takes no more: {why}")

@@ -1,0 +1,67 @@
+"""The format of a spool's files: frames, one for each write, so that a torn write counts whole or not at all.
+
+    frame   "CSP1" | crc32c u32 | length u32 | body: batches, laid out as in a DATA command
+
+The checksum covers the cluster's id, the frame's place in its file, and the body: neither a file of another cluster nor
+a frame inside a message is taken for one. Nothing in a file names its node, so any node can drain it.
+"""
+
+from __future__ import annotations
+
+import re
+import struct
+from collections.abc import Sequence
+
+import crc32c
+
+from corgi.base.command import Buffer, decode_data, encode_data
+from corgi.base.ids import GroupId, NodeId, TopicId
+from corgi.base.ports import SpoolName
+
+Entry = tuple[TopicId, int, Buffer]  # topic, partition, batch
+
+_MAGIC = b"CSP1"
+_HEADER = struct.Struct(">4sII")
+_NAME = re.compile(r"g(\d+)-(\d+)-n(\d+)\.spool", re.ASCII)
+
+
+def file_name(name: SpoolName) -> str:
+    return f"g{name.group}-{name.number:020d}-n{name.node}.spool"
+
+
+def name_of(text: str) -> SpoolName | None:
+    """What a file is called in the spool; None if it is none of its files."""
+    found = _NAME.fullmatch(text)
+    if found is None:
+        return None
+    name = SpoolName(GroupId(int(found[1])), int(found[2]), NodeId(int(found[3])))
+    return name if file_name(name) == text else None
+
+
+def encode_frame(cluster: bytes, at: int, entries: Sequence[Entry]) -> bytes:
+    """What is written at the offset ``at`` of a file."""
+    body = encode_data(entries)
+    return _HEADER.pack(_MAGIC, _checksum(cluster, at, body), len(body)) + body
+
+
+def decode_file(cluster: bytes, content: bytes) -> tuple[list[Entry], int]:
+    """The batches of all sound frames, also behind damage, and how many bytes belong to no such frame."""
+    view = memoryview(content)
+    entries: list[Entry] = []
+    at = sound = 0
+    while 0 <= (at := content.find(_MAGIC, at)) <= len(content) - _HEADER.size:
+        _, checksum, length = _HEADER.unpack_from(content, at)
+        start = at + _HEADER.size
+        body = view[start : start + length]
+        if len(body) != length or _checksum(cluster, at, body) != checksum:
+            at += 1
+            continue
+        appends = decode_data(body, start).appends
+        entries += [(one.topic, one.partition, view[one.at : one.at + one.length]) for one in appends]
+        sound += _HEADER.size + length
+        at = start + length
+    return entries, len(content) - sound
+
+
+def _checksum(cluster: bytes, at: int, body: Buffer) -> int:
+    return crc32c.crc32c(body, crc32c.crc32c(cluster + at.to_bytes(8, "big")))

@@ -1,0 +1,112 @@
+"""The spool on real files, by a thread of its own. Folder and thread are made when something is first spooled."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import logging
+import os
+import shutil
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import TypeVar
+
+from corgi.base.errors import CorgiError
+from corgi.base.ports import SpoolName, Stored
+from corgi.log.spool import file_name, name_of
+from corgi.runtime.durable import make_folder, sync_folder
+from corgi.runtime.segments import NO_ROOM, write_fully
+from corgi.runtime.store import Own
+
+KEPT = ".damaged"  # ends the name of a file that is set aside
+
+logger = logging.getLogger("corgi.node")
+T = TypeVar("T")
+
+
+class SpoolFolder:
+    """The ``SpoolFiles`` port in ``folder``/spool. ``headroom``: bytes of the disk that are left to the log, without
+    which nothing could be drained."""
+
+    def __init__(self, folder: Path, loop: asyncio.AbstractEventLoop, own: Own, headroom: int) -> None:
+        self._folder = folder / "spool"
+        self._loop = loop
+        self._own = own
+        self._headroom = headroom
+        self._thread = ThreadPoolExecutor(1, "corgi-spool")
+        self._made = False
+        self._closed = False
+
+    def sizes(self) -> dict[SpoolName, int]:
+        """The files that are there. Raises CorgiError "disk-failed"."""
+        try:
+            paths = list(self._folder.iterdir()) if self._folder.exists() else []
+            return {name: path.stat().st_size for path in paths if (name := name_of(path.name)) is not None}
+        except OSError as error:
+            raise self._told(error) from error
+
+    def write(self, name: SpoolName, offset: int, data: bytes, done: Stored) -> None:
+        self._run(lambda: self._write(name, offset, data), done)
+
+    def read(self, name: SpoolName, done: Callable[[bytes | CorgiError], None]) -> None:
+        self._run((self._folder / file_name(name)).read_bytes, done)
+
+    def delete(self, name: SpoolName, done: Stored, *, keep: bool) -> None:
+        self._run(lambda: self._delete(name, keep=keep), done)
+
+    def close(self) -> None:
+        """Wait for what is under way; no ``done`` is called any more."""
+        self._closed = True
+        self._thread.shutdown(cancel_futures=True)
+        with contextlib.suppress(CorgiError):
+            if left := sum(self.sizes().values()):
+                logger.warning("%d bytes of spooled messages are in %s and nowhere else: keep it", left, self._folder)
+
+    def _run(self, work: Callable[[], T], done: Callable[[T | CorgiError], None]) -> None:
+        def attempt() -> T | CorgiError:
+            try:
+                return work()
+            except OSError as error:
+                return self._told(error)
+
+        def finished(future: asyncio.Future[T | CorgiError]) -> None:
+            if not self._closed:
+                self._own(lambda: done(future.result()))
+
+        if not self._closed:
+            self._loop.run_in_executor(self._thread, attempt).add_done_callback(finished)
+
+    def _told(self, error: OSError) -> CorgiError:
+        return CorgiError("disk-full" if error.errno in NO_ROOM else "disk-failed", f"{self._folder}: {error.strerror}")
+
+    # ---- on the thread
+
+    def _write(self, name: SpoolName, offset: int, data: bytes) -> None:
+        if not (self._made and self._folder.is_dir()):
+            make_folder(self._folder)
+            self._made = True
+        if shutil.disk_usage(self._folder).free < self._headroom + len(data):
+            raise OSError(errno.ENOSPC, "the disk is nearly full, and the rest is kept for the log")
+        fd = os.open(self._folder / file_name(name), os.O_WRONLY | os.O_CREAT, 0o600)
+        try:
+            write_fully(fd, [data], offset)
+            os.fsync(fd)
+            if not offset:
+                sync_folder(self._folder)
+        except OSError:
+            with contextlib.suppress(OSError):
+                os.ftruncate(fd, offset)
+            raise
+        finally:
+            os.close(fd)
+
+    def _delete(self, name: SpoolName, *, keep: bool) -> None:
+        path = self._folder / file_name(name)
+        with contextlib.suppress(FileNotFoundError):
+            if keep:
+                path.rename(path.with_name(path.name + KEPT))
+            else:
+                path.unlink()
+            sync_folder(self._folder)

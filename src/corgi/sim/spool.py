@@ -1,0 +1,55 @@
+"""The SpoolFiles port of one simulated process. A write that its end interrupts is lost, torn or kept."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from corgi.base.errors import CorgiError
+from corgi.base.ports import SpoolName, Stored
+
+if TYPE_CHECKING:
+    from corgi.sim.process import Process
+
+
+class SimSpool:
+    """Every call takes as long as a sync of the disk."""
+
+    def __init__(self, process: Process) -> None:
+        self._process = process
+        self._disk = process.computer.disk
+        self._unsynced: dict[SpoolName, tuple[int, bytes]] = {}
+
+    def sizes(self) -> dict[SpoolName, int]:
+        return {name: len(content) for name, content in self._disk.spool.items()}
+
+    def crash(self) -> None:
+        chance = self._disk.chance
+        for name, (offset, data) in self._unsynced.items():
+            cut = chance.randrange(len(data))
+            self._put(name, offset, chance.choice((b"", data, data[:cut], bytes(cut) + data[cut:])))
+        self._unsynced.clear()
+
+    def write(self, name: SpoolName, offset: int, data: bytes, done: Stored) -> None:
+        if self._disk.full:
+            self._later(lambda: CorgiError("disk-full", "no space is left"), done)
+            return
+        self._unsynced[name] = offset, data
+        self._later(lambda: self._put(name, *self._unsynced.pop(name)), done)
+
+    def read(self, name: SpoolName, done: Callable[[bytes | CorgiError], None]) -> None:
+        self._later(lambda: self._disk.spool.get(name, CorgiError("disk-failed", f"there is no {name}")), done)
+
+    def delete(self, name: SpoolName, done: Stored, *, keep: bool) -> None:
+        self._later(lambda: self._disk.spool.pop(name, None), lambda _: done(None))
+
+    def _put(self, name: SpoolName, offset: int, data: bytes) -> None:
+        self._disk.spool[name] = self._disk.spool.get(name, b"")[:offset] + data
+
+    def _later(self, work: Callable[[], object], done: Callable[..., None]) -> None:
+        def finish() -> None:
+            if self._process.alive:
+                self._process.call(done, work())
+
+        world = self._process.world
+        world.at(self._disk.sync_time(world.now), finish)

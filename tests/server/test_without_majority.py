@@ -1,0 +1,65 @@
+"""Real processes lose their majority, and a topic with availability=available goes on taking messages."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import shutil
+import subprocess
+import sys
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from corgi.base.errors import CorgiError
+from corgi.client.corgi import Corgi, connect
+from corgi.server.local import LocalCluster, LocalOptions
+
+PATIENCE_S = 60.0
+
+
+def corgi(cluster: LocalCluster, *words: str, lines: str = "") -> Any:
+    command = [sys.executable, "-m", "corgi", *words, "--cluster", cluster.native, "--output", "json"]
+    done = subprocess.run(command, input=lines, capture_output=True, text=True, timeout=PATIENCE_S, check=False)
+    assert done.stdout, done.stderr
+    return json.loads(done.stdout)
+
+
+async def drained(mq: Corgi, nodes: int) -> None:
+    for _ in range(1200):
+        if [one.counters["spool_bytes"] for one in await mq.status()] == [0] * nodes:
+            return
+        await asyncio.sleep(0.05)
+    raise AssertionError("the spools are not drained")
+
+
+def test_a_node_that_does_not_hold_the_group_spools_and_another_one_can_drain_its_files(tmp_path: Path) -> None:
+    async def outage() -> None:
+        async with connect(cluster.native, publish_timeout=PATIENCE_S) as mq:
+            before = await mq.publish("t", b"0")
+            assert (before.offset, before.spooled_on) == (0, 0)
+            for node in others:
+                cluster.kill(node.node)
+            receipts = [await mq.publish("t", value) for value in (b"1", b"2")]
+            assert {(one.offset, one.spooled_on) for one in receipts} == {(-1, last.node)}
+            with pytest.raises(CorgiError, match=f"in the spool of node {last.node}"):
+                await mq.nodes.remove(last.node)
+
+    async def afterwards() -> list[bytes]:
+        async with connect(cluster.native) as mq:
+            await drained(mq, 4)
+            return [message.value async for message in mq.replay("t")]
+
+    with LocalCluster(LocalOptions(tmp_path, nodes=4, groups=1, replicas=3)) as cluster:
+        replicas = corgi(cluster, "topic", "create", "t", "--availability", "available")["partitions"][0]["replicas"]
+        others = [cluster.node(number) for number in replicas]
+        (last,) = [node for node in cluster.nodes if node not in others]
+        asyncio.run(outage())
+        assert corgi(cluster, "pub", "t", lines="3\n4\n")["spooled"] == {str(last.node): 2}
+        assert f"the spool of node {last.node} holds 4 messages" in " ".join(corgi(cluster, "status")["problems"])
+        cluster.kill(last.node)
+        shutil.copytree(last.folder / "spool", others[0].folder / "spool", dirs_exist_ok=True)
+        cluster.start_nodes(cluster.nodes)
+        assert asyncio.run(afterwards()) == [b"0", b"1", b"2", b"3", b"4"]
+        assert not list(tmp_path.glob("*/spool/*"))
