@@ -24,8 +24,8 @@ LIFE_MS = 2_000
 class RisenWorld(World):
     """As the other, at the newest feature level."""
 
-    def __init__(self) -> None:
-        self.cluster = Cluster(3, 4, rise_after_s=0.0)
+    def __init__(self, nodes: int = 3) -> None:
+        self.cluster = Cluster(nodes, 4, rise_after_s=0.0)
         self.cluster.run(4.0)
         reply = Caller(self.cluster, 1).call(m.CreateTopic("t", 4))
         assert reply.error == 0
@@ -162,3 +162,21 @@ def test_wherever_its_coordinator_dies_all_of_it_is_there_or_nothing(again: bool
     assert outcomes == ({True} if again else {True, False})
     for group in range(cluster.group_count):
         assert len({fingerprint(node.groups[group].machine) for node in cluster.nodes.values()}) == 1
+
+
+def test_a_producer_is_fenced_in_groups_that_are_made_after_its_successor_began() -> None:
+    world = RisenWorld(nodes=4)
+    zombie, successor = Sender(world, 1, "p"), Sender(world, 2, "p")
+    made = zombie.caller.call(m.CreateTopic("further", 2, {"replicas": "3"})).topic
+    assert min(made.groups) >= world.cluster.group_count
+    world.topic = made.topic
+
+    def in_one_command(sender: Sender) -> str:
+        batch, who = a_batch(b"x"), sender.who
+        message = t.Atomic(1_000, ((world.topic, 0, len(batch)),), (), who.producer_id, who.producer_epoch)
+        return code(sender.caller.call(message, batch))
+
+    assert [in_one_command(zombie), zombie.send(b"x")] == ["transaction-fenced"] * 2
+    assert [in_one_command(successor), successor.send(b"x")] == ["ok"] * 2
+    Sender(world, 3, "p")
+    assert in_one_command(successor) == "transaction-fenced"

@@ -48,11 +48,13 @@ async def use(cluster: LocalCluster) -> None:
         )
         assert await arriving(mq, "orders.dead.sharing") == VALUES
         await asyncio.to_thread(kafka_administration, cluster, replicas)
+        await further_groups(mq)
         async with steady_stream(mq, "shrinking"):
-            await asyncio.to_thread(cluster.shrink, 1, 2, 3)
+            await asyncio.to_thread(cluster.shrink, 1, 2, 3, force=True)
         assert [one.node for one in await mq.topics.nodes()] == [4, 5, 6]
         assert await stored(mq, "invoices") == sorted(VALUES * 4)
         assert (await mq.groups.describe("billing")).lag == 0
+        assert await stored(mq, "precious") == VALUES
         await mq.topics.delete("orders")
 
 
@@ -160,6 +162,19 @@ async def traces(mq: corgi.Corgi) -> None:
     for partition in PARTITIONS:
         [found] = await mq.trace("orders", at=(partition, 0))
         assert (found.events[0].kind, found.events[0].by) == ("published", "tester")
+
+
+async def further_groups(mq: corgi.Corgi) -> None:
+    """They are made after the client, its transactional name and the coordinators began."""
+    await mq.topics.create("precious", partitions=2, replicas=4)
+    async with mq.atomic("mover") as tx:
+        for partition in PARTITIONS:
+            tx.publish("precious", VALUES[partition], partition=partition)
+    async with mq.subscribe("precious", group="late", start="earliest") as messages:
+        for _ in VALUES:
+            (await anext(messages)).ack()
+    [found] = await mq.trace("precious", at=(0, 0))
+    assert [event.kind for event in found.events] == ["published", "done"]
 
 
 # ---- Kafka's clients
