@@ -14,6 +14,7 @@ LONG = (
     "test_kafka_failover",
     "test_failover",
     "test_demo",
+    "test_moves",
     "test_group_failover",
     "test_foreign_clients",
     "test_kafka_transactions",

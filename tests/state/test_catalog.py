@@ -2,7 +2,7 @@
 
 import msgspec
 import pytest
-from hypothesis import given
+from hypothesis import example, given
 from hypothesis import strategies as st
 
 from corgi.base import levels
@@ -27,6 +27,7 @@ def append(machine: Machine, batch: bytes) -> None:
     assert not machine.append(batch, META, 0, 0, len(batch)).error
 
 
+@example(["a", "b", (0,), "a", (2,), (0, 2, 2)], 100)
 @given(st.lists(STEP, min_size=10, max_size=60), st.sampled_from([1, 100]))
 def test_a_catalog_is_the_partition_as_of_its_end(steps, journal_max) -> None:
     truth, machines = empty(), [empty() for _ in range(3)]

@@ -17,7 +17,7 @@ from corgi.state.machine import Machine
 from corgi.state.nodes import Nodes, View
 from corgi.state.topics import Changes, Topics
 
-JOURNAL_MAX = 4096  # changes of topics that are remembered; who lags more is told all topics
+JOURNAL_MAX = 1024  # changes that are remembered; who lags more is told all topics
 
 
 class Update(msgspec.Struct, frozen=True, array_like=True):
@@ -44,8 +44,7 @@ class Catalog:
         self._state, self._applied = state, state.topics
         self._followed = True  # all that is known came from there, step by step
         self._untold = self.topics.watch()
-        self._journal: deque[tuple[Offset, str]] = deque()  # names, with the end behind their change
-        self._journal_from = Offset(0)
+        self._journal: deque[tuple[Offset, list[str]]] = deque(maxlen=JOURNAL_MAX)  # an end, and what changed next
 
     @property
     def end(self) -> Offset:
@@ -62,15 +61,15 @@ class Catalog:
         self._followed = applied.end == self.topics.end
 
     def since(self, offset: Offset) -> Update:
-        """For a node that knows the partition up to there."""
-        if not offset or offset < self._journal_from:
-            return Update(Offset(0), self.end, self.level, dict(self.topics.by_name), self.nodes.view)
+        """For a node that knows the partition up to there. If this one has skipped that offset it tells all: a topic
+        may have come and gone unseen."""
         changes: Changes = {}
-        for end, name in reversed(self._journal):
-            if end <= offset:
-                break
-            changes[name] = self.topics.get(name)
-        return Update(offset, self.end, self.level, changes, self.nodes.view if self.nodes_end > offset else None)
+        for end, names in reversed(self._journal):
+            changes.update({name: self.topics.get(name) for name in names})
+            if 0 < end == offset:
+                nodes = self.nodes.view if self.nodes_end > offset else None
+                return Update(offset, self.end, self.level, changes, nodes)
+        return Update(Offset(0), self.end, self.level, dict(self.topics.by_name), self.nodes.view)
 
     @property
     def whole(self) -> bool:
@@ -78,11 +77,11 @@ class Catalog:
         return self.nodes_end <= self.end
 
     def take(self, update: Update) -> bool:
-        """Of another node. False if something is missing before it."""
+        """Of another node. False if it is news and does not begin where this one ends."""
         self.level = max(self.level, update.level)
-        if update.since > self.end:
-            return False
         if update.end > self.end:
+            if update.since not in (0, self.end):
+                return False
             gone: Changes = {} if update.since else dict.fromkeys(self.topics.by_name)
             self._commit({**gone, **update.topics}, update.end)
             self._followed = False
@@ -107,7 +106,5 @@ class Catalog:
 
     def _commit(self, changes: Changes, end: Offset) -> None:
         real = {name: topic for name, topic in changes.items() if topic != self.topics.get(name)}
+        self._journal.append((self.end, list(real)))
         self.topics.commit(real, end)
-        self._journal.extend((end, name) for name in real)
-        while len(self._journal) > JOURNAL_MAX:
-            self._journal_from = self._journal.popleft()[0]
