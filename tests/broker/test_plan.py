@@ -24,8 +24,14 @@ def founded(nodes: int, founders: int = 3, replicas: int = 3) -> Facts:
     return Facts(groups, {NodeId(node): f"host-{node}" for node in range(1, nodes + 1)})
 
 
+def planned(facts: Facts) -> Plan:
+    plan = Plan(facts)
+    list(plan.making())
+    return plan
+
+
 def decided(facts: Facts) -> Facts:
-    steps = Plan(facts).steps(facts.labels.keys() - facts.away)
+    steps = planned(facts).steps(facts.labels.keys() - facts.away)
     return replace(facts, groups={n: group._replace(place=steps[n]) for n, group in facts.groups.items()})
 
 
@@ -59,7 +65,7 @@ def settled(facts: Facts) -> Facts:
 
 
 def test_what_is_done_is_what_was_planned() -> None:
-    plan = Plan(founded(9))
+    plan = planned(founded(9))
     after, copied = carried_out(plan.facts, random.Random(1))
     assert {n: group.place for n, group in after.groups.items()} == {n: Place(goal) for n, goal in plan.goals.items()}
     assert copied == len(plan.moves) == 18
@@ -68,15 +74,15 @@ def test_what_is_done_is_what_was_planned() -> None:
 
 def test_missing_replicas_come_first() -> None:
     facts = replace(settled(founded(6)), labels=founded(8).labels, away=ids(4), lost=ids(4))
-    plan = Plan(decided(facts))
+    plan = planned(decided(facts))
     assert {move.reason for move in plan.moves} == {"missing", "balance"}
     assert {move.reason for move in plan.moves if move.begun} == {"missing"}
 
 
 def test_a_node_that_is_away_keeps_its_replicas_until_it_is_lost_and_others_can_take_them() -> None:
-    assert not Plan(replace(settled(founded(4)), away=ids(2))).moves
-    assert not Plan(replace(founded(3), away=ids(2), lost=ids(2))).moves
-    assert not Plan(replace(founded(4), away=ids(2), lost=ids(2), full=ids(4))).moves
+    assert not planned(replace(settled(founded(4)), away=ids(2))).moves
+    assert not planned(replace(founded(3), away=ids(2), lost=ids(2))).moves
+    assert not planned(replace(founded(4), away=ids(2), lost=ids(2), full=ids(4))).moves
 
 
 @pytest.mark.parametrize("changes", [0, 1], ids=["while it copies", "when it was added"])
@@ -89,14 +95,15 @@ def test_a_newcomer_that_dies_is_given_up(changes: int) -> None:
 def test_a_group_that_stands_still_holds_no_other_up() -> None:
     facts = decided(founded(4))
     (stuck,) = (number for number, group in facts.groups.items() if group.newcomers)
-    steps = Plan(facts).steps(facts.labels, still={stuck})
+    steps = planned(facts).steps(facts.labels, still={stuck})
     assert steps[stuck] == facts.groups[stuck].place
     assert sum(4 in step.nodes for step in steps.values()) == 2
+    assert planned(facts).steps(facts.labels, slow={stuck}) == steps
 
 
 def test_a_node_in_the_place_of_another_takes_just_its_groups() -> None:
     facts = replace(settled(founded(9)), labels=founded(10).labels, leaving=ids(5))
-    assert {(move.source, move.target, move.reason) for move in Plan(facts).moves} == {(5, 10, "drain")}
+    assert {(move.source, move.target, move.reason) for move in planned(facts).moves} == {(5, 10, "drain")}
 
 
 @pytest.mark.parametrize("seed", range(20))
@@ -107,5 +114,5 @@ def test_whatever_happens_on_the_way_it_comes_to_rest(seed: int) -> None:
     for changes in (3, 6, 9, 500):
         leaving, full, away, lost = (ids(*chance.sample(list(facts.labels), chance.randint(0, 1))) for _ in range(4))
         facts, _ = carried_out(replace(facts, leaving=leaving, full=full, away=away | lost, lost=lost), chance, changes)
-    assert not Plan(facts).moves
+    assert not planned(facts).moves
     assert decided(facts) == facts, "nothing more is recorded"

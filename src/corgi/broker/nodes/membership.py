@@ -24,6 +24,7 @@ from corgi.base.limits import GROUPS_MAX
 from corgi.base.ports import ClientSession
 from corgi.broker.nodes.movers import REPLICAS, SUBMIT_S, Movers
 from corgi.broker.nodes.placement import Wish, place
+from corgi.broker.nodes.plan import Plan
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
@@ -112,7 +113,11 @@ class Membership(Service):
             if failed:
                 client.reply(correlation, ListNodesReply(next(iter(failed.values())), "the log does not answer"))
             else:
-                client.reply(correlation, self._listed(message.drain))
+                self._movers.plan(self._recorded(self._view), partial(planned, self._view), message.drain)
+
+        def planned(view: View, plan: Plan) -> None:
+            if not client.closed:
+                client.reply(correlation, self._listed(view, plan))
 
         self._barriers.confirm(client, (META_GROUP,), timeout_s(message.timeout_ms), confirmed)
 
@@ -338,10 +343,8 @@ class Membership(Service):
         facts = (options.cluster.hex(), node, options.groups, options.memory_groups)
         return JoinClusterReply(errors.OK, "", *facts, options.first_replicas, members)
 
-    def _listed(self, drain: tuple[NodeId, ...]) -> ListNodesReply:
-        view, movers = self._view, self._movers
-        known = self._recorded(view)
-        plan = movers.plan(known, drain)
+    def _listed(self, view: View, plan: Plan) -> ListNodesReply:
+        known, movers = self._recorded(view), self._movers
         nodes = [
             ClusterNode(node, *record.advertised, record.label, movers.is_there(node), record.leaving, bool(view.nodes))
             for node, record in known.items()

@@ -10,14 +10,15 @@ Invariant: a replica that lives is not let go while one that is to stay is away.
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
 
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import META, GroupId, NodeId
 from corgi.base.replica_sets import REPLICAS_MAX
 from corgi.broker.nodes.plan import REASONS, Facts, GroupFacts, Plan
-from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
 from corgi.broker.service.service import Service
 from corgi.state.nodes import (
     Change,
@@ -37,6 +38,7 @@ MOVING_LOOK_S = 0.05  # while something moves
 SUBMIT_S = 5.0
 AWAY_S = 5.0  # without a sign of a node, and what was on its way there goes elsewhere
 STILL_S = 2.0  # without a leader, and a group is not waited for
+SLOW_S = 30.0  # nor is a memory group for longer: it may have a leader and stand still, for days
 QUIET_S = 3.0  # behind a node that has come, only what is urgent moves: more may be coming
 URGENT = ("missing", "drain", "surplus")
 
@@ -59,6 +61,7 @@ class Movers(Service):
         self._watching_since = math.inf
         self._seen_at: dict[NodeId, float] = {}
         self._led_at: dict[GroupId, float] = {}
+        self._copied_since: dict[GroupId, float] = {}  # memory groups that have a newcomer
         self._came_at = -math.inf
 
     @property
@@ -77,8 +80,10 @@ class Movers(Service):
         index, further = group - self._host.options.first_groups, self._view.further
         return len(further[index].nodes) if 0 <= index < len(further) else self.replicas
 
-    def plan(self, records: Mapping[NodeId, NodeRecord], drain: Collection[NodeId] = ()) -> Plan:
-        """By what this node sees of these nodes; ``drain``: as if those were to leave."""
+    def plan(
+        self, records: Mapping[NodeId, NodeRecord], then: Callable[[Plan], None], drain: Collection[NodeId] = ()
+    ) -> None:
+        """Make one by what this node sees of these nodes; ``drain``: as if those were to leave."""
         now, options = self._host.clock.now(), self._host.options
         absent_s = {node: now - self._seen_at.get(node, now) for node in records if not self.is_there(node)}
         facts = Facts(
@@ -89,9 +94,16 @@ class Movers(Service):
             away=frozenset(node for node, s in absent_s.items() if s > min(AWAY_S, options.replace_after_s)),
             lost=frozenset(node for node, s in absent_s.items() if s > options.replace_after_s),
         )
-        if facts != self._plan.facts:
-            self._plan = Plan(facts)
-        return self._plan
+
+        def making(plan: Plan) -> Iterator[None]:
+            yield from plan.making()
+            self._plan = plan
+            then(plan)
+
+        if facts == self._plan.facts:
+            then(self._plan)
+        else:
+            self._host.steps.run(making(Plan(facts)))
 
     def is_there(self, node: NodeId) -> bool:
         return node == self._host.options.node or self._linked(node)
@@ -103,7 +115,7 @@ class Movers(Service):
 
     def holds(self, node: NodeId) -> int:
         """How many groups lie on a node, or are on their way there."""
-        return sum(node in (*one.present, *one.place.nodes) for one in map(self._facts_of, self._host.groups))
+        return sum(node in (*replicas_of(group), *self._facts_of(group).place.nodes) for group in self._host.groups)
 
     def advance(self, now: float) -> None:
         """With the heartbeats: that is often enough."""
@@ -117,7 +129,7 @@ class Movers(Service):
             self._decide(now)
         for group in self._host.groups:
             place = self._view.places.get(group.id)
-            if place is not None and {*place.nodes} != {*group.replica.replicas}:
+            if place is not None and {*place.nodes} != {*replicas_of(group)}:
                 self._look_at = now + MOVING_LOOK_S
                 if group.replica.leading:
                     self._step(group, place.nodes)
@@ -125,16 +137,17 @@ class Movers(Service):
     # -- where to -----------------------------------------------------------------------------------------------------
 
     def _facts_of(self, group: PaxosGroup) -> GroupFacts:
-        present = group.replica.replicas
-        place = self._view.places.get(group.id) or Place(present)
+        place = self._view.places.get(group.id) or Place(replicas_of(group) or self._host.options.first_replicas)
+        known = group.held or group.newest_set.nodes  # else no leader has told this node yet
+        present = replicas_of(group) if known else place.nodes
         return GroupFacts(present, place, self.replicas_of(group.id), self._host.options.is_memory(group.id))
 
     def _notice(self, now: float) -> None:
         """Who is there, and which groups are led. A node that is cut off itself learns nothing about the others."""
         for group in self._host.groups:
-            if self._is_led(group) or group.id not in self._led_at:
+            if self._is_led(group):
                 self._led_at[group.id] = now
-        if now < self._watching_since or now - self._led_at[META_GROUP] > STILL_S:
+        if now < self._watching_since or self._stands_still(META_GROUP, now):
             self._watching_since = now
             self._seen_at.clear()
         for node in self._view.nodes:
@@ -147,15 +160,31 @@ class Movers(Service):
         replica = group.replica
         return replica.leading or (replica.leader != 0 and self._linked(replica.leader))
 
+    def _stands_still(self, group: GroupId, now: float) -> bool:
+        return now - self._led_at.get(group, -math.inf) > STILL_S
+
     def _decide(self, now: float) -> None:
         view = self._view
         ready = set(filter(self.is_there, view.nodes))
         if view.places and len(ready) < len(view.nodes) and now - self._watching_since <= AWAY_S:
             return  # whether the others are away for more than a moment is not known yet
-        plan = self.plan(view.nodes)
-        still = {group for group, at in self._led_at.items() if now - at > STILL_S}
+        self._deciding = True
+        self.plan(view.nodes, partial(self._planned, view, ready))
+
+    def _planned(self, view: View, ready: set[NodeId], plan: Plan) -> None:
+        self._deciding = False
+        if view is not self._view:
+            return
+        now, still, slow = self._host.clock.now(), set(), set()
+        for number, group in plan.facts.groups.items():
+            if self._stands_still(number, now) or 2 * len(plan.facts.away & {*group.present}) > len(group.present):
+                still.add(number)
+            if not (group.memory and group.newcomers):
+                self._copied_since.pop(number, None)
+            elif now - self._copied_since.setdefault(number, now) > SLOW_S:
+                slow.add(number)
         reasons = () if view.policy.paused else URGENT if now - self._came_at < QUIET_S else REASONS
-        steps = plan.steps(ready, still, reasons)
+        steps = plan.steps(ready, still, reasons, slow)
         changes = [place_change(group, step) for group, step in steps.items() if step != view.places.get(group)]
         replaced = [node for node, record in view.nodes.items() if record.replaced and not self.holds(node)]
         self._record(changes or [node_change(node, None) for node in replaced])

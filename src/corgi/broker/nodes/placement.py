@@ -10,14 +10,14 @@ Invariants: the same facts give the same places, whoever asks; what was placed s
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Collection, Iterable, Iterator, Mapping
+from collections.abc import Collection, Generator, Iterable, Iterator, Mapping
 from itertools import groupby, islice
 from typing import NamedTuple
 
 from corgi.base.ids import GroupId, NodeId
 
-CHOICES = 4000  # divided by the number of groups: of so many moves the best is taken, so that no turn is long
-CHOICES_MIN = 8
+CHOICES = 200  # of so many moves the best is taken
+STEP = 200  # nodes that are looked at for groups between two pauses
 
 Places = dict[GroupId, tuple[NodeId, ...]]  # who prefers to lead comes first
 _Move = tuple[GroupId, NodeId, NodeId]  # from, to
@@ -35,13 +35,21 @@ class Wish(NamedTuple):
 def place(wishes: Mapping[GroupId, Wish], labels: Mapping[NodeId, str], closed: Collection[NodeId] = ()) -> Places:
     """``labels`` are those of the nodes that may hold something, by node; the ``closed`` ones get nothing that they do
     not have. A group has fewer replicas than it wishes where there are too few nodes."""
-    pairs: dict[NodeId, Counter[NodeId]] = {node: Counter() for node in labels}
     places: Places = {}
+    for _ in placing(places, wishes, labels, closed):
+        pass
+    return places
+
+
+def placing(
+    places: Places, wishes: Mapping[GroupId, Wish], labels: Mapping[NodeId, str], closed: Collection[NodeId]
+) -> Iterator[None]:
+    """Fill ``places`` with what ``place`` returns, in short steps."""
+    pairs: dict[NodeId, Counter[NodeId]] = {node: Counter() for node in labels}
     for memory in (False, True):
         kind = {group: wish for group, wish in sorted(wishes.items()) if wish.memory == memory}
-        sets = _Layout(kind, labels, closed, pairs).make()
-        places.update(_led(sets, kind))
-    return dict(sorted(places.items()))
+        sets = yield from _Layout(kind, labels, closed, pairs).make()
+        yield from _choose_leaders(places, sets, kind)
 
 
 def alike(node: NodeId, nodes: Iterable[NodeId], labels: Mapping[NodeId, str]) -> int:
@@ -69,15 +77,18 @@ class _Layout:
         self._sets: dict[GroupId, list[NodeId]] = {group: [] for group in wishes}
         self._on: dict[NodeId, dict[GroupId, None]] = {node: {} for node in sorted(labels)}
 
-    def make(self) -> dict[GroupId, list[NodeId]]:
+    def make(self) -> Generator[None, None, dict[GroupId, list[NodeId]]]:
         for group in self._wishes:
             self._keep(group)
-        for group in self._wishes:
+        for done, group in enumerate(self._wishes, start=1):
             self._fill(group)
+            if done * len(self._on) % STEP < len(self._on):
+                yield
         while moves := self._evening_moves():
             group, source, target = min(moves, key=self._cost)
             self._take(group, source)
             self._put(group, target)
+            yield
         return self._sets
 
     def _keep(self, group: GroupId) -> None:
@@ -90,12 +101,14 @@ class _Layout:
                     self._put(group, node)
 
     def _fill(self, group: GroupId) -> None:
+        """Groups that lie everywhere begin on the same nodes: spreading them copies nothing, and makes fewer pairs."""
         wish, nodes = self._wishes[group], self._sets[group]
+        everywhere = self._has[group] >= self._open
 
         def cost(node: NodeId) -> tuple[int, ...]:
             moved = (node not in wish.nodes, node not in self._has[group], node not in self._open)
             strangers = sum(not self._pairs[node][other] for other in nodes)
-            even = (len(self._on[node]), strangers, self._pairs[node][node])
+            even = () if everywhere else (len(self._on[node]), strangers, self._pairs[node][node])
             return alike(node, nodes, self._labels), *moved, *even, node
 
         while len(nodes) < wish.replicas:
@@ -112,8 +125,7 @@ class _Layout:
             for most, sources in reversed(tiers):
                 if most - least < 2:
                     break
-                choices = max(CHOICES_MIN, CHOICES // len(self._wishes))
-                if moves := list(islice(self._moves(sources, targets), choices)):
+                if moves := list(islice(self._moves(sources, targets), CHOICES)):
                     return moves
         return []
 
@@ -151,18 +163,22 @@ class _Layout:
             self._pairs[other][node] += more
 
 
-def _led(sets: Mapping[GroupId, list[NodeId]], wishes: Mapping[GroupId, Wish]) -> Places:
+def _choose_leaders(
+    places: Places, sets: Mapping[GroupId, list[NodeId]], wishes: Mapping[GroupId, Wish]
+) -> Iterator[None]:
     """Each node prefers to lead as many groups as others, as far as can be; who does now goes on where it may."""
-    places: Places = {}
     leads: dict[NodeId, list[GroupId]] = {node: [] for nodes in sets.values() for node in nodes}
     for group, nodes in sets.items():
         before = [node for node in wishes[group].nodes if node in nodes]
         places[group] = tuple(dict.fromkeys((*before, *nodes)))
         if nodes:
             leads[places[group][0]].append(group)
-    while any(_pass_on(node, leads, places) for node in sorted(leads, key=lambda node: (-len(leads[node]), node))):
-        pass
-    return places
+    while leads:
+        least = min(map(len, leads.values()))
+        busiest = sorted((-len(groups), node) for node, groups in leads.items() if len(groups) >= least + 2)
+        if not any(_pass_on(node, leads, places) for _, node in busiest):
+            return
+        yield
 
 
 def _pass_on(first: NodeId, leads: Mapping[NodeId, list[GroupId]], places: Places) -> bool:

@@ -8,12 +8,12 @@ Invariants: a node takes in one group at a time; no step leaves a group fewer re
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Generator, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
 from corgi.base.ids import GroupId, NodeId
-from corgi.broker.nodes.placement import Places, Wish, alike, place
+from corgi.broker.nodes.placement import Places, Wish, alike, placing
 from corgi.state.nodes import Place
 from corgi.wire.node_messages import ReplicaMove
 
@@ -48,26 +48,36 @@ class Facts:
 
 
 class Plan:
-    """``goals``: where each group is to lie in the end; ``moves``: what leads there, the most urgent first."""
+    """``goals``: where each group is to lie in the end; ``moves``: what leads there, the most urgent first. Both are
+    there when ``making`` is through."""
 
     def __init__(self, facts: Facts) -> None:
         self.facts = facts
         self._closed = facts.full | facts.away
         self._staying = len(facts.labels.keys() - facts.leaving)
         self._able = {node: label for node, label in facts.labels.items() if node not in facts.leaving | facts.lost}
-        self.goals = self._recorded_goals() or self._new_goals()
-        moves = [move for group in facts.groups for move in self._moves(group)]
+        self.goals: Places = {}
+        self.moves: list[ReplicaMove] = []
+
+    def making(self) -> Iterator[None]:
+        """In short steps."""
+        self.goals = (yield from self._recorded_goals()) or (yield from self._new_goals())
+        moves = [move for group in self.facts.groups for move in self._moves(group)]
         self.moves = sorted(moves, key=self._urgency)
 
     def steps(
-        self, ready: Collection[NodeId], still: Collection[GroupId] = (), reasons: Collection[str] = REASONS
+        self,
+        ready: Collection[NodeId],
+        still: Collection[GroupId] = (),
+        reasons: Collection[str] = REASONS,
+        slow: Collection[GroupId] = (),
     ) -> dict[GroupId, Place]:
         """The places to be wanted now. Moves begin for these ``reasons``, to nodes that are ``ready``. Groups that
-        stand ``still`` stay as they are, and keep no node from taking another one."""
+        stand ``still`` stay as they are, and like ``slow`` ones keep no node from taking another one."""
         groups = {number: group for number, group in self.facts.groups.items() if number not in still}
         moves = [move for move in self.moves if move.group in groups]
         taken = [move for move in moves if move.begun]
-        busy, moving = {move.target for move in taken}, {move.group for move in taken}
+        busy, moving = {move.target for move in taken if move.group not in slow}, {move.group for move in taken}
         for move in moves:
             if not move.begun and not move.target and move.reason in reasons:
                 taken.append(move)
@@ -85,19 +95,23 @@ class Plan:
 
     # -- goals --------------------------------------------------------------------------------------------------------
 
-    def _recorded_goals(self) -> Places | None:
+    def _recorded_goals(self) -> Generator[None, None, Places | None]:
         """If all of them can be reached, and nothing would move from there."""
         groups = self.facts.groups
         goals = {number: group.place.goal or group.place.nodes for number, group in groups.items()}
         if any(self._closed & {*goal} and {*goal} != {*groups[number].present} for number, goal in goals.items()):
             return None
         wishes = {number: Wish(goals[number], group.replicas, group.memory) for number, group in groups.items()}
-        return goals if place(wishes, self._able, self._closed) == goals else None
+        places: Places = {}
+        yield from placing(places, wishes, self._able, self._closed)
+        return goals if places == goals else None
 
-    def _new_goals(self) -> Places:
+    def _new_goals(self) -> Generator[None, None, Places]:
         groups = self.facts.groups
         wishes = {n: Wish(self._start(g), g.replicas, g.memory, g.present) for n, g in groups.items()}
-        return {n: self._padded(groups[n], nodes) for n, nodes in place(wishes, self._able, self._closed).items()}
+        places: Places = {}
+        yield from placing(places, wishes, self._able, self._closed)
+        return {n: self._padded(groups[n], nodes) for n, nodes in places.items()}
 
     def _start(self, group: GroupFacts) -> tuple[NodeId, ...]:
         """A step that has begun counts as done, unless it leads to a node that is of no use any more."""
