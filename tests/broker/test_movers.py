@@ -9,6 +9,7 @@ import pytest
 
 from corgi.base.ids import NodeId
 from corgi.broker.nodes.movers import AWAY_S, QUIET_S
+from corgi.broker.spool.spools import Spools
 from corgi.client.nodes import digest_of
 from corgi.wire.node_messages import DrainNode, InviteNode, JoinCluster, ListNodes, PauseMoves, RemoveNode, SetReplicas
 from memory_cluster import Cluster
@@ -107,3 +108,24 @@ def test_a_word_lets_in_as_many_as_it_was_made_for_each_at_its_own_address(clust
     askers = [Asker(cluster, joining(10 + node), node) for node in (ONE, TWO, THREE)]
     cluster.run(1.0, STEP_S)
     assert sorted(asker.told.node for asker in askers) == [0, 5, 6]
+
+
+@pytest.mark.parametrize("dies", [False, True])
+def test_a_replaced_node_is_removed_when_its_spool_is_empty_or_it_is_away(
+    cluster: Cluster, dies: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    spool = {"spool_bytes": 100.0}
+    monkeypatch.setattr(Spools, "gauges", lambda _: spool)
+    ask(cluster, DrainNode(FOUR))
+    cluster.run(2.0, STEP_S)
+    ask(cluster, InviteNode(digest_of("word"), 60_000, replaces=FOUR))
+    ask(cluster, JoinCluster("word", b"n" * 16, ("new", 1), ("new", 1)))
+    cluster.run(1.0, STEP_S)
+    assert not held(cluster, FOUR)
+    assert FOUR in cluster.nodes[ONE].options.members
+    if dies:
+        cluster.kill(FOUR)
+    else:
+        spool["spool_bytes"] = 0.0
+    cluster.run(AWAY_S + 1 if dies else 1.0, STEP_S)
+    assert cluster.nodes[ONE].options.members == (1, 2, 3, 5)

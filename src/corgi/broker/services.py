@@ -118,7 +118,13 @@ class Services:
         self.queues = Queues(node, self.places, self.leading)
         self.shares = Shares(node, self.leading, self.share_groups.settings, self.share_groups.learn, letters)
         offsets = OffsetQueries(node, self.places, self.questions)
-        self.movers = Movers(node, node.replica_sets.change, node.linked, node.room.is_full)
+        self.movers = Movers(
+            node,
+            node.replica_sets.change,
+            node.linked,
+            node.room.is_full,
+            lambda: self.spools.gauges()["spool_bytes"] > 0,
+        )
         membership = Membership(node, self.barriers, self.movers, node.incarnations, lambda: node.levels.noted)
         self.administration.groups_for = membership.groups_for
         self.registered: tuple[Service, ...] = (

@@ -145,7 +145,7 @@ def _watch(cluster: LocalCluster, stop: threading.Event) -> int:
         for node, code in cluster.ended():
             how = f"signal {-code}" if code < 0 else f"exit code {code}"
             if not code and cluster.drop_if_removed(node):
-                say(f"node {node.node} was removed from the cluster, and its folder with it")
+                say(f"node {node.node} was removed from the cluster; its folder is left: {node.folder}")
                 continue
             say(f"node {node.node} ended ({how}); start it again: corgi server --config {node.config}")
         if not cluster.runs():

@@ -176,21 +176,24 @@ class LocalCluster:
         return new
 
     def shrink(self, *numbers: int, force: bool = False) -> None:
-        """Drain these nodes, remove them, and delete their folders. ``force``: as of ``mq.nodes.drain``."""
+        """Drain these nodes, remove them, and delete the folders of those that ran. ``force``: as of
+        ``mq.nodes.drain``."""
 
         async def leave(mq: Corgi) -> None:
             for number in numbers:
                 await mq.nodes.drain(number, force=force)
             await _wait_until_settled(mq, MOVES_TIMEOUT_S)
             for node in nodes:
-                await mq.nodes.remove(node.node)
+                spooled = await mq.nodes.remove(node.node)
                 self._drop(node)
+                if spooled == 0:
+                    shutil.rmtree(node.folder)
 
         nodes = [self.node(number) for number in numbers]
         self._ask(leave)
 
     def drop_if_removed(self, node: LocalNode) -> bool:
-        """Forget a node that somebody else has removed from the cluster, and delete its folder."""
+        """Forget a node that somebody else has removed from the cluster. Its folder stays: it may have a spool."""
         others = [Address(other.host, other.port) for other in self.nodes if other is not node and other.pid]
         removed = bool(others) and asyncio.run(was_removed(node.node, bytes.fromhex(self.cluster_id), others))
         if removed:
@@ -233,7 +236,6 @@ class LocalCluster:
             _close_pipes(node.process)
         self.nodes.remove(node)
         self._write_files()
-        shutil.rmtree(node.folder, ignore_errors=True)
         node.config.unlink()
 
     def _take_folder(self) -> list[int]:

@@ -47,13 +47,17 @@ OfNode = Callable[[NodeId], bool]
 
 
 class Movers(Service):
-    """``change_set``: as ``ReplicaSets.change``. ``linked``: whether a node is in touch; ``full``: its disk."""
+    """``change_set``: as ``ReplicaSets.change``. ``linked``: whether a node is in touch; ``full``: its disk.
+    ``spooling``: whether messages wait in the spool of this one."""
 
-    def __init__(self, host: ServiceHost, change_set: ChangeSet, linked: OfNode, full: OfNode) -> None:
+    def __init__(
+        self, host: ServiceHost, change_set: ChangeSet, linked: OfNode, full: OfNode, spooling: Callable[[], bool]
+    ) -> None:
         self._host = host
         self._change_set = change_set
         self._linked = linked
         self._full = full
+        self._spooling = spooling
         self._look_at = 0.0
         self._looked = self._view
         self._deciding = False
@@ -125,6 +129,9 @@ class Movers(Service):
         if not self._view.nodes:
             return
         self._notice(now)
+        own = self._host.options.node
+        if self._is_replaced(own) and not self._spooling() and not self._deciding:
+            self._record([node_change(own, None)])
         if self._host.groups[META_GROUP].replica.leading and not self._deciding:
             self._decide(now)
         for group in self._host.groups:
@@ -186,8 +193,13 @@ class Movers(Service):
         reasons = () if view.policy.paused else URGENT if now - self._came_at < QUIET_S else REASONS
         steps = plan.steps(ready, still, reasons, slow)
         changes = [place_change(group, step) for group, step in steps.items() if step != view.places.get(group)]
-        replaced = [node for node, record in view.nodes.items() if record.replaced and not self.holds(node)]
+        replaced = filter(self._is_replaced, sorted(plan.facts.away))  # who lives removes itself: it knows its spool
         self._record(changes or [node_change(node, None) for node in replaced])
+
+    def _is_replaced(self, node: NodeId) -> bool:
+        """Another node has come in its place, and nothing lies on it any more."""
+        record = self._view.nodes.get(node)
+        return record is not None and record.replaced and not self.holds(node)
 
     def _record(self, changes: list[Change]) -> None:
         if not changes:
