@@ -96,7 +96,8 @@ class Identity:
 
     @property
     def _alone(self) -> bool:
-        return len(self._node.options.members) == 1
+        """Within the scan the options tell only what the configuration lists."""
+        return len(self._node.options.members) == 1 and len(self._node.meta.nodes.view.nodes) <= 1
 
     @property
     def voting(self) -> bool:
