@@ -29,7 +29,7 @@ _OPTIONS = {
     "-t": _TOPIC,
     "--message": _TEXT,
     "-m": _TEXT,
-    "--replication-factor": "there is none: every node has all partitions",
+    "--replication-factor": "it is called --replicas",
 }
 
 
