@@ -92,7 +92,8 @@ class FakeNode(Witness):
         self.identity = FakeIdentity()
         self.levels = SimpleNamespace(note=None)
         self.roster = SimpleNamespace(met=None, gone=None, note_founders=None)
-        self.services = None
+        self.detector = SimpleNamespace(peers={})
+        self.services = SimpleNamespace(spools=SimpleNamespace(open=lambda *_: None))
         self.counters: dict[str, float] = {}
         self.stopped = False
         self.unflushed = False
