@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import argparse
 import asyncio
+import logging
 import tempfile
 import time
 from collections import Counter
@@ -110,6 +111,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=60.0, help="without a majority; 5 at least")
     parser.add_argument("--rate", type=int, default=5000, help="messages a second")
     arguments = parser.parse_args()
+    logging.getLogger("corgi.client").setLevel(logging.ERROR)  # that nodes are away is no news
     with tempfile.TemporaryDirectory() as folder, LocalCluster(LocalOptions(Path(folder))) as cluster:
         return 0 if asyncio.run(measure(cluster, max(arguments.seconds, 5.0), arguments.rate)) else 1
 

@@ -39,6 +39,8 @@ SLOW = {
     "results-without-checkpoint",
     "hold-on-after-the-session",
     "settle-in-place",
+    "spool-backwards",
+    "spooled-overtaken",
     "settled-before-applied",
     "take-over-too-early",
 }

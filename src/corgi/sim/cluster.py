@@ -25,6 +25,7 @@ from corgi.sim.process import Computer, Process
 from corgi.sim.world import SimClock, World
 from corgi.state.fingerprint import fingerprint
 from corgi.state.nodes import Nodes, View
+from corgi.wire.messages import Produce
 from corgi.wire.spool_messages import Spool
 
 RETENTION_INTERVAL_S = 0.3
@@ -128,7 +129,7 @@ class Cluster:
         self._recorded = (0, Nodes().view)
         self.coverage: Counter[str] = Counter()
         self.on_exit: list[Callable[[Process], None]] = []
-        self.on_spool: Callable[[NodeId, Spool, memoryview], None] = lambda *_: None  # a node is asked to
+        self.on_batches: Callable[[NodeId, Produce | Spool, memoryview], None] = lambda *_: None  # a node gets some
         self.on_turn: Callable[[Process], None] | None = None  # a trap of the faults
         self._chance = world.stream("cluster")
         self.computers = {node: self._computer(node) for node in self.members}

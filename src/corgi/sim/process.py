@@ -34,7 +34,7 @@ from corgi.sim.snapshots import SimSnapshots
 from corgi.sim.spool import SimSpool
 from corgi.sim.world import SimClock, World
 from corgi.state.machine import Outcome
-from corgi.wire.messages import DeleteRecords
+from corgi.wire.messages import DeleteRecords, Produce
 from corgi.wire.spool_messages import Spool
 
 if TYPE_CHECKING:
@@ -300,8 +300,8 @@ class Process:
                 note(self.name, (session.listener.name, number, message))
                 if isinstance(message, DeleteRecords):
                     self.cluster.log_starts.asked(message)
-                elif isinstance(message, Spool):
-                    self.cluster.on_spool(self.id, message, arguments[3])
+                elif isinstance(message, Produce | Spool):
+                    self.cluster.on_batches(self.id, message, arguments[3])
             elif call not in ("log_synced", "log_written"):  # noted when it was
                 note(self.name, call)
             getattr(self.node, call)(*arguments)

@@ -1,7 +1,8 @@
 """A topic with ``availability=available`` in a run: the SDK publishes to it, and majorities go for seconds at a time.
 
 At the end all spools are empty, and the topic is read back. Whatever has a receipt is there, unless it was spooled on a
-disk that was lost; nothing is there twice; and what a publisher handed to one node alone is in its order.
+disk that was lost; nothing is there twice; and what a publisher handed to one node alone is in its order. What
+was on its way when the majority went may be stored by that way, before older messages in the spool that it comes to.
 """
 
 from __future__ import annotations
@@ -20,6 +21,7 @@ from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.machines import Machine
 from corgi.sim.clients.queue_topic import REFUSED, RETRY_S
 from corgi.sim.world import WALL_AT_ZERO_MS, World
+from corgi.wire.messages import Produce
 from corgi.wire.spool_messages import Spool
 
 SHARE = 0.1  # of the seeds
@@ -56,10 +58,12 @@ class AvailableTopic:
         self._machines: list[Machine] = []
         self._sent: list[_Sent] = []
         self._handed: dict[bytes, dict[NodeId, int]] = {}  # to which nodes, and how often their disks were lost then
+        self._produced: set[bytes] = set()  # what some node got in the usual way
+        self._topic = -1
         self._audited = False
 
     def start(self) -> None:
-        self._cluster.on_spool = self._asked
+        self._cluster.on_batches = self._asked
         self._begin("early publisher")
 
     def idle(self) -> bool:
@@ -102,13 +106,16 @@ class AvailableTopic:
             network.block(*pair)
             self._world.after(OUTAGE_S, network.unblock, *pair)
 
-    def _asked(self, node: NodeId, message: Spool, payload: memoryview) -> None:
+    def _asked(self, node: NodeId, message: Produce | Spool, payload: memoryview) -> None:
         at = 0
-        for _, _, length in message.batches:
-            for record in decode_batch(payload[at : at + length]):
-                self._handed.setdefault(record.value or b"", {})[node] = self._cluster.computers[node].disk.wipes
+        for topic, _, length in message.batches:
+            for record in decode_batch(payload[at : at + length]) if topic == self._topic else ():
+                if isinstance(message, Produce):
+                    self._produced.add(record.value or b"")
+                else:
+                    self._handed.setdefault(record.value or b"", {})[node] = self._cluster.computers[node].disk.wipes
             at += length
-        if self._chance.random() < CRASH_CHANCE:
+        if isinstance(message, Spool) and self._chance.random() < CRASH_CHANCE:
             self._world.after(self._chance.random() * 0.0008, self._crash, node)
 
     def _crash(self, node: NodeId) -> None:
@@ -125,6 +132,7 @@ class AvailableTopic:
     async def _publish(self, machine: Machine) -> None:
         if machine is self._machines[0]:
             await self._create(machine)
+            self._topic = machine.shell.core.routing.topics[TOPIC].topic
             self._plan()
         producer = machine.shell.core.producer
         while self._context.producing:
@@ -173,9 +181,9 @@ class AvailableTopic:
             self._check_there(sent, offset)
             if offset is not None and len(handed) <= 1:
                 way = (sent.publisher, outcome.partition, next(iter(handed), 0))
-                if offset < last.get(way, -1):
+                if offset < last.get(way, -1) and not (handed and sent.value in self._produced):
                     violate("reordered", f"{TOPIC}: {sent.value!r} of {way} is at {offset}, before {last[way]}")
-                last[way] = offset
+                last[way] = max(offset, last.get(way, -1))
             self._cluster.count("spooled_on_several_nodes", len(handed) > 1)
 
     def _check_there(self, sent: _Sent, offset: int | None) -> None:

@@ -32,7 +32,7 @@ AVAILABLE = replace(PLAIN, available=True, short=True, nodes=3, faults=("kill", 
 
 SPOOL_MUTANTS: dict[str, Mutant] = {
     "spooled-twice": Mutant(
-        "of all copies of a spooled batch one is stored", (take_each_copy_for_new,), ("duplicate",), options=AVAILABLE
+        "of all copies of a spooled batch one is stored", (take_each_copy_for_new,), ("duplicate",), 0.7, AVAILABLE
     ),
     "spooled-overtaken": Mutant(
         "a spooled batch is stored also when later ones of its producer came first, by another node",
@@ -45,6 +45,7 @@ SPOOL_MUTANTS: dict[str, Mutant] = {
         "a spool is drained in the order in which it was filled",
         (drain_the_newest_first,),
         ("reordered", "lost-write"),
-        options=AVAILABLE,
+        0.7,
+        AVAILABLE,
     ),
 }
