@@ -30,7 +30,7 @@ from corgi.server.local import LocalCluster, LocalOptions
 REPLICAS = 3
 PARTITIONS = GROUPS_DEFAULT  # one in each group
 LOAD, DATA = "load", "data"  # topics
-BURSTS_PER_S = 100
+BURSTS_PER_S = 25  # so that seven nodes leave some of two cores: on a full machine all take the same
 FILL_BYTES = 8 * MIB  # published at once
 FILL_SIZE = 1024
 REST_S = 1.0
@@ -67,7 +67,7 @@ class GrowthOptions:
 async def cpu(options: GrowthOptions) -> Figures:
     """CPU seconds of all nodes for a million messages, with 3, 5 and 7 nodes."""
     values = make_values(options.rate // BURSTS_PER_S, options.size)
-    spent, rates = {}, {}
+    spent, rates, cores = {}, {}, {}
     for nodes in (3, 5, 7):
         async with _cluster(options, nodes) as (local, mq):
             await _bursts(mq, values, REST_S)
@@ -75,7 +75,8 @@ async def cpu(options: GrowthOptions) -> Figures:
             count = await _bursts(mq, values, options.seconds)
             spent[nodes] = (_cpu_s(local) - before) / count * 1e6
             rates[f"{nodes} nodes"] = round(count / (time.monotonic() - began))
-    return {"cpu_s_per_million": _compared(spent), "records_per_s": rates}
+            cores[f"{nodes} nodes"] = round(spent[nodes] * rates[f"{nodes} nodes"] / 1e6, 2)
+    return {"cpu_s_per_million": _compared(spent), "records_per_s": rates, "cores": cores}
 
 
 async def idle(options: GrowthOptions) -> Figures:
