@@ -224,3 +224,16 @@ def test_numbers_of_replicas_that_cannot_be_are_refused() -> None:
     assert scene.create(1, "t", replicas="3")[2].config == {}
     assert told[0][0] == errors.INVALID_ARGUMENT
     assert scene.node(1).options.further_groups == 0
+
+
+def test_nobody_takes_over_from_a_leader_that_prepares_anew() -> None:
+    """As it does three times in a move. Its promise takes long enough for a heartbeat and a forward to meet it."""
+    scene = Moves(3)
+    leader = scene.node(1).groups[BUSY].replica.leader
+    others = [node for node in (1, 2, 3) if node != leader]
+    before = [scene.node(node).counters["prepares"] for node in others]
+    scene.cluster.computers[leader].disk.stuck_until = scene.world.now + 0.12
+    scene.call(leader, scene.node(leader).groups[BUSY].replica.prepare_anew)
+    scene.run(0.035)
+    scene.write(leader % 3 + 1, 1, trim=False)
+    assert [scene.node(node).counters["prepares"] for node in others] == before

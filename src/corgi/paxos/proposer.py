@@ -23,6 +23,7 @@ from corgi.paxos.quorum import Members
 from corgi.paxos.takeover import Takeover
 
 PREPARE_RETRY_S = 0.100
+RENEWAL_S = 0.15  # for so long the others leave it to a leader, or its heir, to win the next ballot
 HANDOVER_PATIENCE_S = 0.5
 CHANGE_PATIENCE_S = 0.5  # for what is in flight before a change of the replica set
 
@@ -47,6 +48,7 @@ class Proposer:
         self.members = members  # from the next ballot on
         self.followers = Followers(group, me, members, host, observers)
         self.highest_seen = Ballot(0)
+        self._renews_until = 0.0
         self._group, self._me, self._host = group, me, host
         self._acceptor = acceptor
         self._learner = learner
@@ -56,6 +58,11 @@ class Proposer:
     def saw(self, ballot: Ballot) -> None:
         """The next ballot of this node is above it."""
         self.highest_seen = max(self.highest_seen, ballot)
+
+    @property
+    def renewing(self) -> bool:
+        """This node has led until just now, and prepares its next ballot."""
+        return self.candidate is not None and self._host.now() < self._renews_until
 
     def step_down(self, why: str) -> None:
         """End both phases."""
@@ -68,12 +75,14 @@ class Proposer:
 
     # -- phase 1 --------------------------------------------------------------------------------------------------
 
-    def prepare(self, *, forced: bool) -> None:
-        """Try to lead in a new ballot. ``forced``: acceptors promise even if they hear a leader."""
+    def prepare(self, *, forced: bool, renews: bool = False) -> None:
+        """Try to lead in a new ballot. ``forced``: acceptors promise even if they hear a leader. ``renews``: this node
+        has led until now."""
         ballot = make_ballot(ballot_round(max(self.highest_seen, self._acceptor.promised)) + 1, self._me)
         self.saw(ballot)
         self.step_down("prepares anew")
         now = self._host.now()
+        self._renews_until = now + RENEWAL_S if renews else 0.0
         self.candidate = Candidate(ballot, Slot(self._learner.prefix + 1), self.members, forced=forced, now=now)
         self._host.prepares(self._group, self._view.leader, self._view.ballot, forced=forced)
         self._acceptor.promise(ballot, self._learner.prefix)  # its Prepare leaves when this is durable

@@ -23,7 +23,7 @@ from corgi.paxos.leader import Tenure
 from corgi.paxos.leader_view import UNHEARD, LeaderView
 from corgi.paxos.learner import Learner
 from corgi.paxos.messages import Accept, Accepted, Commit, Handover, LeaderLives, Learned, Prepare, Promise, Refuse
-from corgi.paxos.proposer import PREPARE_RETRY_S, Proposer
+from corgi.paxos.proposer import PREPARE_RETRY_S, RENEWAL_S, Proposer
 from corgi.paxos.quorum import Members
 from corgi.paxos.takeover import Takeover
 
@@ -40,6 +40,7 @@ class Replica:
         self.members = members
         self._undecided = Slot(0)  # it may have changed the set, and is not applied yet
         self._leads_on: bool | None = None  # with the new set: True if it led until then, False if it was about to
+        self._heir_until = 0.0  # whom it has promised was asked to lead by the leader, and has until then
         self.acceptor = Acceptor(group, me, host)
         self.learner = Learner(group, self.acceptor, host)
         self.takeover = Takeover(group, me, members, host)
@@ -147,7 +148,7 @@ class Replica:
         if leads_on is None:
             self._look_at_leader()
         elif self._may_lead():
-            self.proposer.prepare(forced=leads_on)
+            self.proposer.prepare(forced=leads_on, renews=leads_on)
         elif leads_on:
             heir = next((node for node in members.order(self.group) if self.host.linked(node)), None)
             if heir is not None:
@@ -241,6 +242,7 @@ class Replica:
             self.host.count("polite_refusals")  # it asks again
         else:
             self.view.declined = None
+            self._heir_until = self.host.now() + RENEWAL_S if message.forced else 0.0
             self.takeover.overtaken(self.proposer.candidate)
             self.proposer.step_down("a higher ballot was prepared")
             acceptor.promise(message.ballot, self.prefix)
@@ -415,7 +417,7 @@ class Replica:
     def prepare_anew(self) -> None:
         """The leader takes a fresh ballot, for an acceptor that recovers and must not be part of it."""
         if self.proposer.tenure is not None:
-            self.proposer.prepare(forced=True)
+            self.proposer.prepare(forced=True, renews=True)
 
     def tick(self, now: float) -> None:
         """Run what is due. Called at every heartbeat and when ``Host.wake_at`` asked for it."""
@@ -467,6 +469,9 @@ class Replica:
             self._takeover_in(PREPARE_RETRY_S)
             return
         if (not forced and self.view.route() != 0) or not self._may_lead():
+            return
+        if not forced and self.host.now() < self._heir_until and self.host.linked(ballot_node(self.acceptor.promised)):
+            self._takeover_in(self.takeover.turn_s)
             return
         # Without a quorum it is tried again at a later tick. Somebody just met may know a leader: its beat will tell.
         reached = self.takeover.quorum_in_reach(everybody=self.acceptor.lossy != 0)

@@ -60,6 +60,8 @@ class Beats:
         replica = group.replica
         prefix = replica.learner.prefix if self._node.identity.unsynced_votes.tells(group.id) else Slot(0)
         ballot = replica.view.ballot
+        if replica.proposer.candidate is not None and replica.proposer.renewing:
+            return Lead(group.id, ballot, Slot(0), 0)  # it goes on leading, and tells nothing chosen in the old ballot
         if replica.proposer.tenure is not None and ballot_node(ballot) == self._node.options.node:
             own_age_ms = ages_ms.get(replica.members.nodes)
             if own_age_ms is None:

@@ -176,7 +176,7 @@ class PeerDispatch:
                 replica.leader, Forward(message.group, message.ballot, 0, message.tell), bytes(payload)
             )
             return
-        leader = self._node.options.node if tenure is not None else replica.leader
+        leader = self._node.options.node if tenure is not None or replica.proposer.renewing else replica.leader
         refusal = ForwardRefused(message.group, message.ballot, replica.acceptor.promised, leader)
         self._node.network.send(sender, refusal)
 
