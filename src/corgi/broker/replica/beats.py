@@ -16,6 +16,8 @@ if TYPE_CHECKING:
     from corgi.broker.node import Node
     from corgi.broker.replica.group import Group
 
+QUICK_NEIGHBOURS_MAX = 2  # to more of them, the quicker heartbeats of a busy node cost as much as a light load does
+
 
 class Beats:
     """``at``: when the next one leaves."""
@@ -52,7 +54,8 @@ class Beats:
             if view.connected:
                 kind = Heartbeat if view.watched else HeartbeatReply
                 node.network.beat(peer, kind(number, view.number, wall_ms, *facts))
-        busy = any(group.busy for group in here)
+        many = node.announcements.spread and len(node.holdings.neighbours) > QUICK_NEIGHBOURS_MAX
+        busy = not many and any(group.busy for group in here)
         self.at = now + min(BUSY_HEARTBEAT_S if busy else HEARTBEAT_S, node.options.suspicion_s / 5)
 
     def _lead(self, group: Group, ages_ms: dict[tuple[NodeId, ...], int]) -> Lead:
