@@ -271,17 +271,19 @@ class Node:
         if message.asks:
             self.beat_soon(ECHO_APART_S)
         for lead in message.leads:
-            if 0 <= lead.group < len(self.groups) and lead.group not in self.holdings.absent:
-                replica = self.groups[lead.group].replica
-                if lead.learner and replica.acceptor.lazy:
-                    continue  # it may know what the members have given up
-                if replica.heard_of(peer, lead.ballot, lead.prefix, lives=self.detector.fresh(lead.quorum_age_ms)):
-                    news = True
-                if self.groups[lead.group].proposals.queued:  # a leader that was out of touch may serve again
-                    news = True
-                if lead.quorum_age_ms < 0 and replica.leader == peer:
-                    news = True
-                    replica.leader_denies(peer, lead.ballot)
+            if not 0 <= lead.group < len(self.groups):
+                continue
+            group = self.groups[lead.group]
+            if group.proposals.queued:  # a leader that was out of touch may serve again
+                news = True
+            replica = group.replica
+            if group.absent or (lead.learner and replica.acceptor.lazy):  # which may know what members have given up
+                continue
+            if replica.heard_of(peer, lead.ballot, lead.prefix, lives=self.detector.fresh(lead.quorum_age_ms)):
+                news = True
+            if lead.quorum_age_ms < 0 and replica.leader == peer:
+                news = True
+                replica.leader_denies(peer, lead.ballot)
         return news
 
     def log_synced(self, records: Sequence[LogRecord]) -> None:
