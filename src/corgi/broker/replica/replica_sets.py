@@ -90,6 +90,8 @@ class ReplicaSets:
     def _check_newcomer(self, group: Group, node: NodeId) -> None:
         view = self._node.detector.peers[node]
         lead = view.leads.get(group.id)
-        behind = lead is None or lead.ballot != group.replica.ballot or lead.prefix + LAG_SLOTS < group.replica.prefix
+        if lead is not None and group.replica.acceptor.lazy and lead.ballot != group.replica.ballot:
+            lead = None  # it may have to begin anew
+        behind = lead is None or lead.prefix + LAG_SLOTS < group.replica.prefix
         if behind or view.barred or self._lacks(group, node) or not self._node.linked(node):
             raise CorgiError("overloaded", f"node {node} has yet to catch up with group {group.id}")
