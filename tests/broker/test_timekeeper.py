@@ -303,4 +303,4 @@ def test_nobody_reads_a_machines_clock_but_who_judges_it() -> None:
         for path in sorted((root / package).rglob("*.py"))
         if re.search(r"clock\.wall_ms\(\)", path.read_text())
     ]
-    assert reads == ["broker/replica/beats.py", "broker/replica/detector.py", "broker/replica/timekeeper.py"]
+    assert reads == [f"broker/replica/{name}.py" for name in ("beats", "detector", "gossip", "timekeeper")]

@@ -1,5 +1,6 @@
 """What seeds have taught, as small tests: a seed changes its meaning with the simulator, these do not."""
 
+from dataclasses import replace
 from random import Random
 from types import SimpleNamespace
 from typing import Any, ClassVar
@@ -10,6 +11,7 @@ import pytest
 from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot, make_ballot, make_origin, next_boot, origin_boot
 from corgi.base.ports import Hole, LogRecord, RecordKind
+from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.broker.replica.detector import Detector
@@ -219,14 +221,9 @@ def test_somebody_is_trusted_to_lead_however_far_the_clocks_are_apart(offsets_ms
 class LoneNode:
     """What an identity sees of its node while the log is read."""
 
-    class options:  # noqa: N801 - an attribute of the node
-        members = (ME, LEADER, OTHER)
-        node = ME
-        groups = all_groups = 1
-        recovering = False
-        incarnation = bytes(16)
-        memory_lost = ""
-
+    options = NodeOptions(ME, bytes(16), bytes(16), 1, (ME, LEADER, OTHER), groups=1)
+    holdings = SimpleNamespace(here=(), absent=set())
+    snapshots = SimpleNamespace(void_before=(0, 0))
     groups: tuple[Any, ...] = ()
 
     def __getattr__(self, name: str) -> Any:
@@ -269,16 +266,17 @@ def test_a_leader_in_doubt_has_recovered_by_its_own_ballot(doubtful: tuple[NodeI
     tenure = candidate.won(epoch)
     tenure.epoch_slot = epoch
     acceptor = SimpleNamespace(voting=False, lazy=True, lossy=nonce, promised=candidate.ballot)
-    replica = SimpleNamespace(acceptor=acceptor, tenure=tenure, prefix=epoch)
+    replica = SimpleNamespace(acceptor=acceptor, tenure=tenure, prefix=epoch, members=members, me=ME)
     node = LoneNode()
-    node.options = SimpleNamespace(  # type: ignore[misc, assignment]
-        members=members.nodes, first_replicas=members.nodes,
-        node=ME, groups=0, all_groups=1, recovering=False, incarnation=bytes(16),
-        memory_lost="x", accept_lost_memory=True,
-    )  # fmt: skip
+    node.options = replace(node.options, groups=0, memory_groups=1, memory_lost="x", accept_lost_memory=True)
     node.wal = SimpleNamespace(append=lambda _: None)  # type: ignore[attr-defined]
     node.random = SimpleNamespace(getrandbits=lambda _: nonce)  # type: ignore[attr-defined]
-    node.groups = (SimpleNamespace(id=GroupId(0), replica=replica),)
+    first = {
+        "founders": members.nodes,
+        "newest_set": ReplicaSet(),
+        "machine": SimpleNamespace(replica_set=ReplicaSet()),
+    }
+    node.groups = (SimpleNamespace(id=GroupId(0), replica=replica, absent=False, **first),)
     identity = Identity(node)  # type: ignore[arg-type]
     identity.state = "voting"
     identity.unsynced_votes.doubt("the computer lost its power")
@@ -321,9 +319,7 @@ def test_a_recovery_makes_up_for_holes_before_its_beginning(log: list[str], doub
 class MemoryNode(LoneNode):
     """One group of either kind; the computer has lost its power, and named that."""
 
-    class options(LoneNode.options):  # noqa: N801
-        all_groups = 2
-        memory_lost = "the loss"
+    options = replace(LoneNode.options, memory_groups=1, memory_lost="the loss")
 
     def __init__(self) -> None:
         self.groups = (_Member(), _Member())
@@ -380,12 +376,7 @@ def test_a_node_that_restarted_still_objects_to_an_old_disk_of_a_peer() -> None:
     answers: list[Remembered] = []
 
     class Node:
-        class options:  # noqa: N801 - an attribute of the node
-            members = (ME, LEADER)
-            node = ME
-            groups = all_groups = 1
-            recovering = False
-            memory_lost = ""
+        options, holdings = LoneNode.options, LoneNode.holdings
 
         class wal:  # noqa: N801
             append = staticmethod(appended.append)

@@ -11,6 +11,7 @@ pytestmark = pytest.mark.timeout(900)
 
 # Seeds that noticed what few do; when a change of the code has moved that, all others follow.
 NOTICED = {
+    "two-changes-open": 2,
     "skip-noops": 2,
     "no-command-deduplication": 9,
     "half-a-promise": 19,

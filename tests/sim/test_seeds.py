@@ -172,7 +172,7 @@ def test_rare_things_hold_too(what: str) -> None:
 def test_a_seed_that_once_failed(seed: str) -> None:
     number, _, how = seed.partition("+")
     both = how == "groups"
-    options = Options(short=True, sets=how == "sets", available=False)
+    options = Options(short=True, sets=how == "sets", operator=False, available=False)
     chosen = replace(options, groups=both, transactions=both, classic=False, queues=how == "queues")
     run(int(number), 1, replace(options, queues=False) if how == "drawn" else chosen)
 
@@ -213,6 +213,12 @@ OF_CLASSIC_GROUPS = (
     "classic_still",
     "classic_vanish",
 )
+
+
+def test_nodes_come_and_go() -> None:
+    options = Options(groups=False, transactions=False, classic=False, queues=False, sets=True, short=True)
+    met = ("nodes_joined", "nodes_removed", "groups_given_up", "groups_taken_on")
+    run_until_met(met, first=1, least=20, most=40, options=replace(options, available=False, minimum=False))
 
 
 def test_groups_of_the_classic_protocol_hold() -> None:

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from random import Random
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -79,6 +80,7 @@ class Listener:
         self.incarnation = bytes([node])
         self.world = world
         self.facts: list[tuple[str, tuple[Any, ...]]] = []
+        self.node = SimpleNamespace(detector=SimpleNamespace(peers=(A, B)))
         self.beaten = 1  # the heartbeat was checked
 
     def fact(self, name: str, *arguments: object) -> None:

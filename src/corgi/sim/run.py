@@ -69,6 +69,7 @@ class Options:
     classic: bool | None = None  # is there a group of Kafka's classic protocol?
     queues: bool | None = None  # is there a topic with queues?
     sets: bool | None = None  # do replica sets change?
+    operator: bool = True  # … perhaps as nodes come and go? Else often and at random, as mutants need it
     available: bool | None = None  # is there a topic that takes messages without a majority?
     short: bool = False  # a third of the time under faults
     minimum: bool = True  # a run with too few operations is a failure of the simulator
@@ -164,7 +165,7 @@ class _Run:
         available = available_wanted(self.world, options.available)
         if queues or sets or available:  # they need the newest feature level
             shape = replace(shape, rise_after_s=0.0)
-        spread = sets and self.world.stream("spread").random() < SPREAD_SHARE
+        spread = sets and options.operator and self.world.stream("spread").random() < SPREAD_SHARE
         if spread:
             chance = self.world.stream("spread shape")
             shape = replace(

@@ -70,7 +70,9 @@ def change_twice() -> tuple[object, str, Callable[..., Any]]:
 
 
 OUT_OF_TURN = ("change-out-of-turn", *SAFETY)
-SETS = replace(PLAIN, sets=True, rough=True, faults=("kill", "kill-in-flight", "isolate", "split", "mumble"))
+SETS = replace(
+    PLAIN, sets=True, operator=False, rough=True, faults=("kill", "kill-in-flight", "isolate", "split", "mumble")
+)
 
 REPLICA_SET_MUTANTS: dict[str, Mutant] = {
     "change-before-epoch": Mutant(
