@@ -11,7 +11,9 @@ import tempfile
 import threading
 from collections.abc import Iterator
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
+
+from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
 from corgi.cli.exits import Exit
@@ -28,7 +30,7 @@ WATCH_S = 0.5  # how often a node that ended by itself is looked for
 
 def dev(
     *,
-    nodes: int | None = None,
+    nodes: Annotated[int | None, Parameter(show_default=lambda _: "3")] = None,
     dir: Path | None = None,
     port: int | None = None,
     kafka_port: int | None = None,
@@ -58,8 +60,8 @@ def dev(
     Parameters
     ----------
     nodes
-        How many, 1 to 9; by default 3, or as many as --dir holds. Each Paxos
-        group lies on three of them.
+        How many, 1 to 9; each Paxos group lies on three of them. Without it a
+        cluster in --dir keeps its nodes.
     dir
         Folder for the data; by default a temporary one, removed at the end.
     port
