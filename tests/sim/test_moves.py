@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 
 import pytest
 from test_full_disks import FullScene
@@ -10,7 +11,7 @@ from test_storage import BUSY, KIB
 
 from corgi.base import errors
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.ids import META
+from corgi.base.ids import META, ballot_node
 from corgi.broker.nodes.movers import Movers
 from corgi.broker.replica.identity import Identity
 from corgi.sim.cluster import Cluster, ClusterOptions, address_of
@@ -237,3 +238,32 @@ def test_nobody_takes_over_from_a_leader_that_prepares_anew() -> None:
     scene.run(0.035)
     scene.write(leader % 3 + 1, 1, trim=False)
     assert [scene.node(node).counters["prepares"] for node in others] == before
+
+
+def test_no_write_waits_long_while_groups_move_and_their_leaders_are_killed() -> None:
+    """From three nodes to six, and on to the three others, where each node has a machine of its own."""
+    scene, waits, asked = Moves(7), [], []
+    groups = range(BUSY + 1)
+
+    def done(since: float, outcome) -> None:
+        waits.append(float("inf") if outcome.error else scene.world.now - since)
+
+    def write() -> None:
+        scene.world.after(0.02, scene.call, 7, write)
+        for group in groups:
+            asked.append(group)
+            scene.node(7).submit(group, CommandKind.BARRIER, b"", partial(done, scene.world.now), timeout_s=0.5)
+
+    scene.call(7, write)
+    for moving in (groups[:2], groups[2:]):
+        for nodes in ((1, 2, 4), (1, 4, 5), (4, 5, 6)):
+            scene.record(*(place_change(group, Place(nodes)) for group in moving))
+            scene.until(lambda: nodes[-1] in scene.holders(moving[0]))  # noqa: B023
+            leader = ballot_node(scene.node(7).groups[moving[0]].replica.ballot)
+            scene.cluster.kill(leader)
+            scene.run(0.3)
+            scene.cluster.start(leader)
+            scene.until(lambda: all(scene.holders(group) == set(nodes) for group in moving))  # noqa: B023
+            scene.run(0.3)
+    assert len(asked) - len(waits) <= len(groups)
+    assert max(waits) < 0.1
