@@ -43,6 +43,8 @@ BACKFILL_VALUES = 1024  # on their way from peers
 SLOT_WORTH_BYTES = KIB  # of a snapshot: to read, send, learn and apply the value of a slot costs about as much
 NO_SNAPSHOT_S = 10.0  # none is asked for, instead of values, after one could not be had
 
+MOVED_VALUES = 64  # asked for at one look: a thousand small ones are few bytes, and much work for both nodes …
+MOVED_VALUE_BYTES_S = 512 * KIB  # … or one for so much of the bandwidth, if that is more
 MOVE_BURST_S = 0.1  # of the bandwidth for moves, what may be used at once
 NOWHERE = Position(-1)
 
@@ -377,6 +379,8 @@ class Installs:
         values = self._node.values
         faulty = values.faulty[group.id]
         room = BACKFILL_VALUES - self._node.repairs.hopeful
+        if not group.held:
+            room = min(room, max(MOVED_VALUES, self._node.options.move_bytes_per_s // MOVED_VALUE_BYTES_S))
         if room <= 0 or values.unwritten_bytes > UNWRITTEN_BYTES_MAX:
             self._unasked.add(group.id)
             return
