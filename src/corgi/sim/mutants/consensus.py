@@ -149,10 +149,10 @@ def commit_what_was_learned() -> tuple[object, str, Callable[..., Any]]:
 def deaf_to_higher_ballots() -> tuple[object, str, Callable[..., Any]]:
     heard_of = Replica.heard_of
 
-    def deaf(self: Replica, sender: NodeId, ballot: Ballot, prefix: Slot, *, lives: bool) -> None:
+    def deaf(self: Replica, sender: NodeId, ballot: Ballot, prefix: Slot, *, lives: bool) -> bool:
         if self.tenure is not None:
             ballot = min(ballot, self.tenure.ballot)
-        heard_of(self, sender, ballot, prefix, lives=lives)
+        return heard_of(self, sender, ballot, prefix, lives=lives)
 
     return Replica, "heard_of", deaf
 
