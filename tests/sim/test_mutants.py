@@ -28,6 +28,9 @@ SLOW = {
     "commit-in-any-ballot",
     "commit-on-one-participant",
     "confirm-one-group",
+    "damaged-vote-is-absent",
+    "deaths-do-not-count",
+    "delayed-batch-twice",
     "forget-by-own-clock",
     "free-before-durable",
     "generation-told-twice",
@@ -44,6 +47,7 @@ SLOW = {
     "spooled-overtaken",
     "settled-before-applied",
     "take-over-too-early",
+    "timer-over",
 }
 
 
