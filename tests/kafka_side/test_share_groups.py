@@ -18,6 +18,7 @@ from corgi.server.local import LocalCluster
 KEYS = 100
 MESSAGES = 2_000
 WAIT_S = 90.0
+POLL_S = 0.05
 
 
 class Line(NamedTuple):
@@ -79,6 +80,7 @@ def test_members_of_all_clients_take_each_message_once_in_the_order_of_its_key(
         asyncio.run(_publish(cluster, topic, range(MESSAGES // 2, MESSAGES)))
         cluster.start_nodes([cluster.node(2)])
         _wait(said, sharers, MESSAGES)
+        asyncio.run(_until_settled(cluster, topic))
     finally:
         for sharer in sharers:
             sharer.end()
@@ -102,12 +104,18 @@ async def _publish(cluster: LocalCluster, topic: str, values: range) -> None:
         (await mq.publish_many(topic, [(f"k{value % KEYS}", b"%d" % value) for value in values])).raise_first()
 
 
+async def _until_settled(cluster: LocalCluster, topic: str) -> None:
+    """A member says what it answers before its client sends that, with its next fetch."""
+    async with asyncio.timeout(WAIT_S), connect(cluster.native) as mq:
+        while (await mq.queues.list(topic, group="app")).total:  # noqa: ASYNC110 - nodes tell only who asks
+            await asyncio.sleep(POLL_S)
+
+
 async def _rejected(cluster: LocalCluster, topic: str) -> None:
     """They lie in the dead letters, and only they."""
     async with connect(cluster.native) as mq:
         dead = [int(message.value) async for message in mq.replay(f"{topic}.dead.app", end="latest")]
         assert sorted(dead) == list(range(13, MESSAGES, 50))
-        assert (await mq.queues.list(topic, group="app")).total == 0
 
 
 def _wait(said: threading.Condition, sharers: list[Sharer], count: int) -> None:
