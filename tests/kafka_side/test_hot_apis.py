@@ -14,6 +14,7 @@ from corgi.base.batch import ATTRIBUTE_CONTROL, HEADER, parse_header
 from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.records import decode_batch, encode_batch, sign
+from corgi.kafka.apis import find_coordinator
 from corgi.kafka.table import APIS
 from one_node import START_MS
 
@@ -255,6 +256,17 @@ def test_a_fetch_at_the_end_waits_for_news_or_its_time(world: KafkaNode, client:
     assert client.answers() == []
     world.node.wait(0.2)
     assert len(client.answers()) == 1
+
+
+def test_who_looks_for_a_coordinator_does_not_wait_behind_its_own_fetch(world: KafkaNode, client: KafkaClient) -> None:
+    world.node.create("a")
+    other = world.client()
+    for one in (client, other):
+        one.send(FETCH, 11, encoded(fetch(11, "a", {0: 0}, wait_ms=500)))
+    world.node.turns()
+    client.send(find_coordinator.API.key, 0, b"\0\1g")
+    world.node.turns()
+    assert (len(client.answers()), other.answers()) == (2, [])
 
 
 @pytest.mark.parametrize(

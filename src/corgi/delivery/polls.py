@@ -270,9 +270,13 @@ class Polls:
 
     def answer_all(self) -> None:
         """Answer every poll with what is there: the node stops."""
-        for polls in self._by_client.values():
-            for poll in polls:
-                self._schedule.wake(poll)
+        for client in self._by_client:
+            self.answer_now(client)
+
+    def answer_now(self, client: ClientSession) -> None:
+        """Answer the polls of one client with what is there."""
+        for poll in self._by_client.get(client, ()):
+            self._schedule.wake(poll)
 
     def advance(self, now: float) -> None:
         """Answer the polls whose time is up."""

@@ -59,6 +59,10 @@ class Fetches(Service):
 
         self.begin(client, parts, message.wait_ms, message.bytes_min, message.bytes_max, answer)
 
+    def answer_now(self, client: ClientSession) -> None:
+        """End the client's long polls."""
+        self._polls.answer_now(client)
+
     def part(
         self, topic: TopicId, partition: int, offset: Offset, wanted: int, *, committed: bool, raw: bool = False
     ) -> Part:

@@ -49,7 +49,13 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """From what this node knows of leaders, as soon as they are known to live."""
+    """From what this node knows of leaders, as soon as they are known to live.
+
+    A long poll before it ends at once, since answers leave in order. Else: (1) librdkafka's commit is told that the
+    coordinator has moved, and is queued again 100 ms later; (2) this answer comes after that; (3) the new address fails
+    what is queued; (4) so the client takes the new coordinator for dead, and asks again behind its next poll, for ever.
+    """
+    call.context.services.fetches.answer_now(call.session)
     call.context.when_sure(call, lambda: _tell(call))
 
 
