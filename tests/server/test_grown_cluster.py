@@ -14,7 +14,7 @@ from typing import Any
 
 import confluent_kafka as kafka
 import pytest
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 
 import corgi
 from corgi.server.local import LocalCluster, LocalOptions
@@ -49,6 +49,7 @@ async def use(cluster: LocalCluster) -> None:
         assert await arriving(mq, "orders.dead.sharing") == VALUES
         await asyncio.to_thread(kafka_administration, cluster, replicas)
         await further_groups(mq)
+        await asyncio.to_thread(kafka_factor, cluster.kafka)
         async with steady_stream(mq, "shrinking"):
             await asyncio.to_thread(cluster.shrink, 1, 2, 3, force=True)
         assert [one.node for one in await mq.topics.nodes()] == [4, 5, 6]
@@ -240,3 +241,12 @@ def kafka_administration(cluster: LocalCluster, replicas: list[set[int]]) -> Non
         assert all({one.leader, *one.isrs} <= set(one.replicas) for one in told.values())
     listed = admin.list_consumer_groups().result(PATIENCE_S).valid
     assert {*NAMES, "billing"} <= {one.group_id for one in listed}
+
+
+def kafka_factor(servers: str) -> None:
+    """A factor above the cluster's has its own majority."""
+    admin, key = AdminClient({"bootstrap.servers": servers}), "min.insync.replicas"
+    admin.create_topics([NewTopic("ledger", 1, 4, config={key: "3"})])["ledger"].result(PATIENCE_S)
+    topic = ConfigResource(ConfigResource.Type.TOPIC, "ledger")
+    assert admin.describe_configs([topic])[topic].result(PATIENCE_S)[key].value == "3"
+    assert len(admin.list_topics("ledger", PATIENCE_S).topics["ledger"].partitions[0].replicas) == 4

@@ -21,6 +21,7 @@ from corgi.kafka.api import AnyApi, AnyCall
 from corgi.kafka.errors import Code
 from corgi.kafka.response_cache import ResponseCache
 from corgi.kafka.topic_config import TopicKeys
+from corgi.state.settings import own_replicas
 from corgi.state.topics import Topic
 
 if TYPE_CHECKING:
@@ -104,9 +105,9 @@ class KafkaContext:
         place = self.node.meta.nodes.view.places.get(group)
         return len(self.order(group) if place is None else place.nodes)
 
-    @property
-    def topic_keys(self) -> TopicKeys:
-        return self._topic_keys(self.replication())
+    def topic_keys(self, config: Mapping[str, str]) -> TopicKeys:
+        """Kafka's keys of a topic with these settings."""
+        return self._topic_keys(own_replicas(config) or self.replication())
 
     def lead(self, group: GroupId, alive: frozenset[NodeId]) -> Lead:
         """Who leads, or who takes over: any replica may write. If none seems to live, this node may be the one that

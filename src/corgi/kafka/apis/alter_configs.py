@@ -35,11 +35,11 @@ def handle(call: Call[Request]) -> None:
     """Answered when the changes are in force everywhere."""
     resources = call.request.resources
 
-    def settings(i: int, _topic: Topic) -> Settings:
+    def settings(i: int, topic: Topic) -> Settings:
         wanted = {config.name: config.value for config in resources[i].configs}
         if len(wanted) < len(resources[i].configs):
             raise CorgiError("invalid-argument", "a configuration key is there twice")
-        return settings_but(wanted) | call.context.topic_keys.settings(wanted, call.context.level)
+        return settings_but(wanted) | call.context.topic_keys(topic.config).settings(wanted, call.context.level)
 
     def of_group(i: int) -> Settings:
         return {**dict.fromkeys(SETTINGS), **{config.name: config.value for config in resources[i].configs}}

@@ -102,9 +102,6 @@ def _begin(call: Call[Request], topic: Wanted, several: Several[Result], i: int)
         raise _RefusedError(refused, f"you may not create the topic {topic.name!r}")
     partitions = _partitions(call, topic)
     settings = _settings(call, topic)
-    replicas = max([topic.replicas, *(len(one.nodes) for one in topic.assignments)])
-    if replicas > call.context.replication():
-        settings["replicas"] = str(replicas)
 
     def created(reply: Message, _payload: object) -> None:
         code, why = failure_of(reply)
@@ -162,13 +159,15 @@ def _check_assigned(nodes: tuple[int, ...], members: tuple[int, ...]) -> None:
 def _settings(call: Call[Request], topic: Wanted) -> dict[str, str]:
     if len({config.name for config in topic.configs}) < len(topic.configs):
         raise _RefusedError(Code.INVALID_CONFIG, "a configuration key is there twice")
+    replicas = max([topic.replicas, *(len(one.nodes) for one in topic.assignments)])
+    own = {"replicas": str(replicas)} if replicas > call.context.replication() else {}
     try:
-        settings = call.context.topic_keys.settings(
+        settings = call.context.topic_keys(own).settings(
             {config.name: config.value for config in topic.configs}, call.context.level
         )
     except CorgiError as error:
         raise _RefusedError(Code.INVALID_CONFIG, error.message) from None
-    return {key: value for key, value in settings.items() if value is not None}
+    return {key: value for key, value in settings.items() if value is not None} | own
 
 
 def _told(call: Call[Request], name: str, uuid: bytes, partitions: int, settings: dict[str, str]) -> Result:
@@ -176,7 +175,8 @@ def _told(call: Call[Request], name: str, uuid: bytes, partitions: int, settings
     if refused:
         return Result(name, uuid, OK, None, refused, configs=None)
     configs = [
-        ToldConfig(told.key, told.value, told.read_only, told.source) for told in call.context.topic_keys.told(settings)
+        ToldConfig(told.key, told.value, told.read_only, told.source)
+        for told in call.context.topic_keys(settings).told(settings)
     ]
     return Result(
         name, uuid, OK, None, 0, partitions, own_replicas(settings) or call.context.replication(), tuple(configs)

@@ -117,7 +117,7 @@ def _result(call: Call[Request], wanted: Resource, unconfirmed: int, alike: _Ali
         key = (frozenset(topic.config.items()), wanted.keys)
         configs = alike.get(key)
         if configs is None:
-            configs = alike[key] = _configs(call.request, wanted, context.topic_keys.told(topic.config))
+            configs = alike[key] = _configs(call.request, wanted, context.topic_keys(topic.config).told(topic.config))
     elif wanted.kind == BROKER:
         own = str(context.node.options.node)
         if wanted.name not in ("", own):

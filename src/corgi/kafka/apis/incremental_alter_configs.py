@@ -43,7 +43,7 @@ def handle(call: Call[Request]) -> None:
             if config.name in wanted:
                 raise CorgiError("invalid-argument", f"{config.name} is there twice")
             wanted[config.name] = _value(config, topic)
-        return call.context.topic_keys.settings(wanted, call.context.level)
+        return call.context.topic_keys(topic.config).settings(wanted, call.context.level)
 
     def of_group(i: int) -> Settings:
         for config in resources[i].configs:
