@@ -18,6 +18,7 @@ from corgi.broker.replica.detector import Detector
 from corgi.broker.replica.identity import Identity
 from corgi.broker.replica.node_records import NodeRecord
 from corgi.broker.replica.unsynced_votes import A_HOLE
+from corgi.broker.replica.witness import Witness
 from corgi.log.record import NO_GROUP
 from corgi.paxos.leader import Candidate
 from corgi.paxos.messages import (
@@ -397,7 +398,7 @@ def test_a_node_that_restarted_still_objects_to_an_old_disk_of_a_peer() -> None:
         return identity
 
     def asked(identity: Identity, durable_to: int) -> bool:
-        identity.on_recall(LEADER, Recall(b"disk", ((G, OLD, Slot(1)),), durable_to))
+        Witness(identity._node, identity).on_recall(LEADER, Recall(b"disk", ((G, OLD, Slot(1)),), durable_to))
         return answers[-1].trusted
 
     first = life()

@@ -60,6 +60,7 @@ from corgi.broker.replica.scrub import Scrubber
 from corgi.broker.replica.snapshots import Snapshotting
 from corgi.broker.replica.timekeeper import Timekeeper
 from corgi.broker.replica.values import Values
+from corgi.broker.replica.witness import Witness
 from corgi.broker.requests import Requests
 from corgi.broker.service.host import Taker
 from corgi.broker.service.steps import Steps
@@ -118,6 +119,7 @@ class Node:
         self.holdings = Holdings(self)
         self.announcements = Announcements(self)
         self.identity = Identity(self)
+        self.witness = Witness(self, self.identity)
         self.levels = FeatureLevels(self)
         self.replay = Replay(self)
         self.applying = Applying(self)
@@ -581,7 +583,7 @@ class Node:
 
     def _leader_changed(self, group: Group) -> None:
         self.announcements.look()
-        self.identity.epoch_applied(group.id)
+        self.witness.epoch_applied(group.id)
         self.requests.leader_changed(group)
 
     def epoch_value(self, group: GroupId, ballot: Ballot) -> bytes:

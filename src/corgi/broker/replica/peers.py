@@ -73,7 +73,7 @@ class PeerDispatch:
             Learn: self._learn,
             Learned: lambda sender, m, payload: self._group(m.group).replica.on_learned(sender, m, payload),
             Handover: lambda sender, m, _: self._group(m.group).replica.on_handover(sender, m),
-            Recall: lambda sender, m, _: node.identity.on_recall(sender, m),
+            Recall: lambda sender, m, _: node.witness.on_recall(sender, m),
             Remembered: lambda sender, m, _: node.identity.on_remembered(sender, m),
             Rejoin: lambda sender, m, _: self._rejoin(sender, m),
             Rejoined: lambda sender, m, _: self._rejoined(sender, m),
@@ -207,7 +207,7 @@ class PeerDispatch:
 
     def _rejoin(self, sender: NodeId, message: Rejoin) -> None:
         self._group(message.group)
-        self._node.identity.on_rejoin(sender, message, self._node.incarnations.get(sender, b""))
+        self._node.witness.on_rejoin(sender, message, self._node.incarnations.get(sender, b""))
 
     def _rejoined(self, sender: NodeId, message: Rejoined) -> None:
         self._group(message.group)
