@@ -287,14 +287,7 @@ class Transactions:
             else:
                 call.answer(error, text)
 
-        Call(
-            self._host,
-            self._decisions.records,
-            message.name,
-            message.timeout_ms,
-            step,
-            lambda error, text: answer(error, text or _meaning(error)),
-        ).run()
+        self._run(message.name, message.timeout_ms, step, answer)
 
     def _opened(self, found: Decided, number: int, message: t.OpenTransaction, call: Call) -> Decided | None:
         """The record with the transaction open; None if ``call`` looks again."""
@@ -373,14 +366,13 @@ class Transactions:
             else:
                 self._decisions.carry_out(message.name, call.patience_s, call.written)
 
-        Call(
-            self._host,
-            self._decisions.records,
-            message.name,
-            message.timeout_ms,
-            step,
-            lambda error, text: answer(error, text or _meaning(error)),
-        ).run()
+        self._run(message.name, message.timeout_ms, step, answer)
+
+    def _run(self, name: str, timeout_ms: int, step: Callable[[Call], None], answer: Answer) -> None:
+        def explained(error: int, text: str) -> None:
+            answer(error, text or _meaning(error))
+
+        Call(self._host, self._decisions.records, name, timeout_ms, step, explained).run()
 
     def known(self, message: Request, call: Call) -> Decided | None:
         """The record, if this producer and this number may go on with it; None if ``call`` looks again.
