@@ -19,7 +19,8 @@ from corgi.base import levels
 from corgi.cli.status import survey
 from corgi.client.corgi import Corgi
 from corgi.client.messages import Message
-from corgi.server.local import LocalCluster, LocalNode, LocalOptions
+from corgi.server.local import LocalCluster, LocalOptions
+from corgi.server.local_node import LocalNode
 
 FIRST_RELEASE = "dd68ce7"  # 0.1.0
 HERE = Path(__file__).resolve().parent.parent

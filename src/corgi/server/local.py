@@ -11,32 +11,36 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import fcntl
 import json
 import os
-import re
-import select
-import selectors
 import shutil
 import signal
 import subprocess
 import sys
 import time
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from pathlib import Path
 from types import TracebackType
 from typing import Any, Self, TypeVar
 
-from corgi.base.errors import BY_CODE, CorgiError
+from corgi.base.errors import CorgiError
 from corgi.base.limits import FOUNDERS_MAX, GROUPS_DEFAULT, GROUPS_MAX, SUSPICION_S
 from corgi.client.corgi import Corgi, connect
 from corgi.runtime.durable import replace_file
-from corgi.runtime.folder import LOCK, lock_folder
+from corgi.runtime.folder import lock_folder
 from corgi.server.address import LOOPBACK, Address, is_loopback
 from corgi.server.config import UNSAFE_PHRASE
 from corgi.server.example import new_cluster_id
 from corgi.server.joining import join
+from corgi.server.local_node import (
+    STOP_TIMEOUT_S,
+    LocalNode,
+    close_pipes,
+    started_again,
+    wait_or_kill,
+    wait_until_ready,
+)
 from corgi.server.ports import Reservation, reserve_free, reserve_from
 from corgi.server.reach import was_removed
 
@@ -46,9 +50,7 @@ LEADERS_TIMEOUT_S = 15.0
 MOVES_TIMEOUT_S = 600.0
 POLL_S = 0.02
 MOVES_POLL_S = 0.2
-STOP_TIMEOUT_S = 3.0
 STOP_TIMEOUT_MS = 500  # of a node; when all stop at once there is nobody to hand over to
-_ERROR_LINE = re.compile(r"^error: (?P<message>.*) \[(?P<code>[a-z-]+)\]$", re.MULTILINE)
 
 T = TypeVar("T")
 
@@ -69,39 +71,6 @@ class LocalOptions:
     environment: dict[str, str] | None = None  # of the node processes; None: this one's
     program: tuple[str, ...] = ("corgi", "server")  # the module that is a node, and its first arguments
     replicas: int = 0  # of each Paxos group of a new cluster that has more nodes than that; 0: one on each node
-
-
-@dataclass(slots=True)
-class LocalNode:
-    """One node: where it lives and, while it runs, its process."""
-
-    node: int
-    port: int
-    folder: Path
-    config: Path
-    log: Path
-    host: str = LOOPBACK
-    kafka_port: int = 0
-    process: subprocess.Popen[str] | None = field(default=None, repr=False)
-    ended: bool = False  # by itself: somebody may have started it again
-
-    @property
-    def native(self) -> str:
-        return f"{self.host}:{self.port}"
-
-    @property
-    def kafka(self) -> str:
-        """Where Kafka's clients are served; empty: nowhere."""
-        return f"{self.host}:{self.kafka_port}" if self.kafka_port else ""
-
-    @property
-    def pid(self) -> int:
-        """0 while it does not run."""
-        return self.process.pid if self.process is not None and self.process.poll() is None else 0
-
-    @property
-    def bootstrapped(self) -> bool:
-        return (self.folder / "node.json").exists()
 
 
 class LocalCluster:
@@ -233,7 +202,7 @@ class LocalCluster:
         if node.process is not None:
             node.process.kill()
             node.process.wait()
-            _close_pipes(node.process)
+            close_pipes(node.process)
         self.nodes.remove(node)
         self._write_files()
         node.config.unlink()
@@ -292,7 +261,7 @@ class LocalCluster:
         for node in nodes:
             self._spawn(node)
         for node in nodes:
-            _wait_until_ready(node, deadline)
+            wait_until_ready(node, deadline)
 
     def node(self, number: int) -> LocalNode:
         """By id."""
@@ -307,7 +276,7 @@ class LocalCluster:
         at = time.monotonic()
         process.send_signal(signal.SIGKILL)
         process.wait()
-        _close_pipes(process)
+        close_pipes(process)
         return at
 
     def ended(self) -> list[tuple[LocalNode, int]]:
@@ -316,7 +285,7 @@ class LocalCluster:
         for node in self.nodes:
             code = node.process.poll() if node.process is not None else None
             if code is not None and node.process is not None:
-                _close_pipes(node.process)
+                close_pipes(node.process)
                 node.process = None
                 node.ended = True
                 out.append((node, code))
@@ -324,13 +293,13 @@ class LocalCluster:
 
     def runs(self) -> bool:
         """Is any node left, one that was started again by hand included?"""
-        return any(node.pid or _started_again(node) for node in self.nodes)
+        return any(node.pid or started_again(node) for node in self.nodes)
 
     def stop(self, *, grace_s: float = STOP_TIMEOUT_S) -> None:
         """SIGTERM to all, SIGKILL to those that are left after ``grace_s``; safe to call twice. Nodes that somebody
         started again by hand, as `corgi dev` tells how to, end too: they could do nothing alone but hold the ports."""
         running = [node.process for node in self.nodes if node.process is not None]
-        others = [pid for node in self.nodes if (pid := _started_again(node))]
+        others = [pid for node in self.nodes if (pid := started_again(node))]
         for pid in others:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGTERM)
@@ -343,9 +312,9 @@ class LocalCluster:
             except subprocess.TimeoutExpired:
                 process.kill()
                 process.wait()
-            _close_pipes(process)
+            close_pipes(process)
         for pid in others:
-            _wait_or_kill(pid)
+            wait_or_kill(pid)
         for node in self.nodes:
             node.process = None
         for ports in self._reserved:
@@ -489,21 +458,6 @@ async def _wait_until_settled(mq: Corgi, timeout_s: float) -> None:
         await asyncio.sleep(MOVES_POLL_S)
 
 
-def _wait_until_ready(node: LocalNode, deadline: float) -> None:
-    """A node prints one JSON line on stdout when it listens."""
-    process = node.process
-    assert process is not None
-    assert process.stdout is not None
-    with selectors.DefaultSelector() as selector:
-        selector.register(process.stdout, selectors.EVENT_READ)
-        while not selector.select(max(0.0, deadline - time.monotonic())):
-            if time.monotonic() >= deadline:
-                raise CorgiError("timeout", f"node {node.node} did not listen in time", hint=f"see {node.log}")
-    if not process.stdout.readline():
-        process.wait()
-        raise _error_of(node)
-
-
 async def _wait_until_led(native: str) -> None:
     """Until the leader of every group says so itself."""
     try:
@@ -517,45 +471,3 @@ async def _wait_until_led(native: str) -> None:
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
         raise CorgiError("timeout", "the nodes run and did not agree on leaders in time") from None
-
-
-def _error_of(node: LocalNode) -> CorgiError:
-    """What a node that ended at once has told its log."""
-    text = node.log.read_text(encoding="utf-8", errors="replace")
-    told = list(_ERROR_LINE.finditer(text))
-    code = told[-1]["code"] if told else "closed"
-    message = told[-1]["message"] if told else "its process ended without a word"
-    known = BY_CODE[code].code if code in BY_CODE else "closed"
-    return CorgiError(known, f"node {node.node}: {message}", hint=f"see {node.log}")
-
-
-def _started_again(node: LocalNode) -> int:
-    """The process that holds the folder of a node that ended by itself; 0: none."""
-    if not node.ended:
-        return 0
-    try:
-        with (node.folder / LOCK).open("rb") as lock:
-            try:
-                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
-            except BlockingIOError:
-                return int(lock.read(32))
-    except (OSError, ValueError):  # the folder is gone, or somebody just takes it
-        pass
-    return 0
-
-
-def _wait_or_kill(pid: int) -> None:
-    """Until a process that is not our child has ended, which SIGTERM told it to."""
-    with contextlib.suppress(OSError):  # it has
-        handle = os.pidfd_open(pid)
-        try:
-            if not select.select([handle], [], [], STOP_TIMEOUT_S)[0]:
-                signal.pidfd_send_signal(handle, signal.SIGKILL)
-        finally:
-            os.close(handle)
-
-
-def _close_pipes(process: subprocess.Popen[str]) -> None:
-    for pipe in (process.stdin, process.stdout):
-        if pipe is not None:
-            pipe.close()

@@ -1,0 +1,112 @@
+"""One node of a local cluster: where it lives, and how its process is seen to begin and to end."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import re
+import select
+import selectors
+import signal
+import subprocess
+import time
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from corgi.base.errors import BY_CODE, CorgiError
+from corgi.runtime.folder import LOCK
+from corgi.server.address import LOOPBACK
+
+STOP_TIMEOUT_S = 3.0
+_ERROR_LINE = re.compile(r"^error: (?P<message>.*) \[(?P<code>[a-z-]+)\]$", re.MULTILINE)
+
+
+@dataclass(slots=True)
+class LocalNode:
+    """One node: where it lives and, while it runs, its process."""
+
+    node: int
+    port: int
+    folder: Path
+    config: Path
+    log: Path
+    host: str = LOOPBACK
+    kafka_port: int = 0
+    process: subprocess.Popen[str] | None = field(default=None, repr=False)
+    ended: bool = False  # by itself: somebody may have started it again
+
+    @property
+    def native(self) -> str:
+        return f"{self.host}:{self.port}"
+
+    @property
+    def kafka(self) -> str:
+        """Where Kafka's clients are served; empty: nowhere."""
+        return f"{self.host}:{self.kafka_port}" if self.kafka_port else ""
+
+    @property
+    def pid(self) -> int:
+        """0 while it does not run."""
+        return self.process.pid if self.process is not None and self.process.poll() is None else 0
+
+    @property
+    def bootstrapped(self) -> bool:
+        return (self.folder / "node.json").exists()
+
+
+def wait_until_ready(node: LocalNode, deadline: float) -> None:
+    """A node prints one JSON line on stdout when it listens."""
+    process = node.process
+    assert process is not None
+    assert process.stdout is not None
+    with selectors.DefaultSelector() as selector:
+        selector.register(process.stdout, selectors.EVENT_READ)
+        while not selector.select(max(0.0, deadline - time.monotonic())):
+            if time.monotonic() >= deadline:
+                raise CorgiError("timeout", f"node {node.node} did not listen in time", hint=f"see {node.log}")
+    if not process.stdout.readline():
+        process.wait()
+        raise _error_of(node)
+
+
+def started_again(node: LocalNode) -> int:
+    """The process that holds the folder of a node that ended by itself; 0: none."""
+    if not node.ended:
+        return 0
+    try:
+        with (node.folder / LOCK).open("rb") as lock:
+            try:
+                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+            except BlockingIOError:
+                return int(lock.read(32))
+    except (OSError, ValueError):  # the folder is gone, or somebody just takes it
+        pass
+    return 0
+
+
+def wait_or_kill(pid: int) -> None:
+    """Until a process that is not our child has ended, which SIGTERM told it to."""
+    with contextlib.suppress(OSError):  # it has
+        handle = os.pidfd_open(pid)
+        try:
+            if not select.select([handle], [], [], STOP_TIMEOUT_S)[0]:
+                signal.pidfd_send_signal(handle, signal.SIGKILL)
+        finally:
+            os.close(handle)
+
+
+def close_pipes(process: subprocess.Popen[str]) -> None:
+    for pipe in (process.stdin, process.stdout):
+        if pipe is not None:
+            pipe.close()
+
+
+def _error_of(node: LocalNode) -> CorgiError:
+    """What a node that ended at once has told its log."""
+    text = node.log.read_text(encoding="utf-8", errors="replace")
+    told = list(_ERROR_LINE.finditer(text))
+    code = told[-1]["code"] if told else "closed"
+    message = told[-1]["message"] if told else "its process ended without a word"
+    known = BY_CODE[code].code if code in BY_CODE else "closed"
+    return CorgiError(known, f"node {node.node}: {message}", hint=f"see {node.log}")
