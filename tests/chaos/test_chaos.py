@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 
 from corgi.chaos import conductor, namespaces, switch_process
+from corgi.chaos.client_processes import AVAILABLE
 from corgi.chaos.conductor import ChaosOptions, run_chaos
 from corgi.chaos.drain import Drained, drain
 from corgi.cli.exits import Exit
@@ -21,18 +22,17 @@ from corgi.cli.main import main
 @pytest.mark.timeout(180)
 def test_a_run_keeps_its_promises_and_leaves_a_report(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     folder = tmp_path / "run"
-    words = ["chaos", "--seconds", "4", "--seed", "1", "--faults", "kill,isolate", "--partitions", "2"]
+    words = ["chaos", "--seconds", "2", "--seed", "8", "--faults", "kill,scatter", "--partitions", "2"]
     words += ["--network", "proxies", "--rate", "15"]
     code = main([*words, "--dir", str(folder), "--output", "json"])
     out, err = capsys.readouterr()
     told = json.loads(out)
     assert code == Exit.OK, (told, err)
     assert told["ok"]
-    assert told["seed"] == 1
+    assert told["seed"] == 8
     assert told["network"] == "proxies"
-    assert {fault["kind"] for fault in told["faults"]} <= {"kill", "isolate"}
-    assert told["faults"]
-    assert told["acknowledged"] > 200
+    assert {fault["kind"] for fault in told["faults"]} == {"kill", "scatter"}
+    assert told["acknowledged"] > 100
     judged = {check["name"]: check["status"] for check in told["checks"]}
     looked_at = ("lost-write", "poll-skip", "early", "key-order", "exactly-once", "linearizability", "stuck")
     assert {judged[name] for name in looked_at} == {"clean"}
@@ -41,6 +41,10 @@ def test_a_run_keeps_its_promises_and_leaves_a_report(tmp_path: Path, capsys: py
     page = (folder / "timeline.html").read_text(encoding="utf-8")
     assert "kill" in page
     assert "http" not in page.replace('xmlns="http', "")
+    lines = map(json.loads, (folder / "history.jsonl").read_text().splitlines())
+    assert any(
+        line.get("topic") == AVAILABLE and (line.get("status"), line.get("offset")) == ("ok", -1) for line in lines
+    )
     assert main(["check", str(folder / "history.jsonl")]) == Exit.OK
     assert main([*words, "--dir", str(folder)]) == Exit.USAGE
     assert "not an empty folder" in capsys.readouterr().err

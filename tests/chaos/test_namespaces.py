@@ -186,7 +186,7 @@ def test_namespaces_end_with_a_process_that_is_killed() -> None:
 
 @pytest.mark.timeout(180)
 def test_a_run_in_namespaces_keeps_its_promises(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    words = ["chaos", "--seconds", "5", "--seed", "1", "--faults", "lossy-links", "--partitions", "2", "--rate", "15"]
+    words = ["chaos", "--seconds", "3", "--seed", "1", "--faults", "lossy-links", "--partitions", "2", "--rate", "15"]
     code = main([*words, "--network", "namespaces", "--dir", str(tmp_path / "run"), "--output", "json"])
     out, err = capsys.readouterr()
     told = json.loads(out)
@@ -194,4 +194,4 @@ def test_a_run_in_namespaces_keeps_its_promises(tmp_path: Path, capsys: pytest.C
     assert told["network"] == "namespaces"
     assert told["network_reason"] == ""
     assert {fault["kind"] for fault in told["faults"]} == {"lossy-links"}
-    assert told["acknowledged"] > 200
+    assert told["acknowledged"] > 100

@@ -18,6 +18,7 @@ from corgi.client.corgi import Corgi
 from corgi.history.lines import CheckpointLine
 
 TOPIC = "chaos"
+AVAILABLE = "chaos-available"  # a topic with one partition
 WORKERS = 2  # of each kind
 QUEUES = "queues"
 ROLES = {group: (group,) for group in SEMANTICS} | {QUEUES: (*queue_clients.GROUPS, "queue-reader")}
@@ -50,10 +51,14 @@ class ClientProcesses:
         self.checkpoints: list[CheckpointLine] = []  # of the groups, once ``finish`` is over
 
     async def start(self) -> None:
-        """Raises CorgiError "closed" for a process that ends at once."""
+        """Raises CorgiError "closed" for a process that ends at once. Load comes last: it slows every start."""
+        for kind in ROLES:
+            for number in range(1, WORKERS + 1):
+                await self._start_worker(kind, f"{kind}-{number}")
         for number in range(1, self._load.producers + 1):
             name = f"producer-{number}"
-            await self._spawn(name, ["producer", self._job(name)])
+            spooling = self._job(f"spooling-{number}", AVAILABLE)
+            await self._spawn(name, ["producer", self._job(name), "spooling-producer", spooling])
         name = f"producer-{QUEUES}"
         await self._spawn(name, ["queue-producer", self._job(name, queue_clients.TOPIC)])
         roles = (("consumer", "consumer-1"), ("random-reader", "random-reader-1"), ("random-reader", "random-reader-2"))
@@ -61,9 +66,6 @@ class ClientProcesses:
         readers += ["consumer", self._job("consumer-2", queue_clients.TOPIC)]
         admins = ["administrator", self._job("admin-1", "chaos-a"), "administrator", self._job("admin-2", "chaos-b")]
         await self._spawn("readers", [*readers, *admins])
-        for kind in ROLES:
-            for number in range(1, WORKERS + 1):
-                await self._start_worker(kind, f"{kind}-{number}")
 
     async def kill_worker(self, chance: random.Random) -> str:
         """kill -9 of a group's member, and of one that works on queues; others follow."""
@@ -96,9 +98,8 @@ class ClientProcesses:
         load = self._load
         seed = random.Random(f"{name} of {load.seed}").randrange(2**32)
         rate = load.rate / load.producers
-        return json.dumps(
-            asdict(Job(name, self._servers(), topic, load.partitions, rate, load.size, seed, load.patience_s))
-        )
+        partitions = 1 if topic == AVAILABLE else load.partitions
+        return json.dumps(asdict(Job(name, self._servers(), topic, partitions, rate, load.size, seed, load.patience_s)))
 
     async def _start_worker(self, kind: str, name: str) -> None:
         if kind == QUEUES:

@@ -38,6 +38,8 @@ MAYBE_STORED = "may be stored"  # how an error tells that some attempt has left 
 class Producer:
     """Publishes to every partition in turn by a timetable that does not wait: a late one does not move the others."""
 
+    ORDERED = True
+
     def __init__(self, job: Job, recorder: Recorder, stop: asyncio.Event) -> None:
         self._job = job
         self._recorder = recorder
@@ -68,7 +70,7 @@ class Producer:
         key = f"k{sequence % KEYS}"
         invoked = time.monotonic()
         send = SendLine(
-            job.name, job.topic, partition, (name,), invoked, OPEN, -1.0, sequence, True, -1, due, key
+            job.name, job.topic, partition, (name,), invoked, OPEN, -1.0, sequence, self.ORDERED, -1, due, key
         )  # fmt: skip
         self._recorder.began(send)
         value = f"{name} {self._fill}"[: max(job.size, len(name))].encode()
@@ -89,6 +91,12 @@ class Producer:
             self._recorder.ended(_ended(send, UNKNOWN if maybe else FAILED))
         else:
             self._recorder.ended(_ended(send, OK, receipt.offset))
+
+
+class SpoolingProducer(Producer):
+    """Publishes to a topic that chooses availability: what it gives to several nodes may overtake each other."""
+
+    ORDERED = False
 
 
 class Consumer:
@@ -271,6 +279,7 @@ class Client(Protocol):
 
 ROLES: dict[str, type[Client]] = {
     "producer": Producer,
+    "spooling-producer": SpoolingProducer,
     "consumer": Consumer,
     "random-reader": RandomReader,
     "administrator": Administrator,

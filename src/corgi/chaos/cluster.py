@@ -17,7 +17,8 @@ from corgi.chaos.namespaces import Namespaces
 from corgi.chaos.network import CLIENTS, Network
 from corgi.chaos.node_process import IN_NAMESPACE, SUFFIX
 from corgi.chaos.proxies import Proxies
-from corgi.server.local import LocalCluster, LocalNode, LocalOptions
+from corgi.server.local import LocalCluster, LocalOptions
+from corgi.server.local_node import LocalNode
 
 TERMINATE_S = 15.0
 
@@ -103,7 +104,24 @@ class ChaosCluster(LocalCluster):
 
     def wipe(self, number: int) -> None:
         """The disk of a node that does not run is lost; its next start is as one that rejoins."""
+        self.rescue_spool(number)
         shutil.rmtree(self.node(number).folder)
+
+    def rescue_spool(self, number: int) -> None:
+        """Put the spool of a node that does not run aside, as an operator would: it has no other copy."""
+        for file in self.node(number).folder.glob("spool/*.spool"):
+            file.rename(self.options.folder / file.name)
+
+    def return_spools(self) -> None:
+        """Start the first node anew with all that was put aside, if there is any."""
+        node, files = self.nodes[0], list(self.options.folder.glob("*.spool"))
+        if not files:
+            return
+        self.terminate(node.node)
+        (node.folder / "spool").mkdir(exist_ok=True)
+        for file in files:
+            file.rename(node.folder / "spool" / file.name)
+        self.start_nodes([node])
 
     def set_faults(self, number: int, *, slow_s: float = 0.0, full: bool = False, clock_ms: int = 0) -> None:
         """From now on each write of the node's disk takes so much longer, it has no room for another segment, and the

@@ -19,7 +19,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.limits import FOUNDERS_MAX
 from corgi.base.replica_sets import REPLICAS_MAX
 from corgi.chaos import queue_clients
-from corgi.chaos.client_processes import TOPIC, ClientProcesses, Load
+from corgi.chaos.client_processes import AVAILABLE, TOPIC, ClientProcesses, Load
 from corgi.chaos.cluster import ChaosCluster
 from corgi.chaos.drain import drain
 from corgi.chaos.faults import GAP_MAX_S, KINDS, Kind, Victim
@@ -36,7 +36,8 @@ from corgi.history.lines import DrainLine, FaultLine, HealedLine, LeaderLine, Un
 from corgi.history.loading import read_history, without_collector
 from corgi.history.model import History, Limits
 from corgi.history.verdicts import Verdict, verify
-from corgi.server.local import LocalNode, LocalOptions
+from corgi.server.local import LocalOptions
+from corgi.server.local_node import LocalNode
 
 WARM_S = 1.0
 AFTER_S = 2.0  # the load goes on for so long after the last fault
@@ -196,6 +197,7 @@ class _Conductor:
             queues = queue_clients.TOPIC
             await mq.topics.create(queues, partitions=options.partitions, queues=True)
             await mq.topics.create(queue_clients.MADE, partitions=options.partitions, colocate_with=queues)
+            await mq.topics.create(AVAILABLE, partitions=1, availability="available")
             await self._clients.start()
             await self._sleep(WARM_S)
             await self._torment(mq, time.monotonic() + options.seconds)
@@ -203,6 +205,7 @@ class _Conductor:
             await self._sleep(AFTER_S)
             self._tell("clients finish")
             self._unfinished += await self._clients.finish(mq)
+            await self._drain_spools(mq)
             if all("clock" not in fault.kind for fault in self._faults):  # else nobody knows when what was done
                 chance = random.Random(f"traces of {options.seed}")
                 groups = queue_clients.GROUPS
@@ -275,6 +278,12 @@ class _Conductor:
         self._healed = time.monotonic()
         await self._wait_healthy(mq)
 
+    async def _drain_spools(self, mq: Corgi) -> None:
+        """Also those of disks that were lost."""
+        if not self._unfinished:
+            await asyncio.to_thread(self._cluster.return_spools)
+            await self._wait_healthy(mq)
+
     async def _note_rejoins(self, mq: Corgi, anew: dict[int, str]) -> None:
         """Wait until all is well, and note how long that took the nodes that were started ``anew``, by which fault."""
         ended = time.monotonic()
@@ -319,7 +328,7 @@ class _Conductor:
 
     async def _drain(self, mq: Corgi, recorder: Recorder) -> None:
         self._tell("draining every node")
-        for topic in (TOPIC, OUT, FAR, queue_clients.TOPIC, queue_clients.MADE):
+        for topic in (TOPIC, AVAILABLE, OUT, FAR, queue_clients.TOPIC, queue_clients.MADE):
             await self._drain_topic(mq, recorder, topic)
 
     async def _drain_topic(self, mq: Corgi, recorder: Recorder, topic: str) -> None:

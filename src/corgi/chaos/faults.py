@@ -25,6 +25,7 @@ from corgi.log.record import LogIdentity
 
 Part: TypeAlias = Literal["process", "links", "disk", "replicas"]
 RESETS = 5
+SPOOLING_S = 1.5
 DRAIN_S = 30.0  # for which a drain is waited for, before it is taken back
 SHARES = (0.0, 0.01, 0.05, 0.2)  # of packets that are lost, repeated, or overtaken
 GAP_MAX_S = 2.0  # of one fault that leaves a majority; far above what a takeover needs, below a wait until it is over
@@ -121,6 +122,14 @@ async def restart(victim: Victim) -> str:
 
 async def isolate(victim: Victim) -> str:
     victim.cluster.network.isolate(victim.node)
+    return await _over(victim)
+
+
+async def scatter(victim: Victim) -> str:
+    """Clients reach all nodes, for long enough to turn to their spools."""
+    for node in victim.cluster.nodes:
+        victim.cluster.network.isolate(node.node)
+    await asyncio.sleep(SPOOLING_S)
     return await _over(victim)
 
 
@@ -248,6 +257,7 @@ async def old_disk(victim: Victim) -> str:
     await victim.healthy()
     await victim.wait()
     await victim.kill()
+    victim.cluster.rescue_spool(victim.node)
     await asyncio.to_thread(disks.put_back, folder, copy)
     return told + await victim.start() + f"a copy {victim.hold_s:.1f} s old"
 
@@ -312,6 +322,7 @@ KINDS: dict[str, Kind] = {
         Kind("kill-worker", "process", kill_worker, "kill -9 of a consumer group's member and of a worker of queues"),
         Kind("kill-all", "process", kill_all, "kill -9 of every node at once", leaves_majority=False),
         Kind("isolate", "links", isolate, "a node neither hears the others nor is heard"),
+        Kind("scatter", "links", scatter, "no node hears another", leaves_majority=False),
         Kind("one-way", "links", one_way, "a node is not heard, or does not hear"),
         Kind("chain", "links", chain, "each node reaches its neighbours in a line only"),
         Kind("bridge", "links", bridge, "two halves, joined by one node only"),

@@ -36,9 +36,10 @@ class Healed:
 
 def complaints(replies: Sequence[StatusReply], nodes: int) -> list[str]:
     """What is not well, apart from values that are missing: empty when every node answers, votes, hears all others and
-    follows, and every group is led."""
+    follows, every group is led, and every spool is empty."""
     told = [f"{nodes - len(replies)} nodes do not answer"] if len(replies) < nodes else []
     told += [f"node {reply.node} does not vote" for reply in replies if not reply.voting]
+    told += [f"node {reply.node} has messages in its spool" for reply in replies if reply.counters.get("spool_bytes")]
     told += [
         f"node {reply.node} has no link to node {peer}"
         for reply in replies
