@@ -37,6 +37,7 @@ from corgi.base.ports import LogRecord, RecordKind
 from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
+from corgi.log import spool
 from corgi.log.recovery import Scan
 from corgi.log.slots import Run, SlotTable
 from corgi.log.snapshot import (
@@ -383,6 +384,19 @@ def recover(data: bytes) -> None:
     one.start()
 
 
+def spools() -> list[bytes]:
+    first = spool.encode_frame(CLUSTER, 0, [(TopicId(16), 0, batch()), (TopicId(17), 1, batch("lz4"))])
+    return [first, first + spool.encode_frame(CLUSTER, len(first), [(TopicId(16), 0, batch())])]
+
+
+def drain(data: bytes) -> None:
+    """Whatever is damaged, what is found are sound batches."""
+    entries, unreadable = spool.decode_file(CLUSTER, data)
+    for _, _, found in entries:
+        check_batch(memoryview(found))
+    assert 0 <= unreadable <= len(data)
+
+
 # ---- what an operator writes
 
 
@@ -445,6 +459,7 @@ TARGETS = {
         Target("signed-snapshot", snapshots, restore_signed, ("snapshot-damaged",)),
         Target("log", logs, scan, ("log-damaged", "wrong-cluster", "unsupported-version")),
         Target("log-records", log_records, recover, ("log-damaged", "record-damaged", "unsupported-version")),
+        Target("spool", spools, drain, ()),
         Target("configuration", lambda: [CONFIGURATION], configure, ("invalid-configuration", "unsafe-listener")),
         Target(
             "members",

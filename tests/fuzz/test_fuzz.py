@@ -6,6 +6,7 @@ coverage: ``python tests/fuzz/fuzz_with_atheris.py TARGET`` (CONTRIBUTING).
 
 import time
 import tracemalloc
+from functools import cache
 from pathlib import Path
 
 import pytest
@@ -20,6 +21,11 @@ CORPUS = Path(__file__).parent / "corpus"
 CPU_S_MAX = 3.0  # for one input, on a slow machine that counts every allocation
 FILES = sorted(path for path in CORPUS.glob("*/*") if path.is_file())
 FILE_BYTES_MAX = 64 * 1024
+
+
+@cache
+def samples(name: str) -> list[bytes]:
+    return TARGETS[name].samples()
 
 
 def bounded(target: Target, data: bytes) -> CorgiError | None:
@@ -46,14 +52,14 @@ def probed(target: Target, data: bytes) -> tuple[CorgiError | None, int]:
 @pytest.mark.parametrize("name", TARGETS)
 def test_sound_inputs_are_taken(name: str) -> None:
     target = TARGETS[name]
-    assert [bounded(target, sample) for sample in target.samples()] == [None] * len(target.samples())
+    assert [bounded(target, sample) for sample in samples(name)] == [None] * len(samples(name))
 
 
 @pytest.mark.parametrize("name", TARGETS)
 @given(data=st.data())
 def test_edited_inputs_are_taken_or_refused(name: str, data: st.DataObject) -> None:
     target = TARGETS[name]
-    sample = data.draw(st.sampled_from(target.samples()))
+    sample = data.draw(st.sampled_from(samples(name)))
     bounded(target, mutated(sample, data.draw(EDITS)))
 
 
