@@ -12,11 +12,13 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help test check lint demo bench campaign clients coverage format lock lowest clean
+.PHONY: help venv test check lint demo bench campaign clients coverage format lock lowest clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
 	@echo "Settings: PYTHON=python3.12 (for a new .venv), PYTEST_FLAGS='-n 3 --dist worksteal', HYPOTHESIS_PROFILE=quick|default|ci|deep"
+
+venv: $(READY) ## Create .venv, or bring it up to date
 
 # Beside the checks, which keep one core busy, one process compiles what each worker imports.
 test: $(READY) ## Run every check, and every test but the long simulations

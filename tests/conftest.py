@@ -4,6 +4,7 @@
 HYPOTHESIS_PROFILE chooses the effort: `quick` while writing, `default`, `ci`, and `deep` for a night.
 """
 
+import gc
 import importlib.util
 import os
 import signal
@@ -44,6 +45,11 @@ def pytest_itemcollected(item: pytest.Item) -> None:
 @pytest.hookimpl(trylast=True)  # behind the shuffling
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
     items.sort(key=lambda item: _PLACES.get(item.path.stem, len(LONG)))
+
+
+def pytest_collection_finish() -> None:
+    """All modules and tests stay until the end: the collector of garbage need not walk through them again and again."""
+    gc.freeze()
 
 
 # Our own plugin is registered here, not by its entry point (see addopts in pyproject.toml).

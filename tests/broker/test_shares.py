@@ -184,7 +184,7 @@ def test_a_message_that_nobody_answers_for_dies_after_its_tries(inbox: World) ->
         one = Member(inbox, f"member {attempt}")
         one.ask()
         assert one.has == {0: attempt, 2: attempt, 4: attempt}
-        inbox.run(31.0)
+        inbox.run(31.0, step=0.1)
     last = Member(inbox, "last")
     for _ in range(4):
         last.ask()
@@ -196,9 +196,9 @@ def test_a_message_that_nobody_answers_for_dies_after_its_tries(inbox: World) ->
 def test_a_lock_can_be_renewed(inbox: World) -> None:
     one, two = Member(inbox, "one"), Member(inbox, "two")
     one.ask()
-    inbox.run(20.0)
+    inbox.run(20.0, step=0.1)
     assert one.ask({0: RENEW}, fetch=False) == ""
-    inbox.run(11.0)
+    inbox.run(11.0, step=0.1)
     two.ask()
     assert two.has == {2: 2, 4: 2}
     assert one.ask({0: ACCEPT}, fetch=False) == ""
@@ -212,7 +212,7 @@ def test_the_next_leader_gives_nobody_what_is_locked(inbox: World) -> None:
     inbox.run(3.0)
     inbox.publish(b"a", b"d")
     assert (two.ask(wait_s=1.0), two.has) == ("", {7: 1})
-    inbox.run(31.0)
+    inbox.run(31.0, step=0.1)
     assert (two.ask(), two.has) == ("", {7: 2, 0: 2, 2: 2, 4: 2})
 
 

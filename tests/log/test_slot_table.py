@@ -80,7 +80,9 @@ def test_what_lives_where(seed: int) -> None:
             table.put(Slot(last), Position(model.cells[last][0]), 8)
             table.hold(Slot(last), model.cells[last][2])
         elif choice < 0.95:
-            slot = random.choice([s for s in range(max(1, last - 800), last + 1) if s in model.cells])
+            slot = random.randint(max(1, last - 800), last)
+            while slot not in model.cells:
+                slot = random.randint(max(1, last - 800), last)
             if model.cells[slot][2]:
                 model.cells[slot][2] -= 1
                 table.release(Slot(slot), 1)

@@ -19,6 +19,7 @@ from corgi.sim.run import Options, run_seed
 from corgi.sim.world import World
 
 TASK = Task(Options())
+SMALL = ("--nodes", "1", "--short", "--no-groups", "--no-transactions", "--no-classic", "--no-queues", "--no-sets")
 
 
 def outcome_of(task: Task, seed: int) -> SeedOutcome:
@@ -82,7 +83,7 @@ def test_a_file_of_other_options_or_other_code_is_refused(
 def test_seeds_are_spread_over_processes_and_come_out_the_same(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    words = ["sim", "--seed", "6", "--seeds", "2", "--nodes", "1", "--short", "-o", "json"]
+    words = ["sim", "--seed", "6", "--seeds", "2", *SMALL, "-o", "json"]
     assert main([*words, "--jobs", "2", "--journal", str(tmp_path / "j")]) == 0
     spread = json.loads(capsys.readouterr().out.splitlines()[-1])
     assert main(words) == 0
@@ -94,7 +95,7 @@ def test_seeds_are_spread_over_processes_and_come_out_the_same(
 
 @pytest.mark.timeout(300)
 def test_processes_that_run_seeds_end_with_their_parent() -> None:
-    words = [sys.executable, "-m", "corgi", "sim", "--seed", "1", "--seeds", "1000", "--jobs", "2", "--nodes", "1"]
+    words = [sys.executable, "-m", "corgi", "sim", "--seed", "1", "--seeds", "1000", "--jobs", "2", *SMALL]
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(sys.path)}
     with subprocess.Popen(words, env=environment, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as parent:
         assert parent.stdout is not None

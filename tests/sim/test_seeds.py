@@ -21,7 +21,7 @@ FAILED_ONCE = [
     line.split()[0]
     for line in (Path(__file__).parent / "seeds.txt").read_text().splitlines()
     if line and not line.startswith("#")
-][0 if CAMPAIGN else -5 :]  # the newest: a change of the code gives the others another meaning
+][0 if CAMPAIGN else -3 :]  # the newest: a change of the code gives the others another meaning
 
 
 def run(first: int, count: int, options: Options | None = None) -> Counter[str]:
