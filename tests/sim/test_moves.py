@@ -267,3 +267,40 @@ def test_no_write_waits_long_while_groups_move_and_their_leaders_are_killed() ->
             scene.run(0.3)
     assert len(asked) - len(waits) <= len(groups)
     assert max(waits) < 0.1
+
+
+def test_a_leader_that_has_just_won_is_followed_at_once_when_it_dies() -> None:
+    """The others leave a candidate time to win, the more the slower their disks have been. That ends when it has."""
+    scene = Moves(3)
+    leader = scene.node(1).groups[BUSY].replica.leader
+    for node in (1, 2, 3):
+        scene.node(node).detector.own_disk(0.3)
+    scene.call(leader, scene.node(leader).groups[BUSY].replica.prepare_anew)
+    scene.run(0.03)
+    scene.cluster.kill(leader)
+    scene.run(0.05)
+    assert scene.node(leader % 3 + 1).groups[BUSY].replica.leading
+
+
+def test_a_leader_that_is_taken_out_hands_over_to_one_that_may_lead() -> None:
+    scene = Moves(4)
+    scene.move(BUSY, 1, 2, 3, 4)
+    leader = scene.node(1).groups[BUSY].replica.leader
+    first, *others = [node for node in (1, 2, 3, 4) if node != leader]
+    scene.node(first).stopping = True
+    scene.node(first).leadership.check = lambda _: None
+    scene.run(0.1)
+    scene.call(leader, partial(scene.node(leader).replica_sets.change, BUSY, (first, *others)))
+    scene.run(0.05)
+    assert any(scene.node(node).groups[BUSY].replica.leading for node in others)
+
+
+def test_a_write_at_a_node_without_the_group_has_a_replica_take_over() -> None:
+    """The first in line does not, and the second would wait a quarter of a second as long as nobody writes."""
+    scene, told = Moves(4), []
+    leader = scene.node(1).groups[BUSY].replica.leader
+    scene.node(leader % 3 + 1).may_lead = lambda _: False
+    scene.cluster.kill(leader)
+    scene.call(4, partial(scene.node(4).submit, BUSY, CommandKind.BARRIER, b"", told.append, timeout_s=1.0))
+    scene.run(0.1)
+    assert [outcome.error for outcome in told] == [errors.OK]

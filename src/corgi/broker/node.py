@@ -629,6 +629,9 @@ class Node:
     def may_lead(self, group: GroupId) -> bool:
         return self.leadership.fit_for(group) and not self.replay.behind(group)
 
+    def heirs(self, group: GroupId) -> list[NodeId]:
+        return self.leadership.heirs_of(self.groups[group])
+
     def loss_accepted(self, group: GroupId, first: Slot) -> None:
         self.identity.unsynced_votes.used(group, first)
 

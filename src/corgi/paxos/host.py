@@ -100,6 +100,10 @@ class Host(Protocol):
         """Clock, disk and state allow this node to lead the group; it has applied all that it knows chosen."""
         ...
 
+    def heirs(self, group: GroupId) -> list[NodeId]:
+        """The other members that are in touch and say that they may lead the group, the best one first."""
+        ...
+
     def wake_at(self, when: float) -> None:
         """Call ``Replica.tick`` at that time at the latest."""
         ...

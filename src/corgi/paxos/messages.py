@@ -197,6 +197,13 @@ class Learned(PeerMessage, frozen=True, array_like=True, gc=False):
     prefix: Slot
 
 
+class WantLeader(PeerMessage, frozen=True, array_like=True, gc=False):
+    """A node that does not hold the group has a command for it, and knows no leader."""
+
+    TYPE: ClassVar[int] = 100
+    group: GroupId
+
+
 class Handover(PeerMessage, frozen=True, array_like=True, gc=False):
     """The leader of ``ballot`` asks the receiver to take the group over; it has stopped proposing."""
 
@@ -445,7 +452,7 @@ PEER_TYPES: dict[int, type[PeerMessage]] = {
         Gossip, HeartbeatReply, Knock,
         Prepare, Promise, Refuse, LeaderLives, Accept, Accepted, Commit, Forward, ForwardRefused, Learn, Learned,
         Handover, Recall, Remembered, Rejoin, Rejoined, ReadSlot, SlotRead, SnapshotOffer, AskSnapshot, SnapshotPart,
-        ReadSlots, SlotsRead, FeatureLevel, Question, Answer, Outcomes, Announce, AskMeta, MetaUpdate,
+        ReadSlots, SlotsRead, FeatureLevel, Question, Answer, Outcomes, Announce, AskMeta, MetaUpdate, WantLeader,
         Heartbeat, PeerHello,
     )
 }  # fmt: skip

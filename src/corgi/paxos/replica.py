@@ -150,8 +150,7 @@ class Replica:
         elif self._may_lead():
             self.proposer.prepare(forced=leads_on, renews=leads_on)
         elif leads_on:
-            heir = next((node for node in members.order(self.group) if self.host.linked(node)), None)
-            if heir is not None:
+            for heir in self.host.heirs(self.group)[:1]:
                 self.host.send(heir, Handover(self.group, self.acceptor.promised))
 
     def _look_at_leader(self) -> None:
@@ -442,6 +441,8 @@ class Replica:
             proposer.step_down("another leads")
         if proposer.candidate is not None and ballot > proposer.candidate.ballot:
             proposer.candidate = None
+        if ballot > view.ballot:
+            self.takeover.settled()
         if ballot >= view.ballot:
             view.set(ballot_node(ballot), ballot)
             view.heard_at = self.host.now()

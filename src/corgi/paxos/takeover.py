@@ -64,9 +64,13 @@ class Takeover:
         self.at = None
         self.forced = False
 
+    def settled(self) -> None:
+        """A ballot has been won: nobody is left time for that any more."""
+        self._not_before = 0.0
+
     def won(self) -> None:
         self._backoff = BACKOFF_FIRST_S
-        self._not_before = 0.0
+        self.settled()
 
     def back_off(self) -> None:
         """Duelling proposers part by growing random delays (rule 8, takeover on write)."""

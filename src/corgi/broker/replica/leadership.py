@@ -21,6 +21,7 @@ META_GROUP = GroupId(0)
 SKEW_PATIENCE_S = 1.0
 STOP_PATIENCE_S = 3.0
 LACK_PATIENCE_S = 1.0  # for a full disk that does not take what is decided about topics
+CATCH_UP_S = 2.0
 HOME_AFTER_S = 5.0
 HOME_PAUSE_S = 0.1
 HOME_RETRY_S = 30.0
@@ -67,6 +68,13 @@ class Leadership:
     def fit_for(self, group: GroupId) -> bool:
         """As ``fit`` or ``memory_fit``; whether this one group is in doubt its replica knows."""
         return not self.barred and self._node.detector.clock_trusted(memory=self._is_memory(group))
+
+    def heirs_of(self, group: Group) -> list[NodeId]:
+        """As ``Host.heirs``. Who has just come back has yet to catch up, and comes last."""
+        peers, since = self._node.detector.peers, self._node.clock.now() - CATCH_UP_S
+        able = self._heirs(memory=self._is_memory(group.id), to_full=True)
+        heirs = [node for node in group.replica.replicas if node in able]
+        return sorted(heirs, key=lambda node: peers[node].connected_at > since)
 
     def _is_memory(self, group: GroupId) -> bool:
         return self._node.options.is_memory(group)

@@ -18,7 +18,7 @@ from corgi.broker.replica.group import Group
 from corgi.broker.replica.proposals import Pending
 from corgi.broker.replica.room import is_message
 from corgi.paxos.leader import Tenure
-from corgi.paxos.messages import Forward
+from corgi.paxos.messages import Forward, WantLeader
 from corgi.state.outcomes import Outcome
 
 if TYPE_CHECKING:
@@ -59,9 +59,17 @@ class Outgoing:
         replica.proposer.send_commit()
 
     def retry_forwards(self, now: float) -> None:
+        """With the heartbeats. Replicas of a group that lies elsewhere hear that a write waits for a leader."""
         for group in self._node.groups:
             if len(group.proposals) and group.replica.proposer.tenure is None:
-                group.proposals.retry_forwards(group.replica.ballot, now, linked=group.replica.route() != 0)
+                linked = group.replica.route() != 0
+                group.proposals.retry_forwards(group.replica.ballot, now, linked=linked)
+                if not linked and not group.held:
+                    self._want_leader(group)
+
+    def _want_leader(self, group: Group) -> None:
+        for peer in filter(self._node.linked, group.newest_set.nodes):
+            self._node.network.send(peer, WantLeader(group.id))
 
     def renew_origin(self, seen: Origin) -> None:
         """The log knows commands of an earlier life of this node with as high a boot: the disk was replaced, and the

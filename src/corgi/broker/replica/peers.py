@@ -43,6 +43,7 @@ from corgi.paxos.messages import (
     SlotsRead,
     SnapshotOffer,
     SnapshotPart,
+    WantLeader,
 )
 
 if TYPE_CHECKING:
@@ -72,6 +73,7 @@ class PeerDispatch:
             ForwardRefused: self._forward_refused,
             Learn: self._learn,
             Learned: lambda sender, m, payload: self._group(m.group).replica.on_learned(sender, m, payload),
+            WantLeader: lambda _, m, __: self._group(m.group).replica.want_leader(),
             Handover: lambda sender, m, _: self._group(m.group).replica.on_handover(sender, m),
             Recall: lambda sender, m, _: node.witness.on_recall(sender, m),
             Remembered: lambda sender, m, _: node.identity.on_remembered(sender, m),
