@@ -1,7 +1,7 @@
 """What more nodes cost and bring, and what clients notice while replicas move: each row on clusters of its own.
 
 Nodes are processes of this machine with three replicas of each Paxos group; their CPU time and memory are read from
-/proc. Loads are paced, so that clusters of different sizes do the same work.
+/proc. Clusters of different sizes are given the same messages.
 """
 
 from __future__ import annotations
@@ -55,10 +55,12 @@ class GrowthOptions:
     seconds: float = 15.0
     megabytes: int | None = None
     move_bytes_per_s: int = 32 * MIB
+    publishes: int = 400  # of single messages, a second, while replicas move
 
     def check(self) -> None:
         """Raises CorgiError "invalid-argument"."""
         check_count("rate", self.rate, BURSTS_PER_S, 1_000_000)
+        check_count("publishes", self.publishes, PARTITIONS, 10_000)
         check_count("size", self.size, SIZE_MIN, 65_536)
         check_count("seconds", self.seconds, 0.5, 3_600)
         check_count("megabytes", 1 if self.megabytes is None else self.megabytes, 1, 1_000_000)
@@ -77,6 +79,18 @@ async def cpu(options: GrowthOptions) -> Figures:
             rates[f"{nodes} nodes"] = round(count / (time.monotonic() - began))
             cores[f"{nodes} nodes"] = round(spent[nodes] * rates[f"{nodes} nodes"] / 1e6, 2)
     return {"cpu_s_per_million": _compared(spent), "records_per_s": rates, "cores": cores}
+
+
+async def flood(options: GrowthOptions) -> Figures:
+    """The same where one client publishes messages of 1 KiB as fast as they are taken."""
+    spent, rates = {}, {}
+    for nodes in (3, 5, 7):
+        async with _cluster(options, nodes) as (local, mq):
+            before, began = _cpu_s(local), time.monotonic()
+            count = await _fill(mq, options.megabytes or MOVED_MEGABYTES)
+            spent[nodes] = (_cpu_s(local) - before) / count * 1e6
+            rates[f"{nodes} nodes"] = round(count / (time.monotonic() - began))
+    return {"cpu_s_per_million": _compared(spent), "records_per_s": rates}
 
 
 async def idle(options: GrowthOptions) -> Figures:
@@ -176,7 +190,7 @@ async def repair(options: GrowthOptions) -> Figures:
 
 
 ROWS: dict[str, Callable[[GrowthOptions], Coroutine[Any, Any, Figures]]] = {
-    row.__name__: row for row in (cpu, idle, room, resize, repair)
+    row.__name__: row for row in (cpu, flood, idle, room, resize, repair)
 }
 
 
@@ -234,7 +248,13 @@ async def _publish(mq: Corgi, topic: str, values: list[bytes]) -> None:
 async def _load(mq: Corgi, options: GrowthOptions) -> AsyncIterator[Publishes]:
     """Single messages on schedule to every partition, each of which is timed and looked for afterwards."""
     published, over = Publishes(), asyncio.Event()
-    pace = FailoverOptions(partitions=PARTITIONS, size=options.size, before_s=options.seconds, after_s=3 * PATIENCE_S)
+    pace = FailoverOptions(
+        rate=options.publishes // PARTITIONS,
+        partitions=PARTITIONS,
+        size=options.size,
+        before_s=options.seconds,
+        after_s=3 * PATIENCE_S,
+    )
     await asyncio.sleep(REST_S)
     load = asyncio.create_task(publish_load(mq, LOAD, pace, published, over.is_set))
     try:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import tempfile
+from dataclasses import asdict
 from pathlib import Path
 
 from corgi.base.errors import CorgiError
@@ -16,12 +17,13 @@ from corgi.cli.words import say
 
 def growth(
     *,
-    rows: str = "cpu,idle,room,resize,repair",
+    rows: str = "cpu,flood,idle,room,resize,repair",
     rate: int = 20_000,
     size: Size = 100,
     seconds: float = 15.0,
     megabytes: int | None = None,
     move_bytes_per_s: int = 32 * MIB,
+    publishes: int = 400,
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
@@ -36,8 +38,9 @@ def growth(
     Parameters
     ----------
     rows
-        cpu: of 3, 5 and 7 nodes for a million messages. idle: of a node among 3
-        and 9. room: its memory and disk. resize: 3 to 6 to 3 nodes under load,
+        cpu: of 3, 5 and 7 nodes for a million messages. flood: the same at
+        full speed. idle: of a node among 3 and 9.
+        room: its memory and disk. resize: 3 to 6 to 3 nodes under load,
         with leaders killed. repair: one of 4 nodes dies for good.
     rate
         Messages a second, in the row cpu.
@@ -45,14 +48,16 @@ def growth(
         For how long CPU time is taken, and latency before a node dies.
     megabytes
         Stored first, on three replicas; by default 3000 for room, and 400 for
-        resize and repair.
+        flood, resize and repair.
     move_bytes_per_s
         What a node takes in of groups that move to it.
+    publishes
+        Single messages a second, whose waits resize and repair tell.
     """
     from corgi.bench.growth import ROWS, GrowthOptions
     from corgi.bench.target import file_system
 
-    options = GrowthOptions(dir, rate, size, seconds, megabytes, move_bytes_per_s)
+    options = GrowthOptions(dir, rate, size, seconds, megabytes, move_bytes_per_s, publishes)
     options.check()
     names = [name.strip() for name in rows.split(",")]
     if unknown := [name for name in names if name not in ROWS]:
@@ -66,7 +71,7 @@ def growth(
         if output != "json":
             print_table(("figure", ">value"), flat(found[name]), title=f"growth {name}")
     if output == "json":
-        shown = {key: getattr(options, key) for key in ("rate", "size", "seconds", "megabytes", "move_bytes_per_s")}
+        shown = {key: value for key, value in asdict(options).items() if key != "folder"}
         target = {"file_system": file_system(dir or Path(tempfile.gettempdir()))}
         print_json({"bench": "growth", "options": shown, "target": target, "rows": found})
     complain_of_spoiled(list(found.values()))
