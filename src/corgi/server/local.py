@@ -128,6 +128,8 @@ class LocalCluster:
             self._write_files()
             self.start_nodes(self.nodes)
             asyncio.run(_wait_until_led(self.native))
+            if self._made:
+                self._ask(self._wait_until_known)
             self._note_made()
             self._resize()
         except BaseException:
@@ -179,6 +181,15 @@ class LocalCluster:
                 return await call(mq)
 
         return asyncio.run(ask())
+
+    async def _wait_until_known(self, mq: Corgi) -> None:
+        """Until clients are no longer told the ports of an earlier run."""
+        addresses = {node.node: self.client_address(node) for node in self.nodes}
+        deadline = time.monotonic() + LEADERS_TIMEOUT_S
+        while not addresses.items() <= {(one.node, f"{one.host}:{one.port}") for one in await mq.topics.nodes()}:
+            if time.monotonic() > deadline:
+                return  # the cluster serves, and `corgi status` tells of the rest
+            await asyncio.sleep(POLL_S)
 
     def _resize(self) -> None:
         wanted = self.options.nodes

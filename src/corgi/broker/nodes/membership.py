@@ -268,12 +268,14 @@ class Membership(Service):
         """Have the node's record tell the addresses and the label that it was started with; once in a life."""
 
         def decided(outcome: Outcome) -> None:
-            if outcome.error:
+            if outcome.error == errors.UNSETTLED and self._view is not view and node in self._view.nodes:
+                self._register(own)  # somebody else was first
+            elif outcome.error:
                 self._own, self._look_at = own, self._host.clock.now() + RISING_LOOK_S
 
         self._own = None
-        node = self._host.options.node
-        old = self._view.nodes[node]
+        node, view = self._host.options.node, self._view
+        old = view.nodes[node]
         new = replace(old, host=own.host, port=own.port, advertised=own.advertised, kafka=own.kafka)
         new = replace(new, label=own.label or old.label)
         if new != old:
