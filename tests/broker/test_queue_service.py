@@ -165,6 +165,19 @@ def test_who_waited_for_an_absent_worker_goes_on_when_that_is_over(inbox: Host) 
     assert [type(one) for one in client.told] == [WorkReply, Taken]
 
 
+def test_a_queue_goes_on_when_results_come_for_what_another_has_done(inbox: Host) -> None:
+    """The other had lost the messages, and its settlement was on its way."""
+    inbox.queues._results = lambda *_: [(INBOX, 0, encode_batch([(b"ben", b"result", (), 1)]))]
+    client = Client()
+    assert attach(inbox, client, work("new")) == [WorkReply, Taken]
+    inbox.settle(Settlement(done=((0, 2),)))
+    inbox.publish(b"anna")
+    client.told.clear()
+    inbox.queues.settle(client, 2, SettleMessages(INBOX, 0, "app", (0, 1)), memoryview(b""))
+    inbox.turn()
+    assert [getattr(one, "error", type(one)) for one in client.told] == [errors.CHECKPOINT_MOVED, Taken]
+
+
 def test_who_dies_is_blamed_for_what_it_had_begun(host: Host) -> None:
     """All that the first one had, for it does not say. Of that the next one says what it begins."""
     host.submit(0, CommandKind.FEATURE_LEVEL, encode_feature_level(levels.QUEUES), _ignore)

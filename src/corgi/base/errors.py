@@ -168,6 +168,7 @@ UNSETTLED = BY_CODE["unsettled"].number
 RECORD_DAMAGED = BY_CODE["record-damaged"].number
 RECORD_LOST = BY_CODE["record-lost"].number
 CONSUMER_FENCED = BY_CODE["consumer-fenced"].number
+CHECKPOINT_MOVED = BY_CODE["checkpoint-moved"].number
 TRANSACTION_FENCED = BY_CODE["transaction-fenced"].number
 TRANSACTION_ENDED = BY_CODE["transaction-ended"].number
 TRANSACTION_ABORTED = BY_CODE["transaction-aborted"].number

@@ -39,7 +39,6 @@ from corgi.state.transaction_rules import apply_open
 
 UNSUPPORTED = errors.BY_CODE["unsupported-version"].number
 MALFORMED = errors.INVALID_ARGUMENT
-CHECKPOINT_MOVED = errors.BY_CODE["checkpoint-moved"].number
 
 Verdict = tuple[int, str]
 _DONE: Verdict = (errors.OK, "")
@@ -93,7 +92,7 @@ def _done_before(state: GroupState, value: Buffer, data: Data) -> tuple[Verdict,
     for append in data.appends:
         offset = state.stored_at(value, append.topic, append.partition, append.at, append.length)
         if offset is None:
-            return (CHECKPOINT_MOVED, "somebody else has moved the checkpoint just as far"), ()
+            return (errors.CHECKPOINT_MOVED, "somebody else has moved the checkpoint just as far"), ()
         results.append(AppendResult(errors.OK, offset))
     return _DONE, tuple(results)
 

@@ -20,7 +20,7 @@ from typing import Protocol, cast
 
 from corgi.base.batch import check_batch
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import BY_NUMBER, CONSUMER_FENCED, NOT_LEADER, OK, TIMEOUT, CorgiError
+from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED, CONSUMER_FENCED, NOT_LEADER, OK, TIMEOUT, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession
@@ -233,10 +233,14 @@ class Queues(Service):
         count = len(appends)
 
         def applied(outcome: Outcome) -> None:
+            work = part.works.get(message.group)
+            if outcome.error == CHECKPOINT_MOVED and work is not None:  # done before: the worker lets go of it too
+                work.dispatch.settled = self._leading.settled(part, message.group)
+                work.dispatch.done(filter(work.dispatch.settled.has, message.done), client)
+                work.stir()
             if outcome.error:
                 answer(outcome.error, outcome.detail)
                 return
-            work = part.works.get(message.group)
             if work is not None:
                 work.dispatch.settled = self._leading.settled(part, message.group)
                 work.dispatch.done(message.done, client)

@@ -42,7 +42,6 @@ from corgi.wire.messages import WireMessage
 from corgi.wire.transaction_messages import EndTransaction, Transact
 
 UNKNOWN_MEMBER = errors.BY_CODE["unknown-member"].number
-CHECKPOINT_MOVED = errors.BY_CODE["checkpoint-moved"].number
 INPUT, RESULTS = "work", "made"  # topics; results lie beside their input or elsewhere
 LOOK_S = 0.2
 ATTEMPTS = 3
@@ -299,7 +298,7 @@ class Member:
             if message.results and done and not any(error for error, _, _ in answer.results):
                 self._count("exactly_once_commits")
             self._count("members_fenced", sum(1 for error in answer.entries if error == errors.CONSUMER_FENCED))
-            self._count("checkpoints_moved", sum(1 for error in answer.entries if error == CHECKPOINT_MOVED))
+            self._count("checkpoints_moved", sum(1 for error in answer.entries if error == errors.CHECKPOINT_MOVED))
 
 
 def _commits(message: WireMessage) -> bool:
