@@ -203,6 +203,17 @@ def test_an_own_gap_goes_out_again_behind_its_predecessor(harness: Harness) -> N
     assert harness.done["second"].appends[0].base_offset == 41
 
 
+def test_a_gap_is_an_own_one_when_its_predecessor_was_told_of_out_of_turn(harness: Harness) -> None:
+    """A learner is told outcomes by the leader, and applies the log as well, behind that."""
+    harness.data("first", (0, 7, 0))
+    harness.data("second", (0, 7, 1))
+    harness.take()
+    harness.proposals.settle(outcome(1, (0, 40)), late=True)
+    harness.proposals.settle(outcome(2, (errors.OUT_OF_ORDER_SEQUENCE, -1)))
+    assert "second" not in harness.done
+    assert counters(harness.take()) == [3]
+
+
 def test_an_own_gap_in_the_new_ballot_follows_its_predecessor_at_once(harness: Harness) -> None:
     """No newer leader comes that would ask for it again: its predecessor was asked for when this one began."""
     harness.data("first", (0, 7, 0))

@@ -5,12 +5,9 @@ first slot of a newer leader without having seen the command, or to the same lea
 the state machine drops the second copy by the command's id. Success is told after apply here.
 
 How order survives a takeover, as a story: (1) batches 0-9 and 10-19 of a producer go out in two commands; (2) the
-leader
-dies, the first became a no-op, the second was chosen; (3) at apply the second is a gap: refused, no state left; (4)
-this
-node has the first still unsettled, so it keeps the refused part; (5) when the new leader's epoch record is applied,
-both
-are submitted again in their old order.
+leader dies, the first became a no-op, the second was chosen; (3) at apply the second is a gap: refused, no state left;
+(4) this node has the first still unsettled, so it keeps the refused part; (5) when the new leader's epoch record is
+applied, both are submitted again in their old order.
 """
 
 from __future__ import annotations
@@ -97,6 +94,7 @@ class Proposals:
         self.line = self._lined_up(())
         self._soonest = float("inf")
         self._turn = 0
+        self._told_early_to = 0  # commands up to this counter were unsettled when one was settled out of its turn
         self.gathering: Gathering | None = None  # small batches of this turn, behind all that is in line
 
     def __len__(self) -> int:
@@ -197,7 +195,9 @@ class Proposals:
         pending = self._unsettled.get(outcome.counter)
         if pending is None:
             return
-        late = late and pending.attempts < LATE_RETRIES_MAX
+        if late:
+            self._told_early_to = self._counter
+        late = pending.counter <= self._told_early_to and pending.attempts < LATE_RETRIES_MAX
         gaps = self._own_gaps(pending, outcome, late=late) if outcome.appends else ()
         if gaps and pending.attempts < GAP_RETRIES_MAX:
             self._keep_gaps(pending, outcome, gaps)
