@@ -304,3 +304,14 @@ def test_a_write_at_a_node_without_the_group_has_a_replica_take_over() -> None:
     scene.call(4, partial(scene.node(4).submit, BUSY, CommandKind.BARRIER, b"", told.append, timeout_s=1.0))
     scene.run(0.1)
     assert [outcome.error for outcome in told] == [errors.OK]
+
+
+def test_an_outcome_that_comes_before_the_news_of_meta_is_taken_behind_it() -> None:
+    scene, told = Moves(4), []
+    leader = scene.node(scene.node(1).groups[0].replica.leader)
+    send, leader.meta_sync._send = leader.meta_sync._send, lambda *_: None
+    scene.record(place_change(BUSY, Place((1, 2, 3))))
+    leader.meta_sync._send = send
+    scene.call(4, partial(scene.node(4).submit, 0, CommandKind.BARRIER, b"", told.append, timeout_s=1.0))
+    scene.run(0.1)
+    assert [outcome.error for outcome in told] == [errors.OK]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable
 from typing import TYPE_CHECKING, Any
 
@@ -54,6 +55,7 @@ _WHERE_ABSENT = frozenset({
     SnapshotPart,
 })  # fmt: skip
 SMALL_VALUE_BYTES = 4096  # below it a received value is copied, so that it does not keep a receive buffer alive
+EARLY_MAX = 256  # messages with outcomes that wait for news of `__meta`; the commands of others are forwarded again
 
 
 class PeerDispatch:
@@ -61,6 +63,7 @@ class PeerDispatch:
 
     def __init__(self, node: Node) -> None:
         self._node = node
+        self._early: deque[tuple[NodeId, Outcomes]] = deque(maxlen=EARLY_MAX)
         self._handlers: dict[type[PeerMessage], Callable[[NodeId, Any, memoryview], None]] = {
             Accept: self._accept,
             Accepted: self._accepted,
@@ -89,7 +92,7 @@ class PeerDispatch:
             Outcomes: self._outcomes,
             Announce: lambda sender, m, _: node.announcements.on_announce(sender, m),
             AskMeta: lambda sender, m, _: node.meta_sync.on_ask(sender, m),
-            MetaUpdate: lambda sender, _, payload: node.meta_sync.on_update(sender, payload),
+            MetaUpdate: self._meta_update,
             FeatureLevel: lambda sender, m, _: node.levels.on_feature_level(sender, m),
             Question: self._question,
             Answer: self._answer,
@@ -203,9 +206,15 @@ class PeerDispatch:
             return  # it has come meanwhile, and what is confirmed here is applied here; or they are of an earlier life
         if message.meta_end > node.meta.end:
             node.meta_sync.heard_of(sender, message.meta_end)
-            return  # the commands are forwarded again, and told of again
+            self._early.append((sender, message))
+            return
         for outcome in outcomes_of(node.origin, message.outcomes):
             group.proposals.settle(outcome, late=True)
+
+    def _meta_update(self, sender: NodeId, _: MetaUpdate, payload: memoryview) -> None:
+        self._node.meta_sync.on_update(sender, payload)
+        for early in [self._early.popleft() for _ in range(len(self._early))]:
+            self._outcomes(*early, payload)
 
     def _rejoin(self, sender: NodeId, message: Rejoin) -> None:
         self._group(message.group)
