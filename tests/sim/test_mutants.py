@@ -17,7 +17,7 @@ NOTICED = {
     "half-a-promise": 19,
     "adopt-wrong-value": 4,
     "lower-vote-instead": 8,
-    "no-owner-fence": 52,
+    "no-owner-fence": 12,
     "hand-out-too-early": 12,
     "commit-what-is-incomplete": 8,
 }

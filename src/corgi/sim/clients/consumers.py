@@ -10,6 +10,7 @@ import asyncio
 import zlib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from random import Random
 from typing import Any, Literal
 
@@ -45,6 +46,7 @@ UNKNOWN_MEMBER = errors.BY_CODE["unknown-member"].number
 INPUT, RESULTS = "work", "made"  # topics; results lie beside their input or elsewhere
 LOOK_S = 0.2
 ATTEMPTS = 3
+LATE_COMMITS = 0.03
 POISONED = 97  # of so many values one is never handled well
 SLOW = 0.01  # share of the handlers that take SLOW_S more
 SLOW_S = 1.2
@@ -146,6 +148,7 @@ class Member:
         self.lives += 1
         self.machine = Machine(self.context, f"{self.name}.{self.lives}", self._consume, self._ended)
         self.machine.saw = self._saw
+        self.machine.asked = partial(self._asks, self.machine)
         self.group.every.append(self.machine)
         self._held.clear()
         self._befall(self.machine)
@@ -170,6 +173,13 @@ class Member:
         else:
             self._count("member_leaves")
             machine.ask_to_stop()
+
+    def _asks(self, machine: Machine, message: WireMessage) -> None:
+        """Now and then it stands still with a commit about to leave, until others have what it held."""
+        may = isinstance(message, Commit) and self.group.plan.stalls and not self.group.healed
+        if may and self.chance.random() < LATE_COMMITS:
+            self._count("member_stalls")
+            machine.loop.stand_still(6.0)
 
     def _ended(self, machine: Machine) -> None:
         if machine is self.machine:

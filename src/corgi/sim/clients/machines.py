@@ -56,7 +56,10 @@ class LoopLink(SimLink):
             machine.saw(message, answer)
             done(answer, body)
 
-        super().request(message, payload, told)
+        if machine.loop.still_until > machine.world.now:  # since just now
+            machine.take(partial(SimLink.request, self, message, payload, told))
+        else:
+            super().request(message, payload, told)
 
     def answered(self, session: SimSession, correlation: int, reply: WireMessage, payload: bytes) -> None:
         self.machine.take(partial(SimLink.answered, self, session, correlation, reply, payload))
