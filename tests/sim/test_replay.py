@@ -38,7 +38,8 @@ def test_other_seeds_give_other_traces() -> None:
 @in_campaigns
 def test_a_run_leaves_nothing_behind() -> None:
     """Thousands of seeds run in one process."""
+    before = {id(one): one for one in gc.get_objects() if isinstance(one, World)}  # of other tests
     for seed in (21, 23):
         run_seed(seed, GROUPS)
         gc.collect()
-        assert not [one for one in gc.get_objects() if isinstance(one, World)], seed
+        assert not [one for one in gc.get_objects() if isinstance(one, World) and id(one) not in before], seed

@@ -192,7 +192,7 @@ STORAGE_MUTANTS: dict[str, Mutant] = {
     "free-before-durable": Mutant(
         "the log is cut only behind a durable snapshot",
         (free_before_the_snapshot_is_durable,),
-        ("synced-record-lost",),
+        ("synced-record-lost", "node-failed"),
         rate=0.43,
         options=KILLS,
     ),
