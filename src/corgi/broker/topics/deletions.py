@@ -71,6 +71,7 @@ class _Deletion:
         self._wanted = message.partitions
         self._until = host.clock.now() + patience_s
         self._errors = [OK] * len(message.partitions)
+        self._least = [NO_OFFSET] * len(message.partitions)  # of the starts: a replica that lags may tell less
         self._waiting = 1
 
     def _left_s(self) -> float:
@@ -82,7 +83,7 @@ class _Deletion:
         for i, (topic, partition, offset) in enumerate(self._wanted):
             error, end, _ = found.get((topic, partition, END), (UNKNOWN_TOPIC, NO_OFFSET, 0))
             self._errors[i] = error or (OFFSET_OUT_OF_RANGE if offset > end else OK)
-            start = end if offset == END else Offset(offset)
+            start = self._least[i] = end if offset == END else Offset(offset)
             if self._errors[i] or start <= found[topic, partition, START][1]:
                 continue
             try:
@@ -119,6 +120,7 @@ class _Deletion:
         if self._client.closed:
             return
         told = []
-        for error, (topic, partition, _) in zip(self._errors, self._wanted, strict=True):
-            told.append((error, NO_OFFSET) if error else found[topic, partition, START][:2])
+        for failed, least, (topic, partition, _) in zip(self._errors, self._least, self._wanted, strict=True):
+            error, start = (failed, NO_OFFSET) if failed else found[topic, partition, START][:2]
+            told.append((error, NO_OFFSET if error else max(start, least)))
         self._client.reply(self._correlation, DeleteRecordsReply(tuple(told)))
