@@ -11,6 +11,7 @@ from test_storage import BUSY, KIB
 
 from corgi.base import errors
 from corgi.base.command import CommandKind, encode_data
+from corgi.base.errors import CorgiError
 from corgi.base.ids import META, ballot_node
 from corgi.broker.nodes.movers import Movers
 from corgi.broker.replica.identity import Identity
@@ -287,8 +288,7 @@ def test_a_leader_that_is_taken_out_hands_over_to_one_that_may_lead() -> None:
     scene.move(BUSY, 1, 2, 3, 4)
     leader = scene.node(1).groups[BUSY].replica.leader
     first, *others = [node for node in (1, 2, 3, 4) if node != leader]
-    scene.node(first).stopping = True
-    scene.node(first).leadership.check = lambda _: None
+    scene.node(first).detector.clock_trusted = lambda **_: False
     scene.run(0.1)
     scene.call(leader, partial(scene.node(leader).replica_sets.change, BUSY, (first, *others)))
     scene.run(0.05)
@@ -315,3 +315,32 @@ def test_an_outcome_that_comes_before_the_news_of_meta_is_taken_behind_it() -> N
     scene.call(4, partial(scene.node(4).submit, 0, CommandKind.BARRIER, b"", told.append, timeout_s=1.0))
     scene.run(0.1)
     assert [outcome.error for outcome in told] == [errors.OK]
+
+
+def test_who_was_just_taken_out_is_not_taken_in_again_before_it_knows_that_it_is_wanted() -> None:
+    """It is about to give the group up, and would be a member without a vote."""
+    scene = Moves(4)
+    scene.move(BUSY, 1, 2, 3, 4)
+    leader = scene.node(scene.node(1).groups[BUSY].replica.leader)
+    scene.record(place_change(BUSY, Place((1, 2, 3))))
+    while not scene.node(4).groups[BUSY].absent:
+        scene.run(0.001)
+    with pytest.raises(CorgiError, match="yet to catch up"):
+        leader.replica_sets.change(BUSY, (1, 2, 3, 4))
+
+
+def test_no_sound_replica_goes_while_one_that_stays_does_not_vote() -> None:
+    scene = Moves(4)
+    scene.move(BUSY, 1, 2, 3, 4)
+    leader = scene.node(1).groups[BUSY].replica.leader
+    wiped = leader % 3 + 1
+    scene.cluster.kill(wiped)
+    scene.cluster.wipe(wiped)
+    scene.cluster.start(wiped)
+    scene.node(wiped).identity._ask_rejoins = lambda: None
+    scene.run(0.2)
+    scene.record(place_change(BUSY, Place((1, 2, 3))))
+    scene.run(1.0)
+    assert 4 in scene.holders(BUSY)
+    del scene.node(wiped).identity._ask_rejoins
+    scene.until(lambda: 4 not in scene.holders(BUSY))

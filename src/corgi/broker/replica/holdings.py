@@ -112,8 +112,12 @@ class Holdings:
         return group.replica.acceptor.lazy and self._copy_of.get(group.id) != ballot
 
     def unfit(self) -> list[GroupId]:
-        """Groups of which this node has a copy that must not be taken in."""
-        return [g.id for g in self.here if not g.replica.votes and self._may_differ(g, g.replica.ballot)]
+        """Groups of which this node has a copy that must not be taken in: it may differ, or go at any moment."""
+        copies = [group for group in self.here if not group.replica.votes]
+        return [g.id for g in copies if self._may_differ(g, g.replica.ballot) or self._may_go(g)]
+
+    def _may_go(self, group: Group) -> bool:
+        return group.announced is not None and self._node.options.node not in group.announced.learners
 
     def _give_up(self, group: Group) -> None:
         node = self._node

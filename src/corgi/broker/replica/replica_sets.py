@@ -2,7 +2,8 @@
 
 A node is taken in when it knows nearly all that is chosen already, else the group would wait for it, and holds the
 values: one that began from a snapshot fetches them afterwards. One is taken out only if a majority of the others is in
-touch and, as long as it is itself, holds all values without it. Which change is wanted is not known here.
+touch and, as long as it is itself, holds all values without it, and none of them recovers. Which change is wanted is
+not known here.
 
 Invariant: a set is replaced only by whoever knows it as the group's last one (``base.replica_sets``).
 """
@@ -66,6 +67,14 @@ class ReplicaSets:
         whole = [node for node in linked if not self._lacks(group, node)]
         if 2 * len(whole) <= len(nodes) and any(map(self._is_there, present.difference(nodes))):
             raise CorgiError("overloaded", f"of {sorted(nodes)} only {sorted(whole)} hold all of group {group.id}")
+        sound = [node for node in present.difference(nodes) if self._is_there(node) and not self._abstains(node)]
+        if sound and any(map(self._abstains, linked)):
+            raise CorgiError("overloaded", f"node {sound[0]} is needed until all of {sorted(nodes)} vote")
+
+    def _abstains(self, node: NodeId) -> bool:
+        """It recovers, is stopping, or has yet to tell."""
+        view = self._node.detector.peers.get(node)
+        return view is not None and (not view.beaten or (view.barred and not view.full))
 
     def is_whole(self, group: Group) -> bool:
         """A majority of the members knows the present replica set and holds all values: nobody else is needed."""
@@ -92,6 +101,6 @@ class ReplicaSets:
         lead = view.leads.get(group.id)
         if lead is not None and group.replica.acceptor.lazy and lead.ballot != group.replica.ballot:
             lead = None  # it may have to begin anew
-        behind = lead is None or lead.prefix + LAG_SLOTS < group.replica.prefix
+        behind = lead is None or not lead.learner or lead.prefix + LAG_SLOTS < group.replica.prefix
         if behind or view.barred or self._lacks(group, node) or not self._node.linked(node):
             raise CorgiError("overloaded", f"node {node} has yet to catch up with group {group.id}")
