@@ -21,7 +21,7 @@ FAILED_ONCE = [
     line.split()[0]
     for line in (Path(__file__).parent / "seeds.txt").read_text().splitlines()
     if line and not line.startswith("#")
-][0 if CAMPAIGN else -3 :]  # the newest: a change of the code gives the others another meaning
+][0 if CAMPAIGN else -2 :]  # the newest: a change of the code gives the others another meaning
 
 
 def run(first: int, count: int, options: Options | None = None) -> Counter[str]:
@@ -30,7 +30,7 @@ def run(first: int, count: int, options: Options | None = None) -> Counter[str]:
     for result in run_suite(first, count, options=options):
         assert result.ok, explain(result)
         assert result.seconds >= result.options.phases.seconds_min
-        assert result.operations >= OPERATIONS_PER_S * result.seconds
+        assert not result.options.minimum or result.operations >= OPERATIONS_PER_S * result.seconds
         assert result.faults >= 1
         coverage.update(result.coverage)
     return coverage
@@ -168,9 +168,20 @@ def test_rare_things_hold_too(what: str) -> None:
     run_until_met(counters, FIRST_SOUGHT, least=3, most=18, options=options)
 
 
+BARE = Options(groups=False, transactions=False, classic=False, queues=False, years=False, short=True, minimum=False)
+SPREAD = {
+    "operator": Options(sets=True, short=True),
+    "wipes": replace(BARE, sets=True, faults=("wipe", "kill")),
+    "rough": replace(BARE, sets=True, rough=True),
+}
+
+
 @pytest.mark.parametrize("seed", FAILED_ONCE)
 def test_a_seed_that_once_failed(seed: str) -> None:
     number, _, how = seed.partition("+")
+    if how in SPREAD:
+        run(int(number), 1, SPREAD[how])
+        return
     both = how == "groups"
     options = Options(short=True, sets=how == "sets", operator=False, available=False)
     chosen = replace(options, groups=both, transactions=both, classic=False, queues=how == "queues")

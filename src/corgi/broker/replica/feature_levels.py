@@ -76,10 +76,15 @@ class FeatureLevels:
                 self._complete_since = now
             elif now - self._complete_since >= self._node.options.rise_after_s:
                 self._want(levels.NEWEST, ())
-        elif all(self._noted.get(peer, levels.FIRST) >= self.noted for peer in self._peers(self.gone)):
+        elif self._all_have_noted():
             self._propose()
         if now >= self._tell_at and any(group.level < self.noted for group in self._node.groups):
             self._tell_all()  # somebody may not have heard it
+
+    def _all_have_noted(self) -> bool:
+        """As each has told, or as the record in the first group proves: who joins later has the level."""
+        told = (self._noted.get(peer, levels.FIRST) for peer in self._peers(self.gone))
+        return self._node.meta.level >= self.noted or all(level >= self.noted for level in told)
 
     def awaited(self, gone: Iterable[NodeId]) -> list[NodeId]:
         """Members that are not seen to know the newest level, without those that are ``gone``."""
