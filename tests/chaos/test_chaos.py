@@ -13,10 +13,14 @@ import pytest
 
 from corgi.chaos import conductor, namespaces, switch_process
 from corgi.chaos.client_processes import AVAILABLE
+from corgi.chaos.cluster import ChaosCluster
 from corgi.chaos.conductor import ChaosOptions, run_chaos
 from corgi.chaos.drain import Drained, drain
+from corgi.chaos.health import wait_healthy
 from corgi.cli.exits import Exit
 from corgi.cli.main import main
+from corgi.client.corgi import connect
+from corgi.server.local import LocalOptions
 
 
 @pytest.mark.timeout(180)
@@ -72,6 +76,31 @@ async def test_a_run_that_is_stopped_heals_and_a_loss_is_told(tmp_path: Path, mo
     assert [fault.kind for fault in run.history.faults] == ["pause"]
     found = {verdict.name for verdict in run.verdicts if not verdict.good}
     assert found == {"lost-write", "send-gap", "exactly-once"}
+
+
+def test_the_spool_of_a_wiped_disk_is_drained_by_the_first_node(tmp_path: Path) -> None:
+    async def spool() -> None:
+        async with connect(cluster.native, publish_timeout=60) as mq:
+            await mq.topics.create("t", partitions=1, availability="available")
+            await mq.publish("t", b"before")
+            await wait_healthy(mq, 3, 60)
+            cluster.kill(1)
+            cluster.kill(2)
+            assert (await mq.publish("t", b"spooled")).spooled_on == 3
+
+    async def stored() -> list[bytes]:
+        async with connect(cluster.native) as mq:
+            await wait_healthy(mq, 3, 60)
+            return [message.value async for message in mq.replay("t")]
+
+    with ChaosCluster(LocalOptions(tmp_path, groups=1)) as cluster:
+        asyncio.run(spool())
+        cluster.kill(3)
+        cluster.wipe(3)
+        cluster.start_nodes(cluster.nodes)
+        assert asyncio.run(stored()) == [b"before"]
+        cluster.return_spools()
+        assert asyncio.run(stored()) == [b"before", b"spooled"]
 
 
 @pytest.mark.skipif(os.environ.get("CAMPAIGN") != "1", reason="takes more than a minute: make campaign")

@@ -117,7 +117,8 @@ class ChaosCluster(LocalCluster):
         node, files = self.nodes[0], list(self.options.folder.glob("*.spool"))
         if not files:
             return
-        self.terminate(node.node)
+        if node.pid:
+            self.terminate(node.node)
         (node.folder / "spool").mkdir(exist_ok=True)
         for file in files:
             file.rename(node.folder / "spool" / file.name)

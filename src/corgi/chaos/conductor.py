@@ -205,7 +205,8 @@ class _Conductor:
             await self._sleep(AFTER_S)
             self._tell("clients finish")
             self._unfinished += await self._clients.finish(mq)
-            await self._drain_spools(mq)
+            await asyncio.to_thread(self._cluster.return_spools)
+            await self._wait_healthy(mq)
             if all("clock" not in fault.kind for fault in self._faults):  # else nobody knows when what was done
                 chance = random.Random(f"traces of {options.seed}")
                 groups = queue_clients.GROUPS
@@ -277,12 +278,6 @@ class _Conductor:
             await asyncio.to_thread(self._cluster.start_nodes, down)
         self._healed = time.monotonic()
         await self._wait_healthy(mq)
-
-    async def _drain_spools(self, mq: Corgi) -> None:
-        """Also those of disks that were lost."""
-        if not self._unfinished:
-            await asyncio.to_thread(self._cluster.return_spools)
-            await self._wait_healthy(mq)
 
     async def _note_rejoins(self, mq: Corgi, anew: dict[int, str]) -> None:
         """Wait until all is well, and note how long that took the nodes that were started ``anew``, by which fault."""
