@@ -31,7 +31,7 @@ def test_a_run_keeps_its_promises_and_leaves_a_report(tmp_path: Path, capsys: py
     code = main([*words, "--dir", str(folder), "--output", "json"])
     out, err = capsys.readouterr()
     told = json.loads(out)
-    assert code == Exit.OK, (told, err)
+    assert code == Exit.OK, out + err
     assert told["ok"]
     assert told["seed"] == 8
     assert told["network"] == "proxies"
