@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import cast
 
 import pytest
+from msgspec.structs import replace
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
@@ -56,12 +57,23 @@ async def test_values_may_take_their_time_while_they_come(monkeypatch: pytest.Mo
     assert healed.received_bytes(TWO) == 0
 
 
+def without_replica(**counters: float) -> StatusReply:
+    group = GroupStatus(0, NodeId(1), 1, "absent", 0, -1_000, 0, 0, 1, replicas=(NodeId(1), TWO))
+    return replace(reply(3, **counters), groups=(group,))
+
+
+async def test_a_group_may_take_its_time_to_come_back_while_values_come(monkeypatch: pytest.MonkeyPatch) -> None:
+    third = [*(without_replica(repaired_values=n) for n in range(30)), reply(3)]
+    assert (await Told(iter(third), monkeypatch).healed(5.0)).whole_s == 31
+
+
 @pytest.mark.parametrize(
     ("stuck", "what"),
     [
         (reply(3, values_to_come=7, repaired_values=9), "node 3 misses 7 values"),
         (reply(3, values_missing=2), "node 3 misses 2 values"),
         (reply(3, voting=False), "node 3 does not vote"),
+        (without_replica(), "node 3 has no replica of group 0"),
     ],
 )
 async def test_what_does_not_move_is_told(stuck: StatusReply, what: str, monkeypatch: pytest.MonkeyPatch) -> None:

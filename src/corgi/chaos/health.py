@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import Corgi
-from corgi.wire.messages import StatusReply
+from corgi.wire.messages import GroupStatus, StatusReply
 
 POLL_S = 0.05
 RECEIVED = ("snapshot_bytes_received", "learned_bytes", "repaired_bytes")
@@ -46,17 +46,12 @@ def complaints(replies: Sequence[StatusReply], nodes: int) -> list[str]:
         for peer, connected, _, _ in reply.peers
         if not connected
     ]
-    told += [
-        f"node {reply.node} has no replica of group {group.group}"
-        for reply in replies
-        for group in reply.groups
-        if group.replicas and reply.node not in group.replicas
-    ]
     applied: dict[int, list[int]] = {}
     led = set()
     for reply in replies:
         for group in reply.groups:
-            applied.setdefault(group.group, []).append(group.applied)
+            if _is_member(reply, group):
+                applied.setdefault(group.group, []).append(group.applied)
             if group.leader == reply.node:
                 led.add(group.group)
     told += [f"group {group} is not led" for group in sorted(set(applied) - led)]
@@ -69,12 +64,22 @@ def complaints(replies: Sequence[StatusReply], nodes: int) -> list[str]:
 
 
 def missing(replies: Sequence[StatusReply]) -> list[str]:
-    """Who does not hold everything: damaged values, and those that a snapshot names and that have not come yet."""
+    """Who does not hold everything: damaged values, those that a snapshot names and that have not come yet, and
+    groups that are on their way back."""
     return [
+        f"node {reply.node} has no replica of group {group.group}"
+        for reply in replies
+        for group in reply.groups
+        if not _is_member(reply, group)
+    ] + [
         f"node {reply.node} misses {count:.0f} values"
         for reply in replies
         if (count := max(reply.counters.get(name, 0.0) for name in ("values_missing", "values_to_come")))
     ]
+
+
+def _is_member(reply: StatusReply, group: GroupStatus) -> bool:
+    return not group.replicas or reply.node in group.replicas
 
 
 async def wait_healthy(mq: Corgi, nodes: int, timeout_s: float) -> Healed:
