@@ -506,6 +506,19 @@ def test_records_without_a_key_take_no_place_from_those_with_one(many: bool) -> 
     assert producer.buffered == 0
 
 
+@pytest.mark.parametrize("lost", [0, 1])
+def test_records_without_a_key_avoid_partitions_without_a_majority(lost: int) -> None:
+    def partitions() -> set[int]:
+        cluster.client.routing.replicas[lost] = (3,)
+        return {cluster.client.producer.publish("t", None, b"x" * 600, None, 0)[0].partition for _ in range(50)}
+
+    cluster = ModelCluster(options=ClientOptions(batch_bytes=1_024))
+    cluster.cut(3)
+    assert partitions() == {1 - lost}
+    cluster.connect(3)
+    assert lost in partitions()
+
+
 def test_a_full_socket_holds_batches_back_until_it_drains() -> None:
     cluster = ModelCluster()
     cluster.links[1].backlog = 64 * 2**20

@@ -73,6 +73,7 @@ class Peers:
                 peer = self._peers[address] = Peer(address, backoff, seed=not node)
             if node:
                 peer.node = node
+                self._note_failure(peer)
 
     def follow(self) -> None:
         """Dial the nodes that the cluster tells of, and the seeds; no more those that it has removed."""
@@ -108,6 +109,7 @@ class Peers:
         self._links[link] = Watch(hello.node, peer)
         self._routing.links[hello.node] = link
         self._routing.suspected.pop(hello.node, None)
+        self._routing.unreachable.discard(hello.node)
         return True
 
     def link_lost(self, link: Link, error: CorgiError) -> NodeId:
@@ -117,6 +119,7 @@ class Peers:
             return NO_NODE
         self._routing.links.pop(watch.node, None)
         self._routing.suspected.pop(watch.node, None)
+        self._routing.unreachable.add(watch.node)
         if watch.peer is not None:
             watch.peer.error = error
             watch.peer.dial_at = self._clock.now() + watch.peer.backoff.next()
@@ -128,6 +131,7 @@ class Peers:
             peer.dialing = False
             peer.error = error
             peer.dial_at = self._clock.now() + peer.backoff.next()
+            self._note_failure(peer)
 
     def advance(self, now: float) -> None:
         """Dial who is due, ask who is silent, give up who stays silent."""
@@ -176,6 +180,10 @@ class Peers:
         self._closed = True
         for link in list(self._links):
             link.close()
+
+    def _note_failure(self, peer: Peer) -> None:
+        if peer.error is not None and peer.node and peer.node not in self._routing.links:
+            self._routing.unreachable.add(peer.node)
 
     def _compare(self, stranger: Peer) -> None:
         """A node belongs to another cluster. If it is a seed beside seeds of ours, nobody can tell which was meant."""

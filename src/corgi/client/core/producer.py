@@ -128,7 +128,7 @@ class Producer:
             queue = lane.queues[lane.keyed[key]]
         else:
             queue = lane.queues[lane.sticky]
-            if queue.filling is None and (lane.stuck >= STICKY_BYTES or queue.stale or queue.sealed):
+            if queue.filling is None and (lane.stuck >= STICKY_BYTES or not self._flows(lane, queue)):
                 queue = self._next_sticky(lane)
             lane.stuck += size
         batch = queue.filling
@@ -164,7 +164,7 @@ class Producer:
             outcome.fail(lane.route.keyless())
             return [(outcome, 0, len(values) - start)], len(values)
         queue = lane.queues[lane.sticky]
-        if queue.filling is None and (lane.stuck >= STICKY_BYTES or queue.stale or queue.sealed):
+        if queue.filling is None and (lane.stuck >= STICKY_BYTES or not self._flows(lane, queue)):
             queue = self._next_sticky(lane)
         batch = queue.filling
         if batch is not None:
@@ -350,19 +350,25 @@ class Producer:
         return Lane(route, queues, batch_bytes, int(self._chance() * route.partitions))
 
     def _next_sticky(self, lane: Lane) -> PartitionQueue:
-        """The next partition for records without a key: one that flows, if there is one."""
+        """The next partition for records without a key: one that flows, or else one that has a majority."""
         count = len(lane.queues)
+        busy = None
         for step in range(1, count + 1):
             queue = lane.queues[(lane.sticky + step) % count]
-            if not queue.stale and not queue.sealed:
+            if self._flows(lane, queue):
                 break
+            if busy is None and not self._routing.avoids(lane.route.groups[queue.partition]):
+                busy = queue
         else:
-            queue = lane.queues[(lane.sticky + 1) % count]
+            queue = lane.queues[(lane.sticky + 1) % count] if busy is None else busy
         lane.sticky = queue.partition
         lane.stuck = 0
         if queue.filling is not None and queue.sealed:
             self._seal(queue)
         return queue
+
+    def _flows(self, lane: Lane, queue: PartitionQueue) -> bool:
+        return not (queue.stale or queue.sealed or self._routing.avoids(lane.route.groups[queue.partition]))
 
     def _queue_at(self, lane: Lane, partition: int) -> PartitionQueue:
         _check_partition(partition)

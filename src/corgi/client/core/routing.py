@@ -73,6 +73,7 @@ class Routing:
         self.replicas: list[tuple[NodeId, ...]] = []
         self.topics: dict[str, TopicRoute] = {}
         self.links: dict[NodeId, Link] = {}  # those that are up
+        self.unreachable: set[NodeId] = set()  # their link broke, or could not be made
         self.suspected: dict[NodeId, float] = {}  # up, but said nothing for unusually long; since when
         self.answered_s: dict[NodeId, float] = {}  # how long the first answer of each link took
 
@@ -167,6 +168,15 @@ class Routing:
         if not reached or reached > len(replicas) // 2:
             return None
         return CorgiError("no-quorum", f"only {reached} of {len(replicas)} nodes can be reached; {fate}")
+
+    def avoids(self, group: int) -> bool:
+        """Has this group lost its majority, as far as the links tell, while another one has not?"""
+        if not self.unreachable or group >= len(self.replicas):
+            return False
+        return self._is_lost(self.replicas[group]) and not all(map(self._is_lost, self.replicas))
+
+    def _is_lost(self, replicas: Sequence[NodeId]) -> bool:
+        return 2 * len(self.unreachable.intersection(replicas)) >= len(replicas)
 
     def other_than(self, group: int, avoided: Iterable[NodeId]) -> NodeId:
         """A node with a link that is none of ``avoided``, in takeover order; any with a link if there is none."""
