@@ -582,7 +582,10 @@ def test_only_the_replicas_of_a_group_count_for_its_health() -> None:
     well = survey("c", nodes, [told(2, "follower", 9000), *others])
     assert well["problems"] == []
     assert [one["holds"] for one in well["nodes"]] == [[0], [0], [], []]
-    assert survey("c", nodes, others)["problems"][1:] == ["a replica is missing of group 0"]
+    assert survey("c", nodes, others)["problems"][1:] == [
+        "a replica is missing of group 0",
+        "partitions in group 0 stand still without a majority: start 1 of the nodes 2",
+    ]
 
 
 def test_a_healthy_pair_has_no_problem() -> None:

@@ -268,7 +268,20 @@ def _group_problems(nodes: list[dict[str, Any]], groups: list[dict[str, Any]], r
     short = [str(group["group"]) for group in groups if group["missing"] and len(group["replicas"]) < len(nodes)]
     if short:  # of a group that lies everywhere, the nodes that do not answer tell it all
         problems.append(f"a replica is missing of group {', '.join(short)}")
-    return problems
+    return problems + _without_majority([group for group in groups if len(group["replicas"]) < len(nodes)], reachable)
+
+
+def _without_majority(groups: list[dict[str, Any]], reachable: set[int]) -> list[str]:
+    """Which of the nodes that are away have to come back, for which groups."""
+    needs: dict[tuple[int, str], list[str]] = {}
+    for group in groups:
+        away = [str(node) for node in group["replicas"] if node not in reachable]
+        if (count := len(away) - (len(group["replicas"]) - 1) // 2) > 0:
+            needs.setdefault((count, ", ".join(away)), []).append(str(group["group"]))
+    return [
+        f"partitions in group {', '.join(numbers)} stand still without a majority: start {count} of the nodes {away}"
+        for (count, away), numbers in needs.items()
+    ]
 
 
 def _of_spool(name: str, spool: dict[str, int]) -> list[str]:
@@ -289,7 +302,7 @@ def _show(document: dict[str, Any]) -> None:
     rows = []
     for node in document["nodes"]:
         state = "unreachable" if not node["reachable"] else "up" if node["voting"] else "not voting"
-        leads = ",".join(map(str, node["leads"])) or "-"
+        leads = ",".join(map(str, node["leads"])) if node["leads"] and node["reachable"] else "-"
         lag = "-" if node["lag"] is None else node["lag"]
         sizes = [sized(node["disk_bytes"]), sized(node["live_bytes"])]
         rows.append((node["node"], node["address"], node["label"], state, lasted(node["uptime_s"]), leads, lag, *sizes))
