@@ -256,6 +256,7 @@ class Coordinator(Service):
             )
         self._check_room(term, group, message, known=known)
         if group.slices not in (0, message.slices):
+            term.check_all_seen(name)
             group.slices = message.slices
         changed = group.heard(message, client, self._host.clock.now())
         self._clients.setdefault(client, {})[name] = None
@@ -310,10 +311,11 @@ class Coordinator(Service):
             elif not client.closed:
                 client.reply(correlation, replace(reply, assignment=assignment))
 
-        self._assignment(group.name, dict(member.shown), told)
+        self._assignment(term, group.name, dict(member.shown), told)
 
     def _assignment(
         self,
+        term: Term,
         name: str,
         shown: Mapping[Unit, int],
         then: Callable[[tuple[Assigned, ...], int], None],
@@ -329,6 +331,7 @@ class Coordinator(Service):
 
         def told(found: Told[PartitionCursors]) -> None:
             if found.errors:
+                self._terms.probe(term, found.errors)
                 then((), found.error)
                 return
             partitions = {(one.topic, one.partition): one.cursors for one in found.all()}
@@ -338,7 +341,7 @@ class Coordinator(Service):
                 if topic is None:
                     continue
                 if cursor.owner_epoch < owner_epoch and not current:  # told by who had yet to hear of the claim
-                    self._assignment(name, shown, then, current=True)
+                    self._assignment(term, name, shown, then, current=True)
                     return
                 assigned.append(
                     Assigned(
@@ -411,6 +414,8 @@ class Coordinator(Service):
         for topic in sorted(key[0]):
             for partition in range(topics.by_id[topic].partitions):
                 place, number = (topic, partition), topics.group_of(topic, partition)
+                if number in term.unseen:
+                    continue
                 here = log_in(self._host.groups[number], *place) is not None
                 (known if here else asked.setdefault(number, [])).append(place)
 
@@ -419,6 +424,7 @@ class Coordinator(Service):
                 return  # topics have changed since
             group.units_asked = None
             if found.errors:
+                self._terms.probe(term, found.errors)
                 return  # tried again with the next look at the group
             group.units_of = key
             there = sorted([*known, *(place for one in found.all() for place in one.partitions)])

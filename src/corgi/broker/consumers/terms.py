@@ -2,8 +2,8 @@
 
 The leader of the Paxos group in whose `__groups` partition consumer groups are kept coordinates them. A new one first
 asks the leader of every Paxos group who holds what in it, so that it knows all cursors as of its election; who asks
-meanwhile waits. Only memory groups may be passed over for a while (docs/adr/0010-memory-groups.md). A term ends when
-another ballot leads: what was begun in it is over.
+meanwhile waits. A group that stands still is passed over, and its partitions are not shared out. A term ends when
+another ballot leads, when such a group goes on, or when one more stands still: what was begun in it is over.
 
 Invariant: nothing is coordinated in a term before it has begun or after it has ended.
 """
@@ -23,7 +23,7 @@ from corgi.broker.consumers.owners import Owners
 from corgi.broker.consumers.questions import HELD, Held, NamesOf
 from corgi.broker.consumers.records import Stored, decode_record, kept_in
 from corgi.broker.service.barriers import memory_in_use
-from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.host import PaxosGroup, ServiceHost, awaits_topics
 from corgi.broker.service.questions import Questions, Told
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
@@ -72,8 +72,9 @@ class Term:
         self.owners = owners
         self.begun = False  # every leader was asked
         self.ended = False
-        self.unseen: set[GroupId] = set()  # memory groups that stood still when it began
+        self.unseen: set[GroupId] = set()  # Paxos groups that stood still when it began
         self.look_at = 0.0  # for those
+        self.probing = False  # whether more stand still
         self.waiting: deque[Waiting] = deque()
         self.groups: dict[str, ConsumerGroup] = {}
         self.classic: dict[str, CoordinatedGroup] = {}
@@ -84,6 +85,12 @@ class Term:
         ] = {}  # answered when it is known who holds what
         self.joining: dict[str, list[tuple[ClientSession, int, str]]] = {}  # answered when the record is saved
         self.serial = max(ballot << 24, told)
+
+    def check_all_seen(self, name: str) -> None:
+        """Raises "no-quorum" if the consumer group may have cursors of which nothing is known."""
+        if self.unseen:
+            text = f"how {name!r} shares partitions cannot change while Paxos group {min(self.unseen)} stands still"
+            raise CorgiError("no-quorum", text)
 
     def next_serial(self) -> int:
         """What tells one assignment of a member from another, of this term or an earlier one."""
@@ -154,6 +161,18 @@ class Terms(Service):
             raise CorgiError("overloaded", "too many consumers wait for their coordinator")
         term.waiting.append(Waiting(client, go, refuse))
 
+    def probe(self, term: Term, groups: Collection[GroupId]) -> None:
+        """Find out whether Paxos groups that failed to answer stand still; then the next term does without them."""
+
+        def told(found: Told[Held]) -> None:
+            term.probing = False
+            if found.errors:
+                self._end(term)
+
+        if not term.probing:
+            term.probing = True
+            self._ask(term, {*groups} - term.unseen, SUBMIT_TIMEOUT_S, told)
+
     # -- records --------------------------------------------------------------------------------------------------
 
     def version(self, term: Term, name: str) -> int:
@@ -182,7 +201,7 @@ class Terms(Service):
             self._end(term)
 
     def advance(self, now: float) -> None:
-        """End those that are over, and those that began without memory groups which go on again."""
+        """End those that are over, and those that began without groups which go on again."""
         for term in self.all():
             if not self._lasts(term):
                 self._end(term)
@@ -204,7 +223,7 @@ class Terms(Service):
 
     def _begin(self, term: Term) -> None:
         def told(found: Told[Held]) -> None:
-            if found.errors:
+            if term.group in found.errors or (found.errors and awaits_topics(self._host)):
                 self._end(term)
             elif len(self._host.options.durable) > len(durable):  # this node had yet to hear of some
                 self._begin(term)
@@ -215,11 +234,10 @@ class Terms(Service):
         self._ask(term, durable, SUBMIT_TIMEOUT_S, told, topics=True)
 
     def _begin_in_memory(self, term: Term, durable: Told[Held]) -> None:
-        """Consumers of other topics do not wait for memory groups that stand still. What those tell later may be news
-        for who has begun without it, so then the term begins again."""
+        """Ask the memory groups, now that it is known whether topics lie there."""
 
         def told(found: Told[Held]) -> None:
-            term.unseen.update(found.errors)
+            term.unseen.update(durable.errors, found.errors)
             self._host.steps.run(self._begun(term, durable, found))
 
         self._ask(term, memory_in_use(self._host), MEMORY_PATIENCE_S, told)

@@ -149,3 +149,8 @@ def replicas_of(group: PaxosGroup) -> tuple[NodeId, ...]:
     if group.held:
         return group.replica.replicas
     return group.newest_set.nodes or tuple(filter(None, group.replica.replicas))
+
+
+def awaits_topics(host: ServiceHost) -> bool:
+    """A node without group 0 knows no topic after a start, until another one has told it."""
+    return not host.groups[0].held and not host.meta.topics.end

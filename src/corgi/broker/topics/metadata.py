@@ -14,7 +14,7 @@ from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, GroupId, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import REQUEST_PARTITIONS_MAX, check_count
-from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
+from corgi.broker.service.host import PaxosGroup, ServiceHost, awaits_topics, replicas_of
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.topics.administration import Administration
 from corgi.delivery.limits import CLIENT_BUFFER_HIGH
@@ -31,11 +31,6 @@ from corgi.wire.messages import (
 
 CONFIRM_S = 5.0
 META_GROUP = GroupId(0)
-
-
-def awaits_topics(host: ServiceHost) -> bool:
-    """A node without group 0 knows no topic after a start, until another one has told it."""
-    return not host.groups[META_GROUP].held and not host.meta.topics.end
 
 
 class _News:

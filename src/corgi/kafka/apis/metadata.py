@@ -19,7 +19,7 @@ from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.errors import INVALID_TOPIC_NAME, OK, TOPIC_EXISTS, UNKNOWN_TOPIC, CorgiError
 from corgi.base.ids import CHECKPOINTS, RESERVED_NAMES, SYSTEM_TOPIC_NAMES, GroupId
 from corgi.base.ports import Message
-from corgi.broker.topics.metadata import awaits_topics
+from corgi.broker.service.host import awaits_topics
 from corgi.kafka.acls import NOT_ASKED
 from corgi.kafka.api import Api, Call
 from corgi.kafka.codec import NO_UUID, Body, NullSince, Since, Until, Uuid, read_body

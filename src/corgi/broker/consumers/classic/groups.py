@@ -223,6 +223,7 @@ class ClassicGroups(Service):
                 raise CorgiError("inconsistent-protocol", f"{name!r} has members that speak Corgi's own protocol")
             if native.unsaved or name in term.saving or name in term.joining:
                 raise CorgiError("unsettled", f"the last member of {name!r} has just left")
+            term.check_all_seen(name)
         if any(slice_ for _, _, slice_ in owned):
             raise CorgiError(
                 "inconsistent-protocol",
