@@ -10,7 +10,7 @@ import pytest
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import GroupId, TopicId
 from corgi.base.records import decode_batch, encode_batch
-from corgi.broker.queues.shares import (
+from corgi.broker.queues.share_sessions import (
     ACCEPT,
     GAP,
     REJECT,

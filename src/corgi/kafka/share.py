@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.ids import GroupId, NodeId, TopicId
-from corgi.broker.queues.shares import Answers, AskedPart, SharePart
+from corgi.broker.queues.share_sessions import Answers, AskedPart, SharePart
 from corgi.kafka.api import AnyCall
 from corgi.kafka.codec import Body, Int8, Int32, Int64, Uuid
 from corgi.kafka.errors import Code, share_code_of

@@ -24,7 +24,7 @@ from corgi.state.settings import has_queues
 from corgi.state.settled import Settled
 
 if TYPE_CHECKING:
-    from corgi.broker.queues.shares import Share
+    from corgi.broker.queues.share_sessions import Share
 
 BATCHES_PER_RUN = 16
 

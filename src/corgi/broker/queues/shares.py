@@ -11,203 +11,40 @@ Invariant: a message is in the hands of one member while its lock lasts, whoever
 
 from __future__ import annotations
 
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from functools import partial
 from heapq import heappop, heappush
-from typing import NamedTuple
 
-from corgi.base.command import Buffer
 from corgi.base.errors import BY_NUMBER, NOT_LEADER, OK, CorgiError
-from corgi.base.ids import Offset, TopicId
+from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.queues.dead_letters import DeadLetters
-from corgi.broker.queues.dispatch import Queue
 from corgi.broker.queues.leading import LOOK_S, Leading
-from corgi.broker.queues.partition import GroupWork, Itself, Partition
+from corgi.broker.queues.partition import GroupWork, Partition
+from corgi.broker.queues.share_sessions import (
+    ACCEPT,
+    GAP,
+    REJECT,
+    RENEW,
+    Acquired,
+    Exchange,
+    OnShared,
+    Share,
+    SharePart,
+    ShareRequest,
+    ShareSession,
+)
 from corgi.broker.queues.workers import pick
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.share_settings import ShareSettings
-from corgi.delivery.turns import Turn
 from corgi.state.settled import SettledKey, Settlement, ranges_of
 
-ACCEPT, RELEASE, REJECT, RENEW = 1, 2, 3, 4
-GAP = 0  # the client has not found the message
-CLIENT_SHOWN = 40  # characters of its name that traces tell with each settlement
 SESSIONS_MAX = 2_000
 IN_HAND_MAX = 2_000  # messages of one partition that a member has
 CLOSED_GRACE_S = 3.0  # a member whose connection broke may come back on another within this time
 PATIENCE_STEPS = 10  # who holds messages waits 0, 1, 3, 7 … ms for others, as some clients answer only then
 BURY_S = 10.0  # for which it is tried to store dead letters
-
-
-class Answers(NamedTuple):
-    """Of the messages from ``first`` to ``last``: one for all, or one for each."""
-
-    first: int
-    last: int
-    kinds: Sequence[int]
-
-
-class AskedPart(NamedTuple):
-    topic: TopicId
-    partition: int
-    answers: Sequence[Answers] = ()
-
-
-class ShareRequest(NamedTuple):
-    """``epoch``: 0 begins a session, -1 ends it, others count up. Without ``fetch`` only answers are taken. ``client``:
-    under which name people know the member."""
-
-    group: str
-    member: str
-    epoch: int
-    parts: Sequence[AskedPart]
-    forgotten: Sequence[tuple[TopicId, int]] = ()
-    fetch: bool = False
-    most: int = 500
-    bytes_max: int = 50 << 20
-    wait_s: float = 0.0
-    client: str = ""
-
-
-class Acquired(NamedTuple):
-    """Messages that are the member's now, for the ``deliveries``-th time."""
-
-    first: Offset
-    last: Offset
-    deliveries: int
-
-
-class SharePart:
-    """One partition in an exchange; at the end, what is answered of it. Errors are numbers of Corgi's."""
-
-    __slots__ = (
-        "acquired",
-        "answers",
-        "asked",
-        "buffers",
-        "dead",
-        "done",
-        "error",
-        "given",
-        "judged",
-        "partition",
-        "share",
-        "taken",
-        "text",
-        "topic",
-        "tries",
-    )
-
-    def __init__(self, topic: TopicId, partition: int, answers: Sequence[Answers] = (), *, asked: bool) -> None:
-        self.topic = topic
-        self.partition = partition
-        self.answers = answers
-        self.asked = asked
-        self.share: Share | None = None
-        self.error = OK
-        self.text = ""
-        self.judged = OK  # an error of the answers
-        self.done: list[Offset] = []
-        self.dead: dict[bytes, list[Offset]] = {}  # what goes to the dead letters, by the reason for it
-        self.tries: list[tuple[int, int, int]] = []
-        self.given: list[tuple[int, int, int]] = []
-        self.taken: list[Offset] = []
-        self.buffers: list[Buffer] = []
-        self.acquired: list[Acquired] = []
-
-
-OnShared = Callable[[Sequence[SharePart]], None]
-
-
-class Exchange:
-    """One request on its way. ``waits``: for so many things before it goes on."""
-
-    __slots__ = ("client", "done", "ended", "parts", "request", "session", "size", "until", "waits")
-
-    def __init__(self, client: ClientSession, session: ShareSession, request: ShareRequest, done: OnShared) -> None:
-        self.client = client
-        self.session = session
-        self.request = request
-        self.done = done
-        self.parts: dict[tuple[TopicId, int], SharePart] = {}
-        self.size = 0
-        self.until = 0.0
-        self.waits = 1
-        self.ended = False
-
-    def part(self, share: Share) -> SharePart:
-        key = share.at.part.log.topic, share.at.part.log.partition
-        part = self.parts.get(key)
-        if part is None:
-            part = self.parts[key] = SharePart(*key, asked=False)
-        part.share = share
-        return part
-
-
-class ShareSession:
-    """One member at this node. ``fetching``: its request that has no messages yet."""
-
-    __slots__ = ("by", "client", "empty", "epoch", "fetching", "group", "lost_at", "member", "shares")
-
-    def __init__(self, request: ShareRequest, client: ClientSession) -> None:
-        self.group = request.group
-        self.member = request.member
-        self.by = f"{request.client[:CLIENT_SHOWN]}/{self.member}" if request.client else self.member  # in traces
-        self.client = client
-        self.epoch = 0
-        self.shares: dict[tuple[TopicId, int], Share] = {}
-        self.fetching: Exchange | None = None
-        self.empty = 0  # answers without a message since the last one with some
-        self.lost_at: float | None = None  # when its connection broke
-
-
-class Share:
-    """A member at one partition: it takes messages as a worker does. ``locks``: until when it has each of them;
-    ``wanted``: it wants more."""
-
-    __slots__ = (
-        "_service",
-        "at",
-        "client",
-        "ended",
-        "locks",
-        "name",
-        "out",
-        "queue",
-        "queued",
-        "run_max",
-        "session",
-        "wanted",
-    )
-
-    def __init__(self, service: Shares, at: GroupWork, session: ShareSession) -> None:
-        self._service = service
-        self.at = at
-        self.session = session
-        self.client: ClientSession = Itself()  # type: ignore[assignment]
-        self.name = session.member
-        self.queue: int | None = None
-        self.run_max = 1
-        self.out: dict[Offset, Queue] = {}
-        self.locks: dict[Offset, float] = {}  # in the order in which they end
-        self.ended = False
-        self.wanted = True
-        self.queued = False
-
-    @property
-    def urgent(self) -> bool:
-        return True
-
-    def value_ready(self) -> None:
-        self.at.part.wake(self)
-
-    def parked(self) -> None: ...
-
-    def run(self, turn: Turn) -> bool:
-        turn.spend(1, self._service.go_on(self.session))
-        return False
 
 
 class Shares(Service):
@@ -308,7 +145,7 @@ class Shares(Service):
             ):  # else an earlier request has joined by now
                 if share is not None:
                     self._leave(share)
-                share = work.shares[session.member] = Share(self, work, session)
+                share = work.shares[session.member] = Share(self.go_on, work, session)
             part.share = session.shares[part.topic, part.partition] = share
             self._resolved(exchange)
 

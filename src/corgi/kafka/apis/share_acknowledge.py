@@ -7,7 +7,7 @@ from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
-from corgi.broker.queues.shares import SharePart, ShareRequest
+from corgi.broker.queues.share_sessions import SharePart, ShareRequest
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Since, Uuid
 from corgi.kafka.errors import share_code_of

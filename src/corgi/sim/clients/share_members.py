@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 from corgi.base import errors
 from corgi.base.errors import CorgiError
 from corgi.base.records import read_batch
-from corgi.broker.queues.shares import ACCEPT, REJECT, RELEASE, Answers, AskedPart, SharePart, ShareRequest
+from corgi.broker.queues.share_sessions import ACCEPT, REJECT, RELEASE, Answers, AskedPart, SharePart, ShareRequest
 from corgi.broker.service.share_settings import ATTEMPTS, LOCK, START
 from corgi.history.model import Violation
 from corgi.sim.clients.client import Client
