@@ -310,3 +310,13 @@ def test_a_death_counts_as_a_try_though_the_log_takes_nothing_for_a_while(inbox:
     inbox.alone = False
     inbox.wait(0.2)
     assert other.told[-1].tries == ((0, 1),)
+
+
+def test_a_worker_that_its_client_has_forgotten_does_not_live_on_the_signs_of_others(inbox: Host) -> None:
+    client = Client()
+    assert attach(inbox, client, work("forgotten", SESSION_MS, queue=b"anna")) == [WorkReply, Taken]
+    assert attach(inbox, client, work("living", SESSION_MS, number=2)) == [WorkReply]
+    for _ in range(5):
+        inbox.queues.still_working(client, 1, StillWorking((2,)))
+        inbox.wait(0.3)
+    assert [one.number for one in client.told if isinstance(one, Taken)] == [2]

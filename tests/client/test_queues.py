@@ -52,6 +52,25 @@ async def test_a_queue_is_read_in_order_and_then_live(mq: corgi.Corgi, name: str
         assert await values(other, 6) == [b"0", b"1", b"2", b"3", b"live", b"new"]
 
 
+async def test_a_reader_that_is_closed_between_two_attachments_leaves_its_queue(mq: corgi.Corgi, name: str) -> None:
+    await inbox(mq, name)
+    async with mq.queue(name, "user-1", group="app", session_timeout="60s") as reader:
+        reader._shell.core.works.renew((await anext(reader)).held.work)
+    async with mq.queue(name, "user-1", group="app") as again:
+        assert await values(again, 1) == [b"0"]
+
+
+async def test_a_reader_that_is_cancelled_while_it_closes_leaves_its_queue(mq: corgi.Corgi, name: str) -> None:
+    await inbox(mq, name)
+    reader = mq.queue(name, "user-1", group="app")
+    message = await anext(reader)
+    message.ack()
+    with pytest.raises(TimeoutError):
+        async with asyncio.timeout(0):
+            await reader.close()
+    assert message.held.work.ended
+
+
 async def test_what_raises_comes_again_and_then_goes_to_the_dead_letters(mq: corgi.Corgi, name: str) -> None:
     await inbox(mq, name, queues=1, messages=2)
     attempts = []

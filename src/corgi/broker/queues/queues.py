@@ -129,7 +129,7 @@ class Queues(Service):
                 return
             since = led_at if recent else now
             work.confirmed[session] = max(since, work.confirmed.get(session, since))
-            worker.ready = True
+            worker.ready, worker.named_at = True, self._host.clock.now()
             answer(OK, "", int((now - since) * 1000), int(part.ballot), session in work.absent)
             self._leading.schedule.wake(worker)
             work.stir()
@@ -284,6 +284,8 @@ class Queues(Service):
         ended = tuple([number for number in message.numbers if number not in workers or workers[number].ended])
         left = {workers[number].at.part.group for number in message.numbers if number in workers}
         failed, now = False, self._host.clock.now()
+        for number in workers.keys() & message.numbers:
+            workers[number].named_at = now
 
         def passed(outcome: Outcome, group: GroupId) -> None:
             nonlocal failed
@@ -398,14 +400,15 @@ class Queues(Service):
     # -- facts and time -----------------------------------------------------------------------------------------------
 
     def advance(self, now: float) -> None:
-        """Workers that are dead."""
+        """Workers that are dead, or forgotten by a client that goes on with others."""
         if now < self._look_at or not (self._workers or self._lost):
             return
         self._look_at = now + LOOK_S
         for client, workers in list(self._workers.items()):
-            silent_ms = (now - self._heard.get(client, now)) * 1000
+            heard_at = self._heard.get(client, now)
             for number, worker in list(workers.items()):
-                if silent_ms > worker.said.silent_ms:
+                since = min(heard_at, worker.named_at) if worker.ready else heard_at
+                if (now - since) * 1000 > worker.said.silent_ms:
                     del workers[number]
                     worker.end(CONSUMER_FENCED, "the worker was silent for too long")
                     self._expire(worker)

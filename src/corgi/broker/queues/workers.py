@@ -81,6 +81,7 @@ class Worker:
         "client",
         "ended",
         "name",
+        "named_at",
         "out",
         "queue",
         "queued",
@@ -97,6 +98,7 @@ class Worker:
         self.out: dict[Offset, Queue] = {}
         self.begun: frozenset[Offset] = frozenset()  # orphans that it handles, as it has said
         self.ready = False  # the log tells of it
+        self.named_at = 0.0  # in a sign of life, or it became ready then
         self.ended = False
         self.queued = False
         self._taken: list[Offset] = []  # and not sent yet

@@ -395,22 +395,27 @@ class QueueConsumer:
         self._closing = True
         self._shell.parting.pop(self.close, None)
         self._orphans.close()
-        if self.error is None:
-            try:
-                async with asyncio.timeout(CLOSE_S):
-                    if self._tasks:
-                        await asyncio.wait(self._tasks)
-                    while any(place.done or place.again or place.flying for place in self.places):
-                        self._told.clear()
-                        await self._told.wait()
-            except TimeoutError:
-                logger.warning("consumer group %r: not all that is done could be stored", self._group)
-        for task in self._tasks:
-            task.cancel()
-        for place in self.places:
-            if place.work is not None:
-                self._shell.core.works.end(place.work)
-        self.fail(CorgiError("closed", "the consumer is closed"))
+        try:
+            if self.error is None:
+                await self._all_told()
+        finally:
+            for task in self._tasks:
+                task.cancel()
+            for place in self.places:
+                if place.work is not None:
+                    self._shell.core.works.end(place.work)
+            self.fail(CorgiError("closed", "the consumer is closed"))
+
+    async def _all_told(self) -> None:
+        try:
+            async with asyncio.timeout(CLOSE_S):
+                if self._tasks:
+                    await asyncio.wait(self._tasks)
+                while any(place.done or place.again or place.flying for place in self.places):
+                    self._told.clear()
+                    await self._told.wait()
+        except TimeoutError:
+            logger.warning("consumer group %r: not all that is done could be stored", self._group)
 
 
 def error_in(answer: WireMessage) -> CorgiError | None:

@@ -92,10 +92,11 @@ class Together:
 
 class Attachment:
     """One work. ``node``: where it is attached, and in which ``term``; ``confirmed_at``: when it was last alive, as a
-    leader confirmed."""
+    leader confirmed; ``known_as``: the node and the number under which it was attached last."""
 
     __slots__ = (
-        "backoff", "confirmed_at", "ended", "listener", "node", "number", "retry_at", "term", "together", "wish",
+        "backoff", "confirmed_at", "ended", "known_as", "listener", "node", "number", "retry_at", "term", "together",
+        "wish",
     )  # fmt: skip
 
     def __init__(self, wish: Wish, listener: Listener, together: Together, backoff: Backoff, now: float) -> None:
@@ -106,6 +107,7 @@ class Attachment:
         self.backoff = backoff
         self.number = -1
         self.node = NO_NODE
+        self.known_as = NO_NODE, -1
         self.confirmed_at = now
         self.retry_at = now  # when it is to be attached, if it is due
         self.ended = False
@@ -157,9 +159,8 @@ class Works:
         """Take nothing more; what is in hand goes to others."""
         if work.ended:
             return
-        node = work.node
         self._drop(work)
-        self._stop(node, work.number)
+        self._stop(*work.known_as)
 
     def renew(self, work: Attachment) -> None:
         """Attach it again, to tell what it has in hand: the leader may believe otherwise."""
@@ -276,7 +277,7 @@ class Works:
             work.backoff.reset()
             assert isinstance(answer, WorkReply), "others are errors"
             work.confirmed_at = ask.sent_at - answer.led_before_ms / 1000
-            work.node, work.term = ask.node, answer.term
+            work.node, work.term, work.known_as = ask.node, answer.term, (ask.node, number)
             self._attached(work, awaited=answer.awaited)
             if ask.node not in self._routing.links:
                 self._again(work)
