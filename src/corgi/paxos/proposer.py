@@ -247,6 +247,11 @@ class Proposer:
         if self.tenure is not None:
             self.followers.connected(peer, self._learner.prefix)
 
+    def peer_lost(self, peer: NodeId) -> None:
+        """Go on proposing if it was to take over."""
+        if self.tenure is not None and self.tenure.handing_to == peer:
+            self.tenure.handing_to = NodeId(0)
+
     def tick(self, now: float) -> None:
         """Send again what was not answered, and give up what has no prospect."""
         if self.candidate is not None:

@@ -275,6 +275,8 @@ class Replica:
             forced = ballot_node(message.promised) == sender
             self._takeover_in(0.0 if forced else 2 * self.takeover.turn_s, forced=forced)
         elif proposer.candidate is not None and proposer.candidate.ballot == message.ballot:
+            if message.promised < message.ballot and message.prefix < self.prefix:
+                return  # it has yet to learn that this node is a member, and is asked again
             proposer.candidate = None
             self.takeover.back_off()
 
@@ -388,6 +390,7 @@ class Replica:
     def peer_lost(self, peer: NodeId) -> None:
         self.learner.peer_lost(peer)
         self.acceptor.peer_lost(peer)
+        self.proposer.peer_lost(peer)
         if peer == self.view.relay:
             self.view.relay = NodeId(0)
         if peer == self.view.leader and self.proposer.tenure is None:
