@@ -118,7 +118,7 @@ def check(table: SlotTable, space: Space, model: Model, last: int) -> None:
     }
     missing = [slot for slot, (position, _, count) in model.cells.items() if count and position < 0]
     assert table.missing == len(missing)
-    assert sorted(table.without_position(10_000)) == sorted(missing)
+    assert sorted(table.without_position()) == sorted(missing)
     for segment in list(live)[:5]:
         found = set(table.live_within(Position(segment * SEGMENT), Position((segment + 1) * SEGMENT)))
         wanted = {s for s, (position, _, count) in model.cells.items() if count and position // SEGMENT == segment}

@@ -15,6 +15,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import META, ballot_node
 from corgi.broker.nodes.movers import Movers
 from corgi.broker.replica.identity import Identity
+from corgi.paxos.messages import Refuse
 from corgi.sim.cluster import Cluster, ClusterOptions, address_of
 from corgi.sim.world import World
 from corgi.state.nodes import NodeRecord, Place, encode_changes, node_change, place_change
@@ -171,7 +172,7 @@ def test_a_node_without_group_0_knows_topics_and_nodes() -> None:
 
 
 def test_a_move_keeps_to_its_bandwidth() -> None:
-    scene = Moves(move_bytes_per_s=100 * KIB)
+    scene = Moves(move_bytes_per_s=500 * KIB)  # 50 values of 2 KiB
     scene.write(1, 150, trim=False)
     began = scene.world.now
     scene.move(BUSY, 1, 2, 4)
@@ -268,6 +269,29 @@ def test_no_write_waits_long_while_groups_move_and_their_leaders_are_killed() ->
             scene.run(0.3)
     assert len(asked) - len(waits) <= len(groups)
     assert max(waits) < 0.1
+
+
+def test_a_leader_goes_on_at_once_when_its_heir_dies() -> None:
+    scene = Moves(3)
+    leader = ballot_node(scene.node(1).groups[BUSY].replica.ballot)
+    heir, replica = leader % 3 + 1, scene.node(leader).groups[BUSY].replica
+    scene.call(leader, lambda: replica.handover(heir))
+    scene.cluster.kill(heir)
+    scene.run(0.02)
+    assert replica.proposing
+
+
+def test_a_candidate_is_not_put_off_by_a_member_that_has_yet_to_hear_of_it() -> None:
+    scene = Moves(3)
+    leader = ballot_node(scene.node(1).groups[BUSY].replica.ballot)
+    replica = scene.node(leader).groups[BUSY].replica
+    replica.prepare_anew()
+    ballot = replica.proposer.candidate.ballot
+    scene.call(
+        leader, lambda: replica.on_refuse(leader % 3 + 1, Refuse(BUSY, ballot, replica.ballot, replica.prefix - 1))
+    )
+    scene.run(0.1)
+    assert (replica.leading, replica.ballot) == (True, ballot)
 
 
 def test_a_leader_that_has_just_won_is_followed_at_once_when_it_dies() -> None:

@@ -22,6 +22,7 @@ SLOTS_MAX = 64  # in flight, however long that is
 FLIGHT_BYTES_MAX = 4 * MIB  # of large values a node has on their way, above which the next one waits
 PENDING_BYTES_MAX = 64 * MIB  # commands a node holds for one group before it refuses ("overloaded")
 UNWRITTEN_BYTES_MAX = 8 * MIB  # of values fetched from peers that wait for the disk; above, no more are asked for
+MOVED_VALUE_BYTES = 8 * KIB  # what each value counts beside its length in the bandwidth of a move: the work for it
 TAIL_BYTES_MAX = 24 * MIB  # recent values kept in memory per node, over all groups
 KEYS_BYTES_MAX = 64 * MIB  # the newest offset of each key that one pass of compaction remembers
 SEGMENT_BYTES = 64 * MIB  # one WAL segment

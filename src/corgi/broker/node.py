@@ -37,6 +37,7 @@ from corgi.base.replica_sets import may_change_set
 from corgi.broker.options import NodeOptions
 from corgi.broker.replica.announcements import Announcements
 from corgi.broker.replica.applying import Applying
+from corgi.broker.replica.backfill import Backfill
 from corgi.broker.replica.beats import Beats
 from corgi.broker.replica.catch_up import CatchUp
 from corgi.broker.replica.detector import Detector
@@ -109,6 +110,7 @@ class Node:
         self.wall_ms = self.timekeeper.now_ms  # for all that is written down; the clock's is one machine's belief
         self.room = Room(self)
         self.repairs = Repairs(self)
+        self.backfill = Backfill(self)
         self.values = Values(options.all_groups, wal, options.tail_bytes_max, self.repairs.want)
         self.catch_up = CatchUp(self.values, network, options.chunk_bytes)
         self.group_added: Callable[[Group], None] = lambda _: None  # for whoever watches the groups
@@ -343,7 +345,7 @@ class Node:
     def next_deadline(self) -> float | None:
         """When ``advance`` must be called at the latest (monotonic seconds)."""
         request_deadline = self.requests.next_deadline()
-        deadline = min(self._wake, self._beats.at, self.scrubber.next_deadline(), self.outgoing.due)
+        deadline = min(self._wake, self._beats.at, self.scrubber.next_deadline(), self.outgoing.due, self.backfill.due)
         if request_deadline is not None and request_deadline < deadline:
             deadline = request_deadline
         if deadline < self._advanced_at:
@@ -364,6 +366,9 @@ class Node:
             if self.announcements.spread:
                 self.announcements.advance(now)
                 self.holdings.advance(now)
+        if now >= self.backfill.due:
+            self.backfill.advance(now)
+            self.repairs.tick(now)
         if now >= self._wake:
             self._wake = float("inf")
             for group in self.groups:

@@ -88,4 +88,5 @@ def group_status(group: Group) -> GroupStatus:
         group.machine.digest if group.held else 0,
         replica.replicas,
         group.slots.live_bytes,
+        group.slots.live_values,
     )

@@ -11,7 +11,7 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.base.limits import NODES_MAX
+from corgi.base.limits import MOVED_VALUE_BYTES, NODES_MAX
 from corgi.base.replica_sets import REPLICAS_MAX
 from corgi.client.arguments import Duration, between, seconds
 from corgi.client.shell import Shell
@@ -186,14 +186,16 @@ def _node(number: int) -> NodeId:
 
 def _plan(reply: ListNodesReply, statuses: Sequence[StatusReply]) -> Plan:
     """A node takes one group at a time, and a group one node: the longest of these lines tells the time."""
-    held = {(status.node, group.group): group.live_bytes for status in statuses for group in status.groups}
-    sizes = {one.group: max(held.get((node, one.group), 0) for node in one.present) for one in reply.groups}
+    held = {(one.node, group.group): (group.live_bytes, group.live_values) for one in statuses for group in one.groups}
+    whole = {one.group: max(held.get((node, one.group), (0, 0)) for node in one.present) for one in reply.groups}
     moves = []
     lines: Counter[tuple[str, int]] = Counter()
     for move in reply.moves:
-        left = max(0, sizes[move.group] - held.get((move.target, move.group), 0)) if move.target else 0
-        moves.append(Move(move.group, move.source or None, move.target or None, move.reason, move.begun, left))
-        lines.update({("node", move.target): left, ("group", move.group): left})
+        come = held.get((move.target, move.group), (0, 0)) if move.target else whole[move.group]
+        size, values = (max(0, wanted - has) for wanted, has in zip(whole[move.group], come, strict=True))
+        moves.append(Move(move.group, move.source or None, move.target or None, move.reason, move.begun, size))
+        cost = size + values * MOVED_VALUE_BYTES
+        lines.update({("node", move.target): cost, ("group", move.group): cost})
     rate = reply.move_bytes_per_s
     took_s = round(max(lines.values(), default=0) / rate, 1) if rate else 0.0
     groups = tuple(Placement(one.group, one.present, one.wanted, one.replicas) for one in reply.groups)

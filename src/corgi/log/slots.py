@@ -62,7 +62,7 @@ class Run(NamedTuple):
 class SlotTable:
     """Slot to (position, length, count) for the slots of one group."""
 
-    __slots__ = ("_blocks", "_singles", "_space", "last", "live_bytes", "missing")
+    __slots__ = ("_blocks", "_singles", "_space", "last", "live_bytes", "live_values", "missing")
 
     def __init__(self, space: Space | None = None) -> None:
         self._space = space or Space(1)
@@ -70,7 +70,8 @@ class SlotTable:
         self._singles: dict[int, _Block] = {}  # slots of blocks that were let go, as blocks of one
         self.last = Slot(0)  # the highest slot put or counted
         self.missing = 0  # live slots without a position
-        self.live_bytes = 0  # of those with one
+        self.live_values = 0  # those with one, and …
+        self.live_bytes = 0  # … their lengths
 
     def put(self, slot: Slot, position: Position, length: int) -> None:
         """Note where the value of ``slot`` lies; position -1: not written yet."""
@@ -208,26 +209,20 @@ class SlotTable:
         for slot in [s for s, block in self._singles.items() if start <= block.positions[0] < end]:
             yield Slot(slot)
 
-    def without_position(self, most: int) -> list[Slot]:
-        """Some live slots whose value is not here."""
-        found: list[Slot] = []
-        if not self.missing:
-            return found
-        for block in self._everything():
-            if not block.missing:
-                continue
-            for at, count in enumerate(block.counts):
-                if count and block.positions[at] < 0:
-                    found.append(Slot(block.first + at))
-                    if len(found) == most:
-                        return found
-        return found
+    def without_position(self) -> Iterator[Slot]:
+        """Live slots whose value is not here. The table may change meanwhile; then some may be left out."""
+        for block in [block for block in self._everything() if block.missing]:
+            for slot in [Slot(block.first + at) for at, position in enumerate(block.positions) if position < 0]:
+                if self.count(slot) and self.position(slot) < 0:
+                    yield slot
 
     def _add(self, position: Position, length: int) -> None:
+        self.live_values += 1
         self.live_bytes += length
         self._space.add(position, length)
 
     def _remove(self, position: Position, length: int) -> None:
+        self.live_values -= 1
         self.live_bytes -= length
         self._space.remove(position, length)
 

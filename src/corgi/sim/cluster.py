@@ -67,7 +67,7 @@ class ClusterOptions:
     far_slots: int = FAR_SLOTS
     rise_after_s: float = 0.0  # all nodes know the newest feature level: from then on
     replace_after_s: float = NEVER_S
-    move_bytes_per_s: int = 1024 * 1024
+    move_bytes_per_s: int = 8 * 1024 * 1024
     rewrite_below: float = 0.25
     scrub_bytes_s: int = 0
     compaction_bytes_min: int = 1

@@ -172,7 +172,7 @@ class _Run:
                 shape,
                 nodes=options.nodes or chance.choice((3, 3, 4, 5)),
                 replace_after_s=chance.choice((1.5, 1.5, 600.0)),
-                move_bytes_per_s=chance.choice((300_000, 8_000_000)),
+                move_bytes_per_s=chance.choice((5_000_000, 32_000_000)),
             )
         elif sets:
             chance = self.world.stream("sets shape")

@@ -276,6 +276,7 @@ class GroupStatus(WireMessage, frozen=True, array_like=True, gc=False):
     digest: int = 0  # over all values applied and their outcomes; 0: not told
     replicas: tuple[NodeId, ...] = ()  # who votes; nobody: not told, so all nodes
     live_bytes: int = 0  # of its values that lie on this node
+    live_values: int = 0  # how many those are
 
 
 class StatusReply(WireMessage, frozen=True, array_like=True, gc=False):

@@ -48,7 +48,7 @@ class Beats:
         node.room.look()
         memory = (not leadership.memory_fit, leadership.memory_barred)
         asks = len(node.services.liveness) > 0
-        lacking = tuple(node.snapshots.installs.lacking())
+        lacking = tuple(node.backfill.lacking())
         facts = (disk_age_ms, leads, unfit, durable_to, node.room.full, barred, asks, *memory, lacking)
         for peer, view in detector.beating().items():
             if view.connected:

@@ -3,8 +3,8 @@
 As a story: (1) a replica asks for a slot, or for a value, that the peer has let go; (2) the peer offers its durable
 snapshot; (3) the replica asks for it piece by piece, so that it sets the pace, and reads it as it comes; (4) it writes
 the state down as a snapshot of its own; (5) when that is durable, state, prefix and table of slots change in one
-step. It votes all the while. Values that the state names and that are not here are fetched in the background, some
-at a time; a reader who wants one meanwhile has it fetched at once.
+step. It votes all the while. Values that the state names and that are not here are fetched in the background
+(``backfill``); a reader who wants one meanwhile has it fetched at once.
 
 Invariant: a prefix moves to a snapshot's slot only when that snapshot is durable on this node.
 """
@@ -12,14 +12,14 @@ Invariant: a prefix moves to a snapshot's slot only when that snapshot is durabl
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterator
 from functools import partial
 from typing import TYPE_CHECKING
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot
-from corgi.base.limits import KIB, UNWRITTEN_BYTES_MAX
+from corgi.base.limits import KIB
 from corgi.base.ports import Snapshots
 from corgi.broker.replica.values import Faulty
 from corgi.log.slots import Run
@@ -39,13 +39,9 @@ ASK_AGAIN_S = 1.0  # after the last part that came; later each time, and if answ
 PATIENCE_MAX_S = 8.0
 ASKS_MAX = 5  # without an answer; then another offer is waited for
 READS_MAX = 8  # parts that are being read for peers at once
-BACKFILL_VALUES = 1024  # on their way from peers
 SLOT_WORTH_BYTES = KIB  # of a snapshot: to read, send, learn and apply the value of a slot costs about as much
 NO_SNAPSHOT_S = 10.0  # none is asked for, instead of values, after one could not be had
 
-MOVED_VALUES = 64  # asked for at one look: a thousand small ones are few bytes, and much work for both nodes …
-MOVED_VALUE_BYTES_S = 512 * KIB  # … or one for so much of the bandwidth, if that is more
-MOVE_BURST_S = 0.1  # of the bandwidth for moves, what may be used at once
 NOWHERE = Position(-1)
 
 
@@ -108,12 +104,9 @@ class Installs:
         self._node = node
         self._snapshots = snapshots
         self._port = port
-        self._move_bytes = 0.0  # that may be asked for now, of groups that move here
-        self._move_since = node.clock.now()
         self._fetch: _Fetch | None = None
         self._offers: dict[GroupId, tuple[NodeId, SnapshotOffer]] = {}  # the last one of each other group
         self._serving: set[tuple[NodeId, GroupId, int]] = set()
-        self._unasked: set[GroupId] = set()  # values are missing there that nobody was asked for yet
 
     # -- serving ------------------------------------------------------------------------------------------------------
 
@@ -128,7 +121,11 @@ class Installs:
         values = self._node.values
         if name is None or slot > name.slot or (values.tellable(group, slot) and not lean):
             return False
-        if values.counting or group in self._unasked or self._node.repairs.hopes_for(peer, group, name.slot):
+        if (
+            values.counting
+            or group in self._node.backfill.unasked
+            or self._node.repairs.hopes_for(peer, group, name.slot)
+        ):
             return False
         self._node.network.send(peer, SnapshotOffer(group, name.slot, self._snapshots.sizes[group]))
         return True
@@ -171,22 +168,6 @@ class Installs:
                 self._node.network.send(sender, SnapshotPart(group.id, message.slot, message.offset), found)
 
         self._port.read(name, message.offset, PART_BYTES, read)
-
-    # -- what is to come ----------------------------------------------------------------------------------------------
-
-    def counted(self) -> None:
-        """It is known which values live, and so which of them are missing."""
-        if self._port is not None:
-            self._unasked |= {group.id for group in self._node.groups if group.slots.missing}
-
-    def lacking(self) -> Sequence[GroupId]:
-        """Groups of which this node does not hold all values that others may hold."""
-        if self._port is not None and self._node.values.counting:
-            return [group.id for group in self._node.groups]
-        unfit = self._node.holdings.unfit() if self._node.announcements.spread else ()
-        if not self._unasked and not self._node.repairs.wanted:
-            return unfit
-        return sorted(self._unasked.union(self._node.repairs.hopeful_groups, unfit))
 
     # -- taking -------------------------------------------------------------------------------------------------------
 
@@ -253,7 +234,7 @@ class Installs:
         self._ask_on(fetch)
 
     def tick(self, now: float) -> None:
-        """Ask again, write what is whole, fetch values that are missing."""
+        """Ask again, write what is whole."""
         fetch = self._fetch
         if fetch is not None and (fetch.whole or fetch.slot <= fetch.group.machine.applied):
             self._keep(fetch)
@@ -268,20 +249,11 @@ class Installs:
             group_id, (peer, offer) = self._offers.popitem()
             if self._node.linked(peer):
                 self.on_offer(peer, offer, self._node.groups[group_id])
-        per_s = self._node.options.move_bytes_per_s
-        self._move_bytes = min(self._move_bytes + (now - self._move_since) * per_s, per_s * MOVE_BURST_S)
-        self._move_since = now
-        for group in self._node.holdings.here:
-            self._unasked.discard(group.id)
-            if group.slots.missing and not self._node.room.for_copies():
-                self._unasked.add(group.id)
-            elif group.slots.missing:
-                self._backfill(group)
 
     def forget(self, group: Group) -> None:
         """The group begins from nothing: what is on its way was asked for before."""
         self._offers.pop(group.id, None)
-        self._unasked.discard(group.id)
+        self._node.backfill.forget(group.id)
         if self._fetch is not None and self._fetch.group is group:
             self._fetch = None
 
@@ -370,28 +342,6 @@ class Installs:
         for voted in votes:
             if voted in node.values.faulty[group.id]:
                 node.repairs.want(group.id, voted)
-        self._unasked.add(group.id)
+        node.backfill.unasked.add(group.id)
         node.count("snapshot_installs")
         node.note("snapshot-installed", group.id, f"slot {slot}, {group.slots.missing} values to come")
-
-    def _backfill(self, group: Group) -> None:
-        """Have some of the missing values fetched; those of a group that moves here, within the bandwidth."""
-        values = self._node.values
-        faulty = values.faulty[group.id]
-        room = BACKFILL_VALUES - self._node.repairs.hopeful
-        if not group.held:
-            room = min(room, max(MOVED_VALUES, self._node.options.move_bytes_per_s // MOVED_VALUE_BYTES_S))
-        if room <= 0 or values.unwritten_bytes > UNWRITTEN_BYTES_MAX:
-            self._unasked.add(group.id)
-            return
-        for slot in group.slots.without_position(2 * BACKFILL_VALUES + len(faulty)):
-            if slot in faulty or values.on_its_way(group.id, slot):
-                continue
-            if room <= 0 or (self._move_bytes <= 0 and not group.held):
-                self._unasked.add(group.id)
-                return
-            room -= 1
-            if not group.held:
-                self._move_bytes -= group.slots.length(slot)
-                self._node.count("moved_bytes", group.slots.length(slot))
-            values.absent(group.id, slot)

@@ -92,7 +92,7 @@ class ReplicaSets:
     def _lacks(self, group: Group, node: NodeId) -> bool:
         """Values that the group holds are on their way to the node."""
         if node == self._node.options.node:
-            return group.id in self._node.snapshots.installs.lacking()
+            return group.id in self._node.backfill.lacking()
         view = self._node.detector.peers[node]
         return group.id in view.lacking or group.id not in view.leads
 

@@ -254,7 +254,7 @@ class Snapshotting:
         if not self._counted and not self._node.values.counting:
             self._counted = True
             self._want_lost()
-            self.installs.counted()
+            self._node.backfill.counted()
         due, self._due = self._due, []
         for group in due:
             if self._renew(group):
@@ -276,6 +276,7 @@ class Snapshotting:
         if self._port is None:
             return
         self.installs.tick(now)
+        self._node.backfill.advance(now)
         self._free(now)
         if self._taking is not None or self._anchoring or now < self._retry_at:
             return

@@ -320,12 +320,12 @@ class Values:
         at: list[int] = []  # in ``slots``, of those that lie on the disk
         places: list[tuple[Position, int]] = []
         table = self.tables[group]
+        missing = CorgiError("record-damaged", f"a value of group {group} is not readable here")
         for number, slot in enumerate(slots):
             value = self.in_memory(group, slot)
             if value is None and self.space.holds(position := table.position(slot)):
                 at.append(number)
                 places.append((position, table.length(slot)))
-            missing = CorgiError("record-damaged", f"the value of slot {slot} of group {group} is not readable here")
             found.append(missing if value is None else value)
 
         def read(values: list[bytes | CorgiError]) -> None:
