@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import json
 import sys
+import weakref
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
 
@@ -69,6 +71,17 @@ async def test_a_reader_that_is_cancelled_while_it_closes_leaves_its_queue(mq: c
         async with asyncio.timeout(0):
             await reader.close()
     assert message.held.work.ended
+
+
+async def test_a_reader_that_is_closed_is_freed_with_its_messages(mq: corgi.Corgi, name: str) -> None:
+    await inbox(mq, name)
+    async with mq.queue(name, "user-1", group="app") as reader:
+        assert await values(reader, 1) == [b"0"]
+    left = weakref.ref(reader)
+    del reader
+    await mq.topics.offsets(name)
+    gc.collect()
+    assert left() is None
 
 
 async def test_what_raises_comes_again_and_then_goes_to_the_dead_letters(mq: corgi.Corgi, name: str) -> None:

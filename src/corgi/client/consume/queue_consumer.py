@@ -51,6 +51,10 @@ class Owner(Protocol):
         ...
 
 
+class QueueMessage(Delivered[Any], gc=True):
+    """A message that the garbage collector looks into: it names its place, which holds it even after the end."""
+
+
 class Place:
     """One partition: what is in hand of it, and what is to be told. Messages name it as what holds them."""
 
@@ -169,7 +173,7 @@ class QueueConsumer:
             return  # what was on its way behind a message that failed comes again, behind it
         headers = tuple(record.headers) if record.headers else ()
         fields = (self._topic, place.partition, record.offset, record.timestamp, record.key, record.value, headers)
-        message: Delivered[Any] = Delivered(*fields, attempt, place)
+        message = QueueMessage(*fields, attempt, place)
         place.open[record.offset] = message
         lane = place.lanes.get(record.key)
         if lane is not None:
