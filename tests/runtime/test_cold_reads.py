@@ -215,6 +215,18 @@ async def test_a_freed_segment_is_not_kept_open_by_the_loop(reads: Reads, memory
     assert memory.asked == [0]
 
 
+async def test_threads_that_have_nothing_to_read_do_not_hold_the_room_of_a_freed_segment(
+    reads: Reads, tmp_path: Path
+) -> None:
+    await read(reads, 0)
+    reads.freed([1])
+    for _ in range(200):
+        if not open_files(tmp_path):
+            break
+        await asyncio.sleep(0.05)
+    assert not open_files(tmp_path)
+
+
 async def test_where_the_loop_may_open_no_file_threads_read(
     reads: Reads, memory: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -27,6 +27,7 @@ from corgi.runtime.segments import segment_path
 
 THREADS = 2
 OPEN_MAX = 32  # files kept open per thread
+IDLE_S = 1.0  # … until it has had nothing to do for so long: a deleted file keeps its room while it is open
 AHEAD_BYTES = 2 * MIB  # asked of the kernel in front of a reader
 AHEAD_WINDOWS = 1024  # of so many bytes: remembered to have been asked for
 TURN_BYTES = 1 * MIB  # read on the loop before others have their turn: 0.3 ms
@@ -160,7 +161,7 @@ class Reads:
         self._jobs.put((work, done))
 
     def freed(self, segments: Sequence[int]) -> None:
-        """These files are about to be deleted: none is kept open longer than until the next read."""
+        """These files are about to be deleted: none is kept open longer than until the next read, or IDLE_S."""
         self._freed.update(segments)
         self._cached.forget(segments)
 
@@ -176,7 +177,7 @@ class Reads:
     def _run(self) -> None:
         files = _Files(self._folder, self._freed, lambda: self._closed)
         try:
-            while (job := self._jobs.get()) is not None:
+            while (job := self._next_job(files)) is not None:
                 work, done = job
                 result: bytes | CorgiError
                 if self._closed:
@@ -186,6 +187,13 @@ class Reads:
                 self._loop.call_soon_threadsafe(done, result)
         finally:
             files.close()
+
+    def _next_job(self, files: _Files) -> _Job | None:
+        try:
+            return self._jobs.get(timeout=IDLE_S)
+        except queue.Empty:
+            files.close()
+        return self._jobs.get()
 
     def _perform(self, files: _Files, position: Position, length: int) -> bytes | CorgiError:
         number, offset = divmod(position, self._segment_bytes)
