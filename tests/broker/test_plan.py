@@ -10,7 +10,10 @@ import pytest
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.nodes.plan import Facts, GroupFacts, Plan
+from corgi.client.nodes import _plan
 from corgi.state.nodes import Place
+from corgi.wire.messages import GroupStatus, StatusReply
+from corgi.wire.node_messages import GroupPlace, ListNodesReply, ReplicaMove
 
 
 def ids(*nodes: int) -> frozenset[NodeId]:
@@ -116,3 +119,14 @@ def test_whatever_happens_on_the_way_it_comes_to_rest(seed: int) -> None:
         facts, _ = carried_out(replace(facts, leaving=leaving, full=full, away=away | lost, lost=lost), chance, changes)
     assert not planned(facts).moves
     assert decided(facts) == facts, "nothing more is recorded"
+
+
+def test_many_small_values_take_longer_than_their_bytes() -> None:
+    def holding(node: int, values: int) -> StatusReply:
+        group = GroupStatus(0, 1, 1, "follower", 0, 0, 0, 0, 0, live_bytes=200 * values, live_values=values)
+        return StatusReply("c", node, "corgi", 1.0, True, (), (group,), {})
+
+    place, move = GroupPlace(0, 1, (1, 2, 3), (1, 2, 4), 3), ReplicaMove(0, 3, 4, "drain", True)
+    reply = ListNodesReply(0, groups=(place,), moves=(move,), move_bytes_per_s=32 << 20)
+    plan = _plan(reply, [holding(1, 50_000), holding(4, 10_000)])
+    assert (plan.bytes, plan.seconds) == (8_000_000, 10.0)
