@@ -24,8 +24,9 @@ from corgi.bench.memory import resident_bytes
 from corgi.bench.pace import schedule
 from corgi.bench.target import check_count
 from corgi.bench.values import SIZE_MIN, make_values
+from corgi.bench.warm_cluster import WarmCluster
 from corgi.client.corgi import Corgi, connect
-from corgi.server.local import LocalCluster, LocalOptions
+from corgi.server.local import LocalCluster, LocalOptions, wait_until_settled
 
 REPLICAS = 3
 PARTITIONS = GROUPS_DEFAULT  # one in each group
@@ -128,6 +129,7 @@ async def resize(options: GrowthOptions) -> Figures:
     """3 nodes become 6 and 3 others under load; on either way the leader of a group that moves is killed."""
     async with _cluster(options, 3) as (local, mq):
         stored = await _fill(mq, options.megabytes or MOVED_MEGABYTES)
+        await asyncio.to_thread(local.warm, 3 + 2)  # those that join, and those that are killed
         async with _load(mq, options) as published:
             await asyncio.sleep(3 * REST_S)
             began = time.monotonic()
@@ -136,12 +138,14 @@ async def resize(options: GrowthOptions) -> Figures:
             moving = time.monotonic()
             await mq.nodes.resume()
             kills = await _kill_a_moving_leader(local, mq)
-            await asyncio.to_thread(local.settle)
+            await wait_until_settled(mq, PATIENCE_S)
             grown = time.monotonic()
             for node in (1, 2, 3):
                 await mq.nodes.drain(node)
             kills += await _kill_a_moving_leader(local, mq)
-            await asyncio.to_thread(local.shrink, 1, 2, 3)
+            await wait_until_settled(mq, PATIENCE_S)
+            for node in (1, 2, 3):
+                await mq.nodes.remove(node)  # its folder stays: deleting it holds up every sync on this disk
             shrunk = time.monotonic()
         spans = {
             "before": (0, began),
@@ -195,10 +199,10 @@ ROWS: dict[str, Callable[[GrowthOptions], Coroutine[Any, Any, Figures]]] = {
 
 
 @contextlib.asynccontextmanager
-async def _cluster(options: GrowthOptions, nodes: int, more: str = "") -> AsyncIterator[tuple[LocalCluster, Corgi]]:
+async def _cluster(options: GrowthOptions, nodes: int, more: str = "") -> AsyncIterator[tuple[WarmCluster, Corgi]]:
     configuration = f"move_bytes_per_s = {options.move_bytes_per_s}\n{more}"
     with tempfile.TemporaryDirectory(prefix="corgi-bench-", dir=options.folder) as folder:
-        local = LocalCluster(LocalOptions(Path(folder), nodes, configuration=configuration, replicas=REPLICAS))
+        local = WarmCluster(LocalOptions(Path(folder), nodes, configuration=configuration, replicas=REPLICAS))
         try:
             await asyncio.to_thread(local.start)
             async with connect(local.native) as mq:

@@ -153,7 +153,7 @@ class LocalCluster:
         async def leave(mq: Corgi) -> None:
             for number in numbers:
                 await mq.nodes.drain(number, force=force)
-            await _wait_until_settled(mq, MOVES_TIMEOUT_S)
+            await wait_until_settled(mq, MOVES_TIMEOUT_S)
             for node in nodes:
                 spooled = await mq.nodes.remove(node.node)
                 self._drop(node)
@@ -173,7 +173,7 @@ class LocalCluster:
 
     def settle(self, timeout_s: float = MOVES_TIMEOUT_S) -> None:
         """Wait until nothing is to move any more. Raises CorgiError "timeout"; "invalid-argument" during a pause."""
-        self._ask(lambda mq: _wait_until_settled(mq, timeout_s))
+        self._ask(lambda mq: wait_until_settled(mq, timeout_s))
 
     def _ask(self, call: Callable[[Corgi], Awaitable[T]]) -> T:
         async def ask() -> T:
@@ -418,14 +418,17 @@ class LocalCluster:
         return "\n".join(lines) + "\n"
 
     def _spawn(self, node: LocalNode) -> None:
-        command = [sys.executable, "-m", *self.program(node), "--config", str(node.config)]
-        command += ["--output", "json", "--stop-with-stdin"]
+        arguments = [*self.program(node), "--config", str(node.config), "--output", "json", "--stop-with-stdin"]
         if not node.bootstrapped:
-            command.append("--rejoin" if self._made else "--bootstrap")
+            arguments.append("--rejoin" if self._made else "--bootstrap")
         node.ended = False
+        node.process = self.launch(node, arguments)
+
+    def launch(self, node: LocalNode, arguments: Sequence[str]) -> subprocess.Popen[str]:
+        """Run a module with its arguments as the node's process."""
         with node.log.open("ab") as log:
-            node.process = subprocess.Popen(
-                command,
+            return subprocess.Popen(
+                [sys.executable, "-m", *arguments],
                 stdin=subprocess.PIPE,
                 stdout=subprocess.PIPE,
                 stderr=log,
@@ -459,7 +462,8 @@ def stored(folder: Path) -> Stored | None:
         raise CorgiError("invalid-configuration", f"{path} does not describe a local cluster") from None
 
 
-async def _wait_until_settled(mq: Corgi, timeout_s: float) -> None:
+async def wait_until_settled(mq: Corgi, timeout_s: float) -> None:
+    """Wait until nothing is to move any more. Raises CorgiError "timeout"; "invalid-argument" during a pause."""
     deadline = time.monotonic() + timeout_s
     while (plan := await mq.nodes.plan()).moves:
         if plan.paused:

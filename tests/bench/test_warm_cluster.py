@@ -1,0 +1,18 @@
+"""Nodes that start in interpreters which were waiting."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from corgi.bench.warm_cluster import WarmCluster
+from corgi.server.local import LocalOptions
+
+
+def test_a_node_runs_in_an_interpreter_that_waited_and_the_others_end_with_the_cluster(tmp_path: Path) -> None:
+    cluster = WarmCluster(LocalOptions(tmp_path, nodes=1, groups=1))
+    cluster.warm(2)
+    spare, used = cluster._waiting
+    with cluster:
+        assert cluster.node(1).pid == used.pid
+    assert "listening" in cluster.node(1).log.read_text()
+    assert (used.returncode, spare.returncode) == (0, -9)
