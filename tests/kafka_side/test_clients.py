@@ -182,7 +182,6 @@ def test_an_idempotent_producer_goes_on_when_its_topic_is_made_again(cluster: Lo
 async def test_kafka_clients_delay_messages_by_a_header(cluster: LocalCluster, topic: str) -> None:
     """Idempotent producers go on behind batches of which nothing is published yet."""
     await asyncio.to_thread(create, cluster, topic, "corgi.delays")
-    began = time.time()
     producer = Producer({"bootstrap.servers": cluster.kafka, "enable.idempotence": True, "linger.ms": 20})
     told: list[Any] = []
 
@@ -195,6 +194,7 @@ async def test_kafka_clients_delay_messages_by_a_header(cluster: LocalCluster, t
 
     publish(b"2", corgi_delay_ms="1500")
     assert (await asyncio.to_thread(producer.flush, 20), told) == (0, [None]), "nobody can tell its offset yet"
+    began = time.time()
     publish(b"0")
     publish(b"3", corgi_deliver_at=str(int((began + 2.5) * 1000)))
     publish(b"1")
