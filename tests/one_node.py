@@ -180,7 +180,9 @@ class OneNode:
                 machine=Machine(GroupId(number), groups),
                 replica=Replica(self.options.node, Members(self.options.members).order(GroupId(number))),
                 proposals=(),
-                slots=SimpleNamespace(live_bytes=0, length=lambda slot, number=number: len(self.slots[number, slot])),
+                slots=SimpleNamespace(
+                    live_bytes=0, live_values=0, length=lambda slot, number=number: len(self.slots[number, slot])
+                ),
             )
             for number in range(groups)
         ]
