@@ -25,6 +25,7 @@ LONG = (
     "test_admin_clients",
     "test_clients",
     "test_measurements",
+    "test_warm_cluster",
     "test_sqlalchemy",
     "test_dev",
     "test_node_process",

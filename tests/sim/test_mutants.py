@@ -20,6 +20,8 @@ NOTICED = {
     "no-owner-fence": 12,
     "hand-out-too-early": 12,
     "commit-what-is-incomplete": 8,
+    "timer-early": 2,
+    "trace-by-one-clock": 4,
 }
 # What takes longer than a few seconds to notice is left to campaigns, with all that is noticed rarely.
 SLOW = {
@@ -37,6 +39,7 @@ SLOW = {
     "no-generation-fence",
     "stamp-by-own-clock",
     "forward-in-two-ballots",
+    "no-producer-fence",
     "noop-below-prefix",
     "other-groups-state",
     "read-past-stable",

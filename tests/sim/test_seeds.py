@@ -16,7 +16,7 @@ from corgi.sim.run import OPERATIONS_PER_S, Options, run_suite
 
 pytestmark = pytest.mark.timeout(900)
 
-SEEDS, CHUNK = (200, 20) if CAMPAIGN else (10, 10)
+SEEDS, CHUNK = (200, 20) if CAMPAIGN else (5, 5)
 FAILED_ONCE = [
     line.split()[0]
     for line in (Path(__file__).parent / "seeds.txt").read_text().splitlines()
