@@ -280,3 +280,15 @@ def test_an_answer_to_an_earlier_life_of_a_node_is_not_taken_for_another() -> No
     assert time_ms > EPOCH_MS
     numbers = [message.number for _, _, message in cluster.log if isinstance(message, Question)]
     assert len(set(numbers)) == len(numbers)
+
+
+def test_a_question_does_not_wait_as_long_as_a_more_patient_one_of_its_turn() -> None:
+    cluster = Cluster(groups=1)
+    cluster.run(0.5)
+    cluster.kill(2)
+    cluster.kill(3)
+    answers, patient, hasty = cluster.nodes[1].services.questions._answers, [], []
+    answers.confirm(0, 5.0, patient.append)
+    answers.confirm(0, 0.5, hasty.append)
+    cluster.run(0.7)
+    assert (len(patient), len(hasty)) == (0, 1)

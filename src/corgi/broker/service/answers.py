@@ -27,6 +27,7 @@ from corgi.paxos.messages import Answer, PeerMessage, Question
 from corgi.state.outcomes import Outcome
 
 TOLD_MAX = 1_000  # questions of one other node that are being answered
+LATE_S = 0.1  # a question shares a barrier that fails at most so much later than its own would
 PART_BYTES = 64 * KIB  # of an answer, after which another part begins: decoding one takes half a millisecond
 ANSWER_BYTES_MAX = 64 * MIB  # of all its parts
 UNSUPPORTED = BY_CODE["unsupported-version"].number
@@ -136,7 +137,7 @@ class Answers:
         number of why it cannot know."""
         turn = self._host.turns_ended
         barrier = self._barriers.get(group)
-        if barrier is None or barrier.over or barrier.turn != turn or barrier.timeout_s < timeout_s:
+        if barrier is None or barrier.over or barrier.turn != turn or not 0 <= barrier.timeout_s - timeout_s <= LATE_S:
             barrier = self._barriers[group] = _Barrier(turn, timeout_s)
             self._host.submit(group, CommandKind.BARRIER, b"", barrier.passed, timeout_s=timeout_s)
         barrier.wait(then)
