@@ -1,10 +1,10 @@
-"""Feature levels: which rules, formats and messages a cluster may use.
+"""Feature levels: the rules, formats and messages that a cluster may use.
 
-A release that brings new ones brings a level. Two releases run side by side during an upgrade, so until the cluster has
-risen nothing of it is written, sent or applied. Each Paxos group rises by a record in its log (``GroupState.level``):
-what comes before is applied by the old rules on every replica, what comes behind by the new ones.
+A release that adds any of them adds a level. Two releases run side by side during an upgrade, so nothing of a new level
+is written, sent or applied until the cluster has been raised to it. Each Paxos group is raised by a record in its log
+(``GroupState.level``): every replica applies earlier commands by the old rules and later ones by the new rules.
 
-Invariant: a node applies no record of a level that it does not know.
+Invariant: a node never applies a record of a level that it does not know.
 """
 
 from __future__ import annotations
@@ -14,21 +14,27 @@ from typing import NewType
 Level = NewType("Level", int)
 
 FIRST = Level(1)  # release 0.1.0
-NEWEST = Level(2)  # release 0.2.0
-LOG_TIME = Level(2)  # from here on log time can be set back
-CHECKPOINTS_BEYOND = Level(2)  # … and checkpoints of Kafka's clients may lie beyond the end
-STAGED_TRANSACTIONS = Level(2)  # … and a transaction may be sent whole, in one request
-QUEUES = Level(2)  # … and topics may have queues
-DELAYS = Level(2)  # … and messages may be published later
-PRODUCER_NAMES = Level(2)  # … and the log knows producers by their names
-SPOOLS = Level(2)  # … and topics may take messages without a majority
-REPLICA_SETS = Level(2)  # … and a Paxos group may lie on other nodes than the cluster began with
+NEWEST = Level(3)  # release 0.3.0
 
-PEER_VERSIONS = {FIRST: 1, NEWEST: 4}  # the version between nodes that the oldest release of a level speaks
+# Level 2, release 0.2.0
+LOG_TIME = Level(2)  # log time can be set back
+CHECKPOINTS_BEYOND = Level(2)  # Kafka clients may commit offsets past the end of a partition
+STAGED_TRANSACTIONS = Level(2)  # a transaction may be sent in one request
+QUEUES = Level(2)  # topics may have queues
+DELAYS = Level(2)  # messages may be delayed
+PRODUCER_NAMES = Level(2)  # the log records the names of producers
+SPOOLS = Level(2)  # topics may accept messages without a majority
+REPLICA_SETS = Level(2)  # a Paxos group may move away from the cluster's founding nodes
+
+# Level 3, release 0.3.0
+LARGE_RETRY_TABLES = Level(3)  # a million messages may wait for a retry; queue consumer groups can be reset
+
+# The peer protocol version of the first release of each level.
+PEER_VERSIONS = {FIRST: 1, Level(2): 4, Level(3): 5}
 
 assert list(PEER_VERSIONS) == list(range(FIRST, NEWEST + 1))
 
 
 def of_peer(version: int) -> Level:
-    """The newest level that a node knows which speaks up to ``version``, of those known here."""
+    """Return the highest level known both here and to a peer that speaks protocol versions up to ``version``."""
     return max(level for level, needed in PEER_VERSIONS.items() if needed <= version)

@@ -456,5 +456,5 @@ PEER_TYPES: dict[int, type[PeerMessage]] = {
         Heartbeat, PeerHello,
     )
 }  # fmt: skip
-# 2: ReadSlots and SlotsRead; 3: FeatureLevel; 4: all other types. Who does not know a type cuts the link.
-PEER_VERSION = 4
+# Versions 2 to 4 added message types; 5 adds feature level 3. A node closes the link when it receives an unknown type.
+PEER_VERSION = 5
