@@ -2,7 +2,7 @@
 
     python benchmarks/peers.py --install                         fetch by name what is missing, and measure all
     python benchmarks/peers.py --peers kafka,nats --rounds 1 --seconds 2 --tests throughput,latency
-    python benchmarks/peers.py --json figures.json --write docs/performance.md
+    python benchmarks/peers.py --json figures.json --write docs/reference/performance.md
 
 All clusters run at once and the clients take turns, so ratios hold where the machine is noisy; medians of the
 rounds are told. A peer that is not on this machine is left out, with a line that says how to get it. Data goes to a

@@ -37,7 +37,7 @@ LONG = (
     "test_without_majority",
     "test_full_filesystem",
     "test_namespaces",
-    "test_sdk_document",
+    "test_guides",
     "test_examples",
     "test_mutants",
     "test_seeds",

@@ -9,7 +9,7 @@ from corgi.broker.replica.identity import NEXT
 from corgi.broker.transactions.decided import NEXT as NEXT_PHASE
 
 ROOT = Path(__file__).resolve().parent.parent
-PAGE = (ROOT / "docs" / "consensus.md").read_text(encoding="utf-8")
+PAGE = (ROOT / "docs/internals/consensus.md").read_text(encoding="utf-8")
 TITLES = {int(number): title for number, title in re.findall(r"^(\d+)\. \*\*(.+?)\*\*", PAGE, re.MULTILINE)}
 FILES = [*(ROOT / "src").rglob("*.py"), *(ROOT / "docs").rglob("*.md")]
 

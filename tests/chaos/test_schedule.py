@@ -31,5 +31,5 @@ def test_disks_are_lost_alone_and_now_and_then_two_faults_meet() -> None:
 
 
 def test_the_document_lists_every_kind() -> None:
-    text = (Path(__file__).resolve().parents[2] / "docs" / "chaos.md").read_text(encoding="utf-8")
+    text = (Path(__file__).resolve().parents[2] / "docs/internals/chaos.md").read_text(encoding="utf-8")
     assert re.findall(r"^\| `([a-z-]+)`", text, re.MULTILINE) == list(KINDS)

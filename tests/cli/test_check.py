@@ -12,7 +12,7 @@ import pytest
 from corgi.cli.exits import Exit
 from corgi.cli.main import main
 
-DOCUMENT = (Path(__file__).resolve().parents[2] / "docs" / "histories.md").read_text(encoding="utf-8")
+DOCUMENT = (Path(__file__).resolve().parents[2] / "docs/internals/histories.md").read_text(encoding="utf-8")
 GOOD = re.findall(r"```jsonl\n(.*?)```", DOCUMENT, re.DOTALL)[0]
 
 

@@ -1,4 +1,4 @@
-"""docs/cli.md and docs/configuration.md against the program: every command, option, exit code, place and key."""
+"""The command line and configuration references match the program."""
 
 import re
 from pathlib import Path
@@ -14,8 +14,8 @@ from corgi.cli.main import COMMANDS, main
 from corgi.server.config import KEYS, Member, ServerConfig
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-CLI = (DOCS / "cli.md").read_text(encoding="utf-8")
-CONFIGURATION = (DOCS / "configuration.md").read_text(encoding="utf-8")
+CLI = (DOCS / "reference/cli.md").read_text(encoding="utf-8")
+CONFIGURATION = (DOCS / "reference/configuration.md").read_text(encoding="utf-8")
 
 
 def grouped() -> list[tuple[str, str]]:

@@ -13,7 +13,7 @@ import pytest
 from corgi.server.local import LocalCluster, LocalOptions
 
 ROOT = Path(__file__).resolve().parents[2]
-TUTORIAL = ROOT / "docs" / "tutorial.md"
+TUTORIAL = ROOT / "docs/getting-started/tutorial.md"
 BLOCK = re.compile(r"^(?P<skip><!-- not run -->\n)?```(?P<language>\w+)\n(?P<code>.*?)^```$", re.MULTILINE | re.DOTALL)
 CONNECT = re.compile(r"\b(connect|connect_sync)\(\)")
 PATIENCE_S = 60.0

@@ -1,4 +1,4 @@
-"""The programs of docs/web.md: the service as its server would call it, and the one without asyncio."""
+"""The programs of docs/guides/web-services.md: the service as its server would call it, and the one without asyncio."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ import pytest
 
 from corgi.testing.plugin import RunningBroker
 
-DOCUMENT = Path(__file__).resolve().parents[2] / "docs" / "web.md"
+DOCUMENT = Path(__file__).resolve().parents[2] / "docs/guides/web-services.md"
 BLOCK = re.compile(r"^```python\n(.*?)^```$", re.MULTILINE | re.DOTALL)
 CONNECT = re.compile(r"\b(connect|connect_sync)\(\)")
 

@@ -16,7 +16,7 @@ from corgi.history.model import Partition
 from corgi.history.verdicts import verify
 
 HEAD = b'{"type":"history","version":1}\n'
-DOCUMENT = (Path(__file__).resolve().parents[2] / "docs" / "histories.md").read_text(encoding="utf-8")
+DOCUMENT = (Path(__file__).resolve().parents[2] / "docs/internals/histories.md").read_text(encoding="utf-8")
 EXAMPLE = re.findall(r"```jsonl\n(.*?)```", DOCUMENT, re.DOTALL)
 
 

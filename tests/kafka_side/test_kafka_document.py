@@ -1,4 +1,4 @@
-"""docs/kafka.md against the program: every API in its versions, every configuration key that is understood."""
+"""docs/guides/kafka.md against the program: every API in its versions, every configuration key that is understood."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from pathlib import Path
 from corgi.kafka.table import APIS
 from corgi.kafka.topic_config import APPLIED, TopicKeys
 
-TEXT = (Path(__file__).resolve().parents[2] / "docs" / "kafka.md").read_text(encoding="utf-8")
+TEXT = (Path(__file__).resolve().parents[2] / "docs/guides/kafka.md").read_text(encoding="utf-8")
 SERVED, KEYS = TEXT.split("## What is served")[1].split("## Configuration keys understood")
 
 

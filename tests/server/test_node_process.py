@@ -18,7 +18,7 @@ from corgi.server.ports import reserve_free
 
 PATIENCE_S = 30.0
 CLUSTER = new_cluster_id()
-DOCS = Path(__file__).resolve().parents[2] / "docs" / "configuration.md"
+DOCS = Path(__file__).resolve().parents[2] / "docs/reference/configuration.md"
 METRICS = DOCS.read_text(encoding="utf-8").partition("## Metrics")[2].partition("\n## ")[0]
 PEER_METRICS = {"peer_connected", "peer_silent_seconds", "peer_clock_offset_seconds"}  # of a node that has peers
 

@@ -8,7 +8,7 @@ from pathlib import Path
 from corgi.server.config import load
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"
-PAGE = (DOCS / "operations.md").read_text(encoding="utf-8")
+PAGE = (DOCS / "guides/operations/deployment.md").read_text(encoding="utf-8")
 
 
 def test_the_file_of_a_node_can_be_used(tmp_path: Path) -> None:
@@ -21,7 +21,7 @@ def test_the_file_of_a_node_can_be_used(tmp_path: Path) -> None:
 
 
 def test_the_metrics_are_those_that_there_are() -> None:
-    metrics = (DOCS / "configuration.md").read_text(encoding="utf-8").partition("\n## Metrics\n")[2]
+    metrics = (DOCS / "reference/configuration.md").read_text(encoding="utf-8").partition("\n## Metrics\n")[2]
     named = set(re.findall(r"`corgi_(\w+)`", PAGE))
     assert named
     assert not [name for name in named if f"`{name}" not in metrics]

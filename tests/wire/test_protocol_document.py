@@ -1,4 +1,4 @@
-"""docs/protocol.md cannot drift from the code: its tables and its example are read and compared."""
+"""docs/internals/protocol.md cannot drift from the code: its tables and its example are read and compared."""
 
 import re
 import types
@@ -31,7 +31,7 @@ from corgi.wire.frame import FRAME, encode_frame
 from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import MESSAGE_CHARACTERS_MAX
 
-TEXT = (Path(__file__).resolve().parents[2] / "docs" / "protocol.md").read_text(encoding="utf-8")
+TEXT = (Path(__file__).resolve().parents[2] / "docs/internals/protocol.md").read_text(encoding="utf-8")
 _PARTS = (
     m.NodeInfo, m.GroupInfo, m.TopicInfo, m.GroupStatus,
     g.Assigned, g.CommitEntry, g.CursorInfo, g.GroupSummary, g.MemberInfo, g.SessionInfo, g.SettledInfo,

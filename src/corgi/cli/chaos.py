@@ -79,7 +79,7 @@ def chaos(
     seconds
         The same, in seconds; by default 60.
     faults
-        Only these kinds, separated by commas; docs/chaos.md lists them.
+        Only these kinds, separated by commas; docs/internals/chaos.md lists them.
     nodes
         How many, 1 to 9.
     partitions

@@ -30,7 +30,7 @@ def check(
 ) -> int:
     """Verify a recorded history: is anything lost, doubled, out of order, stuck?
 
-    HISTORY is a file of JSON lines, by default stdin. docs/histories.md
+    HISTORY is a file of JSON lines, by default stdin. docs/internals/histories.md
     describes the format, so that clients of any broker can write it.
 
     Examples:

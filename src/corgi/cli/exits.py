@@ -8,7 +8,7 @@ from corgi.base.errors import CorgiError
 
 
 class Exit(IntEnum):
-    """Documented in docs/cli.md; never renumbered."""
+    """Documented in docs/reference/cli.md; never renumbered."""
 
     OK = 0
     FAILURE = 1  # it was tried and did not work

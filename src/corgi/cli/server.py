@@ -83,7 +83,7 @@ def server(
     Parameters
     ----------
     config
-        TOML file; see docs/configuration.md.
+        TOML file; see docs/reference/configuration.md.
     bootstrap
         Make the node of a new cluster in an empty folder. All nodes of it need
         the same cluster id.
