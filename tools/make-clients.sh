@@ -1,11 +1,11 @@
 #!/bin/sh
-# Fetch Kafka clients of other languages by name, into the folder $1, and build the programs of tests/kafka_side/clients
+# Fetch Kafka clients of other languages by name, into the folder $1, and build the programs of tests/kafka/clients
 # that test with them. A language whose toolchain is not there is left out; the tests of it are then skipped. What is
 # there already and not older than its sources is kept.
 set -u
 
 folder=$(mkdir -p "$1" && cd "$1" && pwd) || exit 1
-sources=$(cd "$(dirname "$0")/../tests/kafka_side/clients" && pwd) || exit 1
+sources=$(cd "$(dirname "$0")/../tests/kafka/clients" && pwd) || exit 1
 failed=0
 
 # stale LANGUAGE: is what was built for it older than a source, or not there?

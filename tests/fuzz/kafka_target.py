@@ -12,6 +12,8 @@ import types
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 import msgspec
+from tests.kafka.kafka_world import KafkaClient, KafkaNode
+from tests.kafka.sasl_world import PASSWORD, user
 
 from corgi.auth.access import Access, Kind, Operation, Rule
 from corgi.auth.credentials import MECHANISMS, PLAIN, SCRAM_SHA_256
@@ -26,8 +28,6 @@ from corgi.kafka.primitives import put_count, put_text
 from corgi.kafka.receiver import TOKEN_BYTES_MIN, KafkaReceiver
 from corgi.kafka.table import APIS
 from corgi.wire.receiver import Scratch
-from kafka_side.kafka_world import KafkaClient, KafkaNode
-from kafka_side.sasl_world import PASSWORD, user
 
 TOPIC = "a"
 USER, ASKING = "alice", "asking"

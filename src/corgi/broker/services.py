@@ -37,9 +37,9 @@ from corgi.broker.service.answers import Answers, Kind
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.delivering import Delivering
 from corgi.broker.service.new_producers import LOG_TIME, NewProducers
-from corgi.broker.service.places import Places
 from corgi.broker.service.producer_names import PRODUCER_NAME, NameNotes
 from corgi.broker.service.questions import Questions
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.spool.spools import Spools
 from corgi.broker.topics.administration import OPENED, Administration
@@ -73,7 +73,7 @@ class Services:
     """By name, for each other and for the protocols; ``registered`` are all."""
 
     def __init__(self, node: Node) -> None:
-        self.places = Places(node)
+        self.router = PartitionRouter(node)
         self.barriers = Barriers(node)
         self.answers = Answers(node, node.send, KINDS)
         self.questions = Questions(node, node.send, self.answers)
@@ -86,23 +86,23 @@ class Services:
         self.compaction = Compaction(node, node.values.read)
         self.liveness = LivenessChecks(node, node.detector, node.beat_soon)
         self.delivering = Delivering(node, node.values.read)
-        self.produces = Produces(node, self.places)
-        self.spools = Spools(node, self.places)
-        self.fetches = Fetches(node, self.places, self.barriers, self.delivering.polls)
-        self.subscriptions = Subscriptions(node, self.places, self.barriers, self.delivering.pushes)
+        self.produces = Produces(node, self.router)
+        self.spools = Spools(node, self.router)
+        self.fetches = Fetches(node, self.router, self.barriers, self.delivering.polls)
+        self.subscriptions = Subscriptions(node, self.router, self.barriers, self.delivering.pushes)
         self.metadata = MetadataQueries(node, self.administration, self.barriers)
-        self.transactions = TransactionRequests(node, self.places, self.questions, producers, self.producer_names)
+        self.transactions = TransactionRequests(node, self.router, self.questions, producers, self.producer_names)
         self.terms = Terms(node, self.questions)
         self.coordinator = Coordinator(node, self.questions, self.terms)
         self.administration.when_opened = self.coordinator.topics_changed
         self.classic = ClassicGroups(node, self.terms)
-        self.classic_commits = ClassicCommits(node, self.places, self.questions, self.classic)
-        self.share_groups = ShareGroups(node, self.places, self.questions, self.terms, self.classic)
+        self.classic_commits = ClassicCommits(node, self.router, self.questions, self.classic)
+        self.share_groups = ShareGroups(node, self.router, self.questions, self.terms, self.classic)
         self.consumer_members = ConsumerMembers(node, self.terms, self.classic, self.share_groups)
-        self.share_offsets = ShareOffsets(node, self.places, self.questions, self.share_groups)
+        self.share_offsets = ShareOffsets(node, self.router, self.questions, self.share_groups)
         self.groups = GroupRequests(
             node,
-            self.places,
+            self.router,
             self.questions,
             self.delivering.pushes,
             self.terms,
@@ -110,14 +110,14 @@ class Services:
             self.classic,
             self.share_groups,
         )
-        self.leading = Leading(node, self.places, self.delivering)
+        self.leading = Leading(node, self.router, self.delivering)
         lookup = Lookup(node.steps, node.values.read)
-        letters = DeadLetters(node, self.places, lookup, self.administration.create)
-        self.limits = Limits(node, self.places, self.leading, letters, node.timekeeper.settled_ms)
+        letters = DeadLetters(node, self.router, lookup, self.administration.create)
+        self.limits = Limits(node, self.router, self.leading, letters, node.timekeeper.settled_ms)
         self.hot_queues = HotQueues(node, self.leading, lookup)
-        self.queues = Queues(node, self.places, self.leading)
+        self.queues = Queues(node, self.router, self.leading)
         self.shares = Shares(node, self.leading, self.share_groups.settings, self.share_groups.learn, letters)
-        offsets = OffsetQueries(node, self.places, self.questions)
+        offsets = OffsetQueries(node, self.router, self.questions)
         self.movers = Movers(
             node,
             node.replica_sets.change,
@@ -129,7 +129,7 @@ class Services:
         self.administration.groups_for = membership.groups_for
         self.registered: tuple[Service, ...] = (
             self.metadata,
-            self.places,
+            self.router,
             self.barriers,
             self.questions,
             self.liveness,
@@ -139,7 +139,7 @@ class Services:
             self.produces,
             self.spools,
             offsets,
-            Deletions(node, self.places, offsets),
+            Deletions(node, self.router, offsets),
             self.administration,
             TopicRequests(self.administration),
             Forgetting(node),
@@ -148,15 +148,15 @@ class Services:
             self.classic,
             self.coordinator,
             self.groups,
-            Commits(node, self.places),
-            Together(node, self.places, self.producer_names, node.values.read),
+            Commits(node, self.router),
+            Together(node, self.router, self.producer_names, node.values.read),
             self.leading,
             self.queues,
             self.limits,
             self.hot_queues,
             self.shares,
             self.share_groups,
-            DelayRequests(node, self.places, self.questions, lambda: node.levels.noted),
+            DelayRequests(node, self.router, self.questions, lambda: node.levels.noted),
             Release(node, self.delivering.values),
             ProducerRequests(node, producers, self.producer_names),
             NodeRequests(node.status, node.levels.raise_now),

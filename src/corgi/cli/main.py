@@ -37,7 +37,7 @@ COMMANDS = {
     "node": ("corgi.cli.node:app", "List, invite, drain, remove and replace the nodes of a cluster."),
     "cluster": ("corgi.cli.cluster:app", "Plan and pause moves, set replicas, raise the feature level."),
     "status": ("corgi.cli.status:status", "Show nodes, groups, leaders and lag in one look."),
-    "bench": ("corgi.cli.bench:app", "Measure throughput, latency, failover and memory."),
+    "bench": ("corgi.cli.bench.commands:app", "Measure throughput, latency, failover and memory."),
     "sim": ("corgi.cli.sim:sim", "Run whole clusters in the simulator, from seeds."),
     "chaos": ("corgi.cli.chaos:chaos", "Break a cluster of real processes, and check what its clients saw."),
     "check": ("corgi.cli.check:check", "Verify a recorded history, of Corgi or another broker."),

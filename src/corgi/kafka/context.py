@@ -158,7 +158,7 @@ class KafkaContext:
 
     def topic(self, name: str) -> Topic | None:
         """A topic of users by its name."""
-        return self.services.places.topics.by_name.get(name)
+        return self.services.router.topics.by_name.get(name)
 
     def having(self, name: str, partition: int) -> Topic | None:
         """The topic of this name, if it has this partition."""
@@ -183,4 +183,4 @@ class KafkaContext:
         if uuid[: UUID_BYTES - _ID_BYTES] != self.node.options.cluster[: UUID_BYTES - _ID_BYTES]:
             return None
         topic = TopicId(int.from_bytes(uuid[UUID_BYTES - _ID_BYTES :]))
-        return self.services.places.topics.by_id.get(topic) if topic >= FIRST_USER_TOPIC else None
+        return self.services.router.topics.by_id.get(topic) if topic >= FIRST_USER_TOPIC else None

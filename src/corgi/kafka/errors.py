@@ -156,7 +156,7 @@ def _told(*changes: Mapping[str, Code]) -> Callable[[int], Code]:
 
 
 # Clients know for each API which errors pass; any other ends a consumer, or has a committed transaction aborted.
-# ``tests/kafka_side/test_error_codes.py`` holds what they do with each.
+# ``tests/kafka/test_error_codes.py`` holds what they do with each.
 
 code_of = _told()
 """Produce, and the administration of topics."""

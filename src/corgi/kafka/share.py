@@ -65,7 +65,7 @@ def leader_of(call: AnyCall, topic: TopicId, partition: int, error: int) -> Lead
     if error != Code.NOT_LEADER_OR_FOLLOWER:
         return Leader()
     context = call.context
-    found = context.services.places.topics.by_id.get(topic)
+    found = context.services.router.topics.by_id.get(topic)
     if found is None:
         return Leader()
     lead = context.lead(GroupId(found.group_of(partition)), context.alive())

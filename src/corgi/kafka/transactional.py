@@ -62,7 +62,7 @@ def by_topic(context: KafkaContext, partitions: Iterable[tuple[TopicId, int]]) -
     """Partitions as Kafka names them; those of topics that are gone are left out."""
     places: dict[str, list[int]] = {}
     for topic, partition in partitions:
-        found = context.services.places.topics.by_id.get(topic)
+        found = context.services.router.topics.by_id.get(topic)
         if found is not None:
             places.setdefault(found.name, []).append(partition)
     return tuple([Places(name, tuple(numbers)) for name, numbers in places.items()])

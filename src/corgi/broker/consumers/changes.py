@@ -19,7 +19,7 @@ from corgi.broker.consumers.questions import GroupPlaces
 from corgi.broker.consumers.terms import Term, Terms
 from corgi.broker.service.all_of import AllOf, Done
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.places import Places
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.steps import in_steps
 from corgi.state.commands import Owner
 from corgi.state.cursors import CheckpointRecord, Cursor, CursorKey, encode_checkpoint
@@ -42,10 +42,10 @@ class GroupChanges:
     """Deletes and resets groups that this node coordinates."""
 
     def __init__(
-        self, host: ServiceHost, places: Places, terms: Terms, coordinator: Coordinator, classic: ClassicGroups
+        self, host: ServiceHost, router: PartitionRouter, terms: Terms, coordinator: Coordinator, classic: ClassicGroups
     ) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._terms = terms
         self._coordinator = coordinator
         self._classic = classic
@@ -57,7 +57,7 @@ class GroupChanges:
     def reset(self, name: str, offsets: tuple[tuple[TopicId, int, Offset], ...], timeout_s: float, done: Done) -> None:
         """Set checkpoints; who holds the units loses them and gets them again. Raises "not-leader", and if there is no
         such partition."""
-        wanted = [(self._places.to_write(*place[:2]).group, *place) for place in offsets]
+        wanted = [(self._router.to_write(*place[:2]).group, *place) for place in offsets]
         self._with_places(name, lambda places: self._reset(name, places, wanted, timeout_s, done), done)
 
     def _with_places(self, name: str, then: Callable[[GroupPlaces], None], done: Done) -> None:

@@ -18,9 +18,10 @@ from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.places import Places, check_writable
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service
 from corgi.broker.service.steps import in_parts
+from corgi.broker.service.validation import check_writable
 from corgi.state.commands import CursorGuard, guard_cursor_at
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
@@ -57,9 +58,9 @@ class _Answer:
 class Commits(Service):
     """Checkpoints and results of consumers."""
 
-    def __init__(self, host: ServiceHost, places: Places) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter) -> None:
         self._host = host
-        self._places = places
+        self._router = router
 
     def handlers(self) -> Mapping[type, Handler]:
         return {Commit: cast("Handler", self.received)}
@@ -85,7 +86,7 @@ class Commits(Service):
         plain: dict[GroupId, tuple[list[int], list[_Append]]] = {}
         for place, entry in enumerate(entries, first):
             try:
-                group = self._places.to_write(entry.topic, entry.partition).group
+                group = self._router.to_write(entry.topic, entry.partition).group
             except CorgiError as error:
                 answer.refuse(place, error.kind.number, error.message)
                 continue
@@ -104,7 +105,7 @@ class Commits(Service):
         for entry in message.entries:
             if entry.version == ANY_VERSION:
                 raise CorgiError("invalid-argument", "a checkpoint beside results names the version that it replaces")
-            if self._places.to_write(entry.topic, entry.partition).group != group:
+            if self._router.to_write(entry.topic, entry.partition).group != group:
                 raise _scattered(entry.topic, entry.partition, group)
             appends.append((CHECKPOINTS, int(group), self._batch(message, entry)))
         guards = [_guard(message, entry) for entry in message.entries]
@@ -130,7 +131,7 @@ class Commits(Service):
     def _results(self, message: Commit, payload: memoryview) -> tuple[GroupId, list[_Append]]:
         """The one Paxos group of the results, and their batches."""
         first = message.entries[0]
-        group = self._places.to_write(first.topic, first.partition).group
+        group = self._router.to_write(first.topic, first.partition).group
         appends: list[_Append] = []
         at = 0
         for topic, partition, length in message.results:
@@ -139,7 +140,7 @@ class Commits(Service):
             header = check_batch(batch)
             if header.producer_id >= 0:
                 raise CorgiError("invalid-argument", "results name no producer: their checkpoint tells them apart")
-            place = self._places.to_write(topic, partition)
+            place = self._router.to_write(topic, partition)
             check_writable(place, batch)
             if place.group != group:
                 raise _scattered(topic, partition, group)

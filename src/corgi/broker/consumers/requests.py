@@ -35,8 +35,8 @@ from corgi.broker.consumers.share_groups import ShareGroup, ShareGroups
 from corgi.broker.consumers.terms import Terms
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.places import Places
 from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.service.steps import for_client
 from corgi.delivery.pushes import Pushes
@@ -51,7 +51,7 @@ class GroupRequests(Service):
     def __init__(
         self,
         host: ServiceHost,
-        places: Places,
+        router: PartitionRouter,
         questions: Questions,
         pushes: Pushes,
         terms: Terms,
@@ -61,13 +61,13 @@ class GroupRequests(Service):
     ) -> None:
         self._shares = shares
         self._host = host
-        self._places = places
+        self._router = router
         self._questions = questions
         self._pushes = pushes
         self._terms = terms
         self._coordinator = coordinator
         self._classic = classic
-        self.changes = GroupChanges(host, places, terms, coordinator, classic)
+        self.changes = GroupChanges(host, router, terms, coordinator, classic)
 
     def handlers(self) -> Mapping[type, Handler]:
         return {
@@ -112,7 +112,7 @@ class GroupRequests(Service):
         """Their partitions. Raises CorgiError if one does not exist."""
         found: dict[GroupId, dict[Partition, None]] = {}
         for topic, partition, _ in units:
-            found.setdefault(self._places.to_write(topic, partition).group, {})[topic, partition] = None
+            found.setdefault(self._router.to_write(topic, partition).group, {})[topic, partition] = None
         return found
 
     def list_groups(self, client: ClientSession, correlation: int, message: g.ListGroups) -> None:
@@ -251,7 +251,7 @@ class GroupRequests(Service):
 
         def add(unit: g.Unit) -> None:
             found = partitions.get(unit[:2])
-            if found is None or not self._places.exists(found.topic):
+            if found is None or not self._router.exists(found.topic):
                 return
             cursor = found.cursors.get(unit[2], NEW)
             infos.append(
@@ -270,7 +270,7 @@ class GroupRequests(Service):
         found: dict[str, g.GroupSummary] = {}
         settling: dict[str, set[str]] = {}  # by consumer group: topics of which it settles messages one by one
         workers: dict[str, set[str]] = {}  # … and who may have some in hand
-        by_id = self._places.topics.by_id
+        by_id = self._router.topics.by_id
         for one in told.all():
             if one.settles is not None:
                 names = [by_id[topic].name for topic in one.settles.topics if topic in by_id]

@@ -20,9 +20,9 @@ from corgi.broker.consumers.questions import SHARES, ShareRecord
 from corgi.broker.consumers.records import StoredShare, encode_record, kept_in
 from corgi.broker.consumers.terms import SUBMIT_TIMEOUT_S, Term, Terms
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.places import Places
 from corgi.broker.service.questions import Questions, Told
 from corgi.broker.service.recent import Recent
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.service.share_settings import ShareSettings, check_setting, settings_of
 from corgi.state.commands import guard_group_at
@@ -90,10 +90,10 @@ class ShareGroups(Service):
     """See the module."""
 
     def __init__(
-        self, host: ServiceHost, places: Places, questions: Questions, terms: Terms, classic: ClassicGroups
+        self, host: ServiceHost, router: PartitionRouter, questions: Questions, terms: Terms, classic: ClassicGroups
     ) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._classic = classic
         self._questions = questions
         self._settings: Recent[str, tuple[int, ShareSettings]] = Recent(host.clock, inf)  # and of which version
@@ -244,7 +244,7 @@ class ShareGroups(Service):
         return group
 
     def _assignment(self, member: ShareMember) -> Assignment:
-        by_name = self._places.topics.by_name
+        by_name = self._router.topics.by_name
         topics = [by_name[name] for name in member.topics if name in by_name]
         return tuple([(TopicId(topic.topic), topic.partitions) for topic in topics])
 

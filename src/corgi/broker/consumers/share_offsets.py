@@ -15,8 +15,8 @@ from corgi.base.ports import ClientSession
 from corgi.broker.consumers.questions import SETTLED, SettledIn
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.places import Places
 from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.router import PartitionRouter
 from corgi.state.outcomes import Outcome
 from corgi.state.settled import SettledKey, Settlement, encode_settlement
 
@@ -38,9 +38,9 @@ class Reached(NamedTuple):
 class ShareOffsets:
     """Reads and changes where share groups go on."""
 
-    def __init__(self, host: ServiceHost, places: Places, questions: Questions, groups: ShareGroups) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, questions: Questions, groups: ShareGroups) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._questions = questions
         self._groups = groups
 
@@ -86,7 +86,7 @@ class ShareOffsets:
         partition."""
         if self._groups.find(name) is not None:
             raise CorgiError("group-not-empty", f"the share group {name!r} has members")
-        number = self._places.group_to_read(topic, partition)
+        number = self._router.group_to_read(topic, partition)
         key = SettledKey(name, topic, partition)
 
         def forgotten(outcome: Outcome) -> None:

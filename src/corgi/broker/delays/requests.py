@@ -19,10 +19,11 @@ from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.answers import Kind
 from corgi.broker.service.bounds import GATHERED_BYTES_MAX, timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.places import Places, check_writable
 from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.service.steps import STEP
+from corgi.broker.service.validation import check_writable
 from corgi.state.outcomes import Outcome
 from corgi.state.timers import encode_over, encode_timer
 from corgi.wire import delay_messages as d
@@ -45,11 +46,13 @@ class _Waiting:
 class DelayRequests(Service):
     """Sets, cancels and lists timers."""
 
-    def __init__(self, host: ServiceHost, places: Places, questions: Questions, rising_to: Callable[[], Level]) -> None:
+    def __init__(
+        self, host: ServiceHost, router: PartitionRouter, questions: Questions, rising_to: Callable[[], Level]
+    ) -> None:
         """``rising_to``: the feature level that the cluster is about to have."""
         self._host = host
         self._rising_to = rising_to
-        self._places = places
+        self._router = router
         self._questions = questions
 
     def handlers(self) -> Mapping[type, Handler]:
@@ -66,7 +69,7 @@ class DelayRequests(Service):
         header = check_batch(payload)
         if header.attributes & ~ATTRIBUTE_CODEC or header.producer_id >= 0:
             raise CorgiError("invalid-argument", "a batch that is published later names no producer or transaction")
-        place = self._places.to_write(message.topic, message.partition)
+        place = self._router.to_write(message.topic, message.partition)
         check_writable(place, payload, later=True)
         if self._host.groups[place.group].level < levels.DELAYS:
             if self._rising_to() >= levels.DELAYS:
@@ -91,7 +94,7 @@ class DelayRequests(Service):
 
     def cancel(self, client: ClientSession, correlation: int, message: d.CancelTimer) -> None:
         """Raises CorgiError when nothing of it was tried."""
-        place = self._places.to_write(message.topic, message.partition)
+        place = self._router.to_write(message.topic, message.partition)
 
         def applied(error: int, _detail: str) -> None:
             if error == UNSETTLED:

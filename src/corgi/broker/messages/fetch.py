@@ -15,7 +15,7 @@ from corgi.base.ports import ClientSession
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import INT64_MAX, REQUEST_PARTITIONS_MAX, TIMEOUT_MS_MAX, check_count, check_range
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.places import Places
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.delivery.limits import POLL_BYTES_MAX
 from corgi.delivery.polls import Answer, Part, PartAnswer, Polls
@@ -30,11 +30,11 @@ BYTES_MAX = 2**31 - 1  # told by a client; one answer has at most POLL_BYTES_MAX
 class Fetches(Service):
     """Begins polls; ``delivery`` does the rest."""
 
-    __slots__ = ("_barriers", "_host", "_places", "_polls")
+    __slots__ = ("_barriers", "_host", "_polls", "_router")
 
-    def __init__(self, host: ServiceHost, places: Places, barriers: Barriers, polls: Polls) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, barriers: Barriers, polls: Polls) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._barriers = barriers
         self._polls = polls
 
@@ -68,7 +68,7 @@ class Fetches(Service):
     ) -> Part:
         """One partition of a poll; whatever is wrong with it is told in its answer."""
         try:
-            group, log = self._places.to_read(topic, partition)
+            group, log = self._router.to_read(topic, partition)
         except CorgiError as error:
             return Part(offset, wanted, None, GroupId(0), error.kind.number)
         return Part(offset, wanted, log, group, committed=committed, raw=raw)

@@ -38,9 +38,10 @@ from corgi.broker.service.bounds import (
 )
 from corgi.broker.service.delay_headers import Append, divide
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.places import Places, check_writable
 from corgi.broker.service.recent import Recent
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service
+from corgi.broker.service.validation import check_writable
 from corgi.state.commands import guard_producer_at
 from corgi.state.outcomes import AppendResult, Outcome
 from corgi.wire.messages import Produce, ProduceReply
@@ -157,11 +158,11 @@ class _DividedPart(_Part):
 class Produces(Service):
     """All unfinished produce requests of a node."""
 
-    __slots__ = ("_host", "_known", "_places", "_silent", "bytes_in_flight", "counters", "gaps")
+    __slots__ = ("_host", "_known", "_router", "_silent", "bytes_in_flight", "counters", "gaps")
 
-    def __init__(self, host: ServiceHost, places: Places) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._silent: dict[ClientSession, int] = {}  # bytes in flight without an answer
         self.gaps = Gaps()
         # Producers that a partition has stored something of, and cannot have forgotten since.
@@ -329,7 +330,7 @@ class Produces(Service):
         """The group that takes the batch; None, and its result noted, if it is refused here."""
         try:
             header = request.headers[i] = check_batch(batch)
-            place = self._places.to_write(topic, partition)
+            place = self._router.to_write(topic, partition)
             check_writable(place, batch, placed=request.message.placed, later=True)
             group = self._host.groups[place.group]
             if place.delays is not None:

@@ -14,7 +14,7 @@ from corgi.base.ports import ClientSession
 from corgi.broker.service.barriers import Barrier, Barriers
 from corgi.broker.service.bounds import INT64_MAX, UINT32_MAX, check_range
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.places import Places
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.delivery.limits import CREDIT_MAX, SUBSCRIPTIONS_MAX
 from corgi.delivery.pushes import Pushes
@@ -39,11 +39,11 @@ class _Starting:
 class Subscriptions(Service):
     """Begins and ends delivery sessions for clients."""
 
-    __slots__ = ("_barriers", "_host", "_places", "_pushes", "_starting")
+    __slots__ = ("_barriers", "_host", "_pushes", "_router", "_starting")
 
-    def __init__(self, host: ServiceHost, places: Places, barriers: Barriers, pushes: Pushes) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, barriers: Barriers, pushes: Pushes) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._barriers = barriers
         self._pushes = pushes
         self._starting: dict[ClientSession, dict[int, _Starting]] = {}
@@ -62,7 +62,7 @@ class Subscriptions(Service):
         try:
             if self._host.stopping:
                 raise CorgiError("not-leader", "the node is stopping")
-            group, log = self._places.to_read(message.topic, message.partition)
+            group, log = self._router.to_read(message.topic, message.partition)
         except CorgiError as error:
             client.reply(correlation, SubscribeReply(error.kind.number, NO_OFFSET, NO_OFFSET, error.message))
             return

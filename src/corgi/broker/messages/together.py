@@ -11,8 +11,8 @@ from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId, origin_node
 from corgi.base.ports import ClientSession
 from corgi.broker.service.host import ServiceHost, log_in
-from corgi.broker.service.places import Places
 from corgi.broker.service.producer_names import NameNotes
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.delivery.ports import ReadValue
 from corgi.state.index import Entry
@@ -24,11 +24,11 @@ Found = tuple[tuple[TopicId, int, Offset, int], ...]
 class Together(Service):
     """Answers from the value in which a message lies, on any node that has applied it."""
 
-    __slots__ = ("_host", "_names", "_places", "_read")
+    __slots__ = ("_host", "_names", "_read", "_router")
 
-    def __init__(self, host: ServiceHost, places: Places, names: NameNotes, read: ReadValue) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, names: NameNotes, read: ReadValue) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._names = names
         self._read = read
 
@@ -37,7 +37,7 @@ class Together(Service):
 
     def find(self, client: ClientSession, correlation: int, message: FindTogether) -> None:
         """Raises CorgiError "unknown-topic", "unknown-partition", "offset-out-of-range"."""
-        group, log = self._places.to_read(message.topic, message.partition)
+        group, log = self._router.to_read(message.topic, message.partition)
         i = log.find(message.offset)
         if not log.start <= message.offset < log.end or i >= log.count:
             raise CorgiError("offset-out-of-range", f"the partition has messages {log.start} to {log.end}")

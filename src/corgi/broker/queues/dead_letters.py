@@ -18,7 +18,7 @@ from corgi.base.records import BatchBuilder, Header
 from corgi.broker.queues.lookup import Found, Lookup
 from corgi.broker.queues.partition import Partition
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.places import Place, Places
+from corgi.broker.service.router import PartitionRoute, PartitionRouter
 from corgi.state.commands import guard_producer_at
 from corgi.state.index import PartitionLog
 from corgi.state.settings import in_memory
@@ -40,9 +40,9 @@ class Create(Protocol):
 class DeadLetters:
     """Of all partitions that this node leads."""
 
-    def __init__(self, host: ServiceHost, places: Places, lookup: Lookup, create: Create) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, lookup: Lookup, create: Create) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._lookup = lookup
         self._create = create
         self._made: dict[str, int | None] = {}  # topics that are being made (None), or why they were not
@@ -60,7 +60,7 @@ class DeadLetters:
 
         def found(records: Found) -> None:
             try:
-                name = self._places.topics.by_id[part.log.topic].name
+                name = self._router.topics.by_id[part.log.topic].name
                 place, topic = self._place(part, name, d.dead_topic(name, group))
             except (CorgiError, KeyError) as error:
                 done(error.kind.number if isinstance(error, CorgiError) else _NOT_YET)
@@ -80,13 +80,13 @@ class DeadLetters:
 
         self._lookup.find(part.group, part.log, offsets, found)
 
-    def _place(self, part: Partition, name: str, dead: str) -> tuple[Place, TopicId]:
+    def _place(self, part: Partition, name: str, dead: str) -> tuple[PartitionRoute, TopicId]:
         """Raises CorgiError: "unsettled" when the topic is about to be made."""
-        topic = self._places.topics.get(dead)
+        topic = self._router.topics.get(dead)
         if topic is None:
             if dead not in self._made:
                 self._made[dead] = None
-                beside = self._places.topics.by_name[name]
+                beside = self._router.topics.by_name[name]
                 config = {"durability": "memory"} if in_memory(beside.config) else {}
                 wanted = CreateTopic(dead, beside.partitions, config, name, timeout_ms=CREATE_MS)
                 self._create(wanted, partial(self._decided, dead))
@@ -95,7 +95,7 @@ class DeadLetters:
                 del self._made[dead]
                 raise CorgiError(BY_NUMBER[refused].code, f"{dead} cannot be made")
             raise CorgiError("unsettled", f"{dead} is about to be made")
-        place = self._places.to_write(topic.topic, part.log.partition)
+        place = self._router.to_write(topic.topic, part.log.partition)
         if place.group != part.group:
             raise CorgiError("invalid-argument", f"{dead} lies in other Paxos groups than {name}")
         return place, topic.topic

@@ -18,7 +18,7 @@ from corgi.broker.queues.partition import GroupWork, Partition
 from corgi.broker.queues.workers import Opened
 from corgi.broker.service.delivering import Delivering
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.places import Places
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.state.outcomes import Outcome
 from corgi.state.settings import compacted
@@ -35,12 +35,12 @@ Ended = Callable[[Partition, int, str], None]  # error number, why
 class Leading(Service):
     """See the module. ``when_ended`` hear that a partition is led elsewhere, or gone."""
 
-    def __init__(self, host: ServiceHost, places: Places, delivering: Delivering) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, delivering: Delivering) -> None:
         self.partitions: dict[tuple[TopicId, int], Partition] = {}
         self.when_ended: list[Ended] = []
         self.schedule = delivering.schedule
         self._host = host
-        self._places = places
+        self._router = router
         self._values = delivering.values
         self._opened = Opened()
         self._look_at = 0.0
@@ -71,7 +71,7 @@ class Leading(Service):
             part.waiting.append(gone)
 
     def _partition(self, topic: TopicId, partition: int) -> Partition:
-        number, log = self._places.to_read(topic, partition)
+        number, log = self._router.to_read(topic, partition)
         if topic < FIRST_USER_TOPIC or compacted(log.config):
             raise CorgiError("invalid-argument", "messages of this topic are not settled one by one")
         group = self._host.groups[number]

@@ -21,7 +21,7 @@ from corgi.broker.queues.keys import NONE
 from corgi.broker.queues.leading import NOTE_S, Leading
 from corgi.broker.queues.partition import GroupWork, Partition
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.places import Places
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.state.settings import UNLIMITED, keeps_expired, queue_limits
 from corgi.state.settled import Settlement, ranges_of
@@ -58,14 +58,14 @@ class Limits(Service):
     def __init__(
         self,
         host: ServiceHost,
-        places: Places,
+        router: PartitionRouter,
         leading: Leading,
         letters: DeadLetters,
         settled_ms: Callable[[], int],
     ) -> None:
         """``settled_ms``: the time by which to judge whether a message is old enough."""
         self._host = host
-        self._places = places
+        self._router = router
         self._leading = leading
         self._letters = letters
         self._settled_ms = settled_ms
@@ -77,7 +77,7 @@ class Limits(Service):
 
     def topics_changed(self, names: Collection[str]) -> None:
         for name in names:
-            topic = self._places.topics.get(name)
+            topic = self._router.topics.get(name)
             if topic is None or queue_limits(topic.config) == (UNLIMITED, UNLIMITED):
                 self._limited.pop(name, None)
             else:
@@ -86,7 +86,7 @@ class Limits(Service):
     def leader_changed(self, group: PaxosGroup) -> None:
         if not self._begun:  # nobody tells of topics that a snapshot held
             self._begun = True
-            self.topics_changed(self._places.topics.by_name)
+            self.topics_changed(self._router.topics.by_name)
 
     def next_deadline(self) -> float | None:
         return self._look_at if self._limited or self._looks else None

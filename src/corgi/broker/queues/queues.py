@@ -31,8 +31,9 @@ from corgi.broker.queues.partition import GroupWork, Partition
 from corgi.broker.queues.workers import Session, Worker
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.places import Places, check_writable
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.validation import check_writable
 from corgi.state.commands import guard_producer_at
 from corgi.state.outcomes import Outcome
 from corgi.state.settled import SettledKey, Settlement, encode_settlement, ranges_of
@@ -63,9 +64,9 @@ class Finding(Protocol):
 class Queues(Service):
     """Hands out messages, and takes settlements."""
 
-    def __init__(self, host: ServiceHost, places: Places, leading: Leading) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, leading: Leading) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._leading = leading
         self._workers: dict[ClientSession, dict[int, Worker]] = {}
         self._heard: dict[ClientSession, float] = {}
@@ -198,7 +199,7 @@ class Queues(Service):
             at += length
             if check_batch(batch).producer_id >= 0:
                 raise CorgiError("invalid-argument", "results name no producer: what they settle tells them apart")
-            place = self._places.to_write(topic, partition)
+            place = self._router.to_write(topic, partition)
             check_writable(place, batch)
             if place.group != part.group:
                 hint = "create the topic of the results with colocate_with=<topic with the queues>"

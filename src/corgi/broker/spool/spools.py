@@ -17,8 +17,9 @@ from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession, SpoolFiles, SpoolName
 from corgi.broker.service.bounds import REQUEST_BATCHES_MAX, check_count
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.places import Places, check_writable
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service
+from corgi.broker.service.validation import check_writable
 from corgi.broker.spool.group_spool import GroupSpool, Result
 from corgi.log.spool import Entry
 from corgi.state.settings import is_available
@@ -33,9 +34,9 @@ FULL_S = 5.0  # for so long after a refusal the spool is told to be full
 class Spools(Service):
     """All spools of a node. It has no deadline: it is advanced with the heartbeats, which is often enough."""
 
-    def __init__(self, host: ServiceHost, places: Places) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._disk: SpoolFiles | None = None
         self._groups: dict[GroupId, GroupSpool] = {}
         self._full_until = float("-inf")
@@ -114,8 +115,8 @@ class Spools(Service):
         if not may_be_spooled(check_batch(batch)):
             text = "only batches of idempotent producers are spooled, and nothing of a transaction"
             raise CorgiError("invalid-argument", text)
-        place = self._places.to_write(topic, partition)
-        found = self._places.topics.by_id.get(topic)
+        place = self._router.to_write(topic, partition)
+        found = self._router.topics.by_id.get(topic)
         if found is None or not is_available(found.config) or place.group >= len(self._host.groups):
             raise CorgiError("unsettled", f"this node does not know topic {topic} as one with availability=available")
         check_writable(place, batch, placed=placed)

@@ -14,7 +14,7 @@ from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.bounds import INT64_MAX, REQUEST_PARTITIONS_MAX, check_count, check_range, timeout_s
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.places import Places
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.topics.offsets import END, START, Answer, OffsetQueries, Wanted
 from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
@@ -27,11 +27,11 @@ NO_OFFSET = Offset(-1)
 class Deletions(Service):
     """Requests that forget the beginning of partitions."""
 
-    __slots__ = ("_host", "_offsets", "_places")
+    __slots__ = ("_host", "_offsets", "_router")
 
-    def __init__(self, host: ServiceHost, places: Places, offsets: OffsetQueries) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, offsets: OffsetQueries) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._offsets = offsets
 
     def handlers(self) -> Mapping[type, Handler]:
@@ -46,7 +46,7 @@ class Deletions(Service):
             check_range("offset", offset, END, INT64_MAX)
             if topic >= FIRST_USER_TOPIC:
                 wanted += [(topic, partition, END), (topic, partition, START)]
-        deletion = _Deletion(self._host, self._places, self._offsets, client, correlation, message, patience_s)
+        deletion = _Deletion(self._host, self._router, self._offsets, client, correlation, message, patience_s)
         self._offsets.find(client, wanted, patience_s, deletion.begin)
 
 
@@ -56,7 +56,7 @@ class _Deletion:
     def __init__(
         self,
         host: ServiceHost,
-        places: Places,
+        router: PartitionRouter,
         offsets: OffsetQueries,
         client: ClientSession,
         correlation: int,
@@ -64,7 +64,7 @@ class _Deletion:
         patience_s: float,
     ) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._offsets = offsets
         self._client = client
         self._correlation = correlation
@@ -87,7 +87,7 @@ class _Deletion:
             if self._errors[i] or start <= found[topic, partition, START][1]:
                 continue
             try:
-                group = self._places.to_write(topic, partition).group
+                group = self._router.to_write(topic, partition).group
             except CorgiError as gone:
                 self._errors[i] = gone.kind.number
             else:

@@ -18,8 +18,8 @@ from corgi.base.ports import ClientSession
 from corgi.broker.service.answers import Kind
 from corgi.broker.service.bounds import INT64_MAX, REQUEST_PARTITIONS_MAX, check_count, check_range, timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.places import Places
 from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.topics.compaction import dirty_ratio
 from corgi.state.index import PartitionLog
@@ -50,7 +50,7 @@ class Place(msgspec.Struct, frozen=True, array_like=True, gc=False):
     time_ms: int = NO_TIME
 
 
-def _places(group: PaxosGroup, asked: PlacesIn) -> Iterator[Place]:
+def _router(group: PaxosGroup, asked: PlacesIn) -> Iterator[Place]:
     for wanted in asked.wanted:
         log = group.machine.partitions.get(wanted[:2])
         if log is None or not log.open:
@@ -72,17 +72,17 @@ def _find(log: PartitionLog, timestamp: int) -> tuple[Offset, int]:
     return log.end, NO_TIME
 
 
-PLACES = Kind(4, PlacesIn, Place, _places)
+PLACES = Kind(4, PlacesIn, Place, _router)
 
 
 class OffsetQueries(Service):
     """Questions about where a partition begins and ends."""
 
-    __slots__ = ("_host", "_places", "_questions")
+    __slots__ = ("_host", "_questions", "_router")
 
-    def __init__(self, host: ServiceHost, places: Places, questions: Questions) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, questions: Questions) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._questions = questions
 
     def handlers(self) -> Mapping[type, Handler]:
@@ -114,7 +114,7 @@ class OffsetQueries(Service):
         moving: dict[GroupId, list[Wanted]] = {}
         for one in dict.fromkeys(wanted):
             try:
-                group = self._places.group_to_read(one[0], one[1])
+                group = self._router.group_to_read(one[0], one[1])
             except CorgiError as error:
                 found[one] = error.kind.number, NO_OFFSET, NO_TIME
                 continue
@@ -139,7 +139,7 @@ class OffsetQueries(Service):
     def _known(self, place: Place) -> Answer:
         """Its topic may be deleted by now."""
         try:
-            self._places.group_to_read(*place.wanted[:2])
+            self._router.group_to_read(*place.wanted[:2])
         except CorgiError as gone:
             return gone.kind.number, NO_OFFSET, NO_TIME
         return place.error, place.offset, place.time_ms

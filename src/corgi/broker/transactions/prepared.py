@@ -27,8 +27,9 @@ from corgi.base.ports import ClientSession, Message
 from corgi.base.records import encode_batch
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.places import Places, check_writable
 from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.validation import check_writable
 from corgi.broker.transactions.questions import RECORD, WAITING, PreparedMessage, Undone
 from corgi.state.commands import guard_record_at
 from corgi.state.outcomes import Outcome
@@ -66,12 +67,12 @@ _decode = msgspec.msgpack.Decoder(Kept).decode
 class Prepared:
     """The prepared messages of all groups as this node has applied them, or as their leaders tell."""
 
-    def __init__(self, host: ServiceHost, places: Places, questions: Questions) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, questions: Questions) -> None:
         self._questions = questions
         self._elsewhere: dict[GroupId, dict[bytes, Kept]] = {}  # what waits there, without its batch
         self._ask_at: dict[GroupId, float] = {}
         self._host = host
-        self._places = places
+        self._router = router
         self._waiting: dict[GroupId, dict[bytes, Kept]] = defaultdict(dict)
         self._settled: dict[GroupId, dict[bytes, StoredRecord]] = defaultdict(dict)
         self._watching: dict[str, dict[ClientSession, None]] = {}
@@ -88,7 +89,7 @@ class Prepared:
             raise CorgiError("invalid-argument", "a prepared batch belongs to no other transaction")
         if check_batch(payload).producer_id >= 0:
             raise CorgiError("invalid-argument", "a prepared batch names no producer: its id tells it apart")
-        place = self._places.to_write(message.topic, message.partition)
+        place = self._router.to_write(message.topic, message.partition)
         check_writable(place, payload)
         if len(payload) > BODY_BYTES_MAX - NAME_BYTES:
             raise CorgiError("record-too-large", f"a prepared batch has at most {BODY_BYTES_MAX - NAME_BYTES} bytes")
@@ -120,7 +121,7 @@ class Prepared:
 
     def settle(self, client: ClientSession, correlation: int, message: t.Settle) -> None:
         """Raises CorgiError when nothing of it was tried."""
-        place = self._places.to_write(message.topic, message.partition)
+        place = self._router.to_write(message.topic, message.partition)
         deadline = self._host.clock.now() + timeout_s(message.timeout_ms)
         key = PREPARED + message.id.encode()
 

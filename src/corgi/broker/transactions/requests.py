@@ -10,9 +10,9 @@ from corgi.base.ports import ClientSession
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.new_producers import NewProducers
-from corgi.broker.service.places import Places
 from corgi.broker.service.producer_names import NameNotes
 from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.fencing import Fencing
@@ -29,15 +29,20 @@ class TransactionRequests(Service):
     """Decisions, transactions and prepared messages of one node."""
 
     def __init__(
-        self, host: ServiceHost, places: Places, questions: Questions, producers: NewProducers, names: NameNotes
+        self,
+        host: ServiceHost,
+        router: PartitionRouter,
+        questions: Questions,
+        producers: NewProducers,
+        names: NameNotes,
     ) -> None:
         self._host = host
         self._questions = questions
         self.decisions = Decisions(host, questions)
         fencing = Fencing(host, questions, self.decisions)
-        self.transactions = Transactions(host, places, self.decisions, fencing, producers, names)
-        self.whole = WholeTransactions(host, places, questions, self.decisions, self.transactions)
-        self.prepared = Prepared(host, places, questions)
+        self.transactions = Transactions(host, router, self.decisions, fencing, producers, names)
+        self.whole = WholeTransactions(host, router, questions, self.decisions, self.transactions)
+        self.prepared = Prepared(host, router, questions)
 
     def handlers(self) -> Mapping[type, Handler]:
         return {

@@ -26,8 +26,9 @@ from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.new_producers import NewProducers
-from corgi.broker.service.places import Places, check_writable
 from corgi.broker.service.producer_names import NameNotes
+from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.validation import check_writable
 from corgi.broker.transactions.decided import Decided, Phase
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.fencing import Fencing
@@ -133,14 +134,14 @@ class Transactions:
     def __init__(
         self,
         host: ServiceHost,
-        places: Places,
+        router: PartitionRouter,
         decisions: Decisions,
         fencing: Fencing,
         producers: NewProducers,
         names: NameNotes,
     ) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._decisions = decisions
         self.fencing = fencing
         self._producers = producers
@@ -256,7 +257,7 @@ class Transactions:
             if opened:
                 self._open_in_groups(_replace(message, number=opened), call, in_groups)
                 return
-            groups = {self._places.to_write(topic, partition).group for topic, partition in _touched(message)}
+            groups = {self._router.to_write(topic, partition).group for topic, partition in _touched(message)}
             if any(map(self._host.options.is_memory, groups)):
                 raise CorgiError("invalid-argument", IN_MEMORY)
             found = self.known(message, call)
@@ -314,9 +315,9 @@ class Transactions:
         partitions: dict[GroupId, list[tuple[TopicId, int]]] = {}
         checkpoints: dict[GroupId, list[StagedCheckpoint]] = {}
         for topic, partition in message.partitions:
-            partitions.setdefault(self._places.to_write(topic, partition).group, []).append((topic, partition))
+            partitions.setdefault(self._router.to_write(topic, partition).group, []).append((topic, partition))
         for one in message.checkpoints:
-            group = self._places.to_write(one.topic, one.partition).group
+            group = self._router.to_write(one.topic, one.partition).group
             checkpoints.setdefault(group, []).append(StagedCheckpoint(*msgspec.structs.astuple(one)))
         groups = partitions.keys() | checkpoints.keys()
         openings = AllOf(len(groups), lambda error, text: done(call, error, text))
@@ -418,7 +419,7 @@ class Transactions:
             at += length
             if check_batch(batch).attributes & ~7:
                 raise CorgiError("invalid-argument", "what one command does needs no transaction")
-            place = self._places.to_write(topic, partition)
+            place = self._router.to_write(topic, partition)
             check_writable(place, batch)
             groups[place.group] = None
             appends.append((topic, partition, batch))
@@ -426,7 +427,7 @@ class Transactions:
         if message.producer_id >= 0:
             guards.append(guard_producer_at(message.producer_id, max(message.producer_epoch, 0)))
         for one in message.checkpoints:
-            group = self._places.to_write(one.topic, one.partition).group
+            group = self._router.to_write(one.topic, one.partition).group
             groups[group] = None
             guards.append(_cursor_guard(one))
             appends.append((CHECKPOINTS, int(group), self._checkpoint(one)))

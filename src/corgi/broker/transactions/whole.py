@@ -31,8 +31,9 @@ from corgi.base.errors import (
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.places import Places, check_writable
 from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.validation import check_writable
 from corgi.broker.transactions.decided import Decided, Phase
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.questions import STORED, Sent
@@ -56,10 +57,15 @@ class WholeTransactions:
     """Takes the requests."""
 
     def __init__(
-        self, host: ServiceHost, places: Places, questions: Questions, decisions: Decisions, transactions: Transactions
+        self,
+        host: ServiceHost,
+        router: PartitionRouter,
+        questions: Questions,
+        decisions: Decisions,
+        transactions: Transactions,
     ) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._questions = questions
         self._decisions = decisions
         self._transactions = transactions
@@ -78,12 +84,12 @@ class WholeTransactions:
                 message.producer_epoch,
             ):
                 raise CorgiError("invalid-argument", "a batch of a transaction says so, and names its producer")
-            place = self._places.to_write(topic, partition)
+            place = self._router.to_write(topic, partition)
             check_writable(place, batch)
             batches.append(_Batch(place.group, topic, partition, bytes(batch)))
         checkpoints: dict[GroupId, list[StagedCheckpoint]] = {}
         for one in message.checkpoints:
-            group = self._places.to_write(one.topic, one.partition).group
+            group = self._router.to_write(one.topic, one.partition).group
             checkpoints.setdefault(group, []).append(StagedCheckpoint(*msgspec.structs.astuple(one)))
         groups = tuple(sorted({batch.group for batch in batches} | checkpoints.keys()))
         if any(map(self._host.options.is_memory, groups)):

@@ -120,7 +120,7 @@ def _member(call: Call[Request], name: str, member: Member) -> DescribedMember:
 
 
 def _assignment(call: Call[Request], units: Iterable[Unit]) -> Assignment:
-    by_id = call.context.services.places.topics.by_id
+    by_id = call.context.services.router.topics.by_id
     by_topic: dict[TopicId, dict[int, None]] = {}
     for topic, partition, _ in sorted(units):
         if topic in by_id:

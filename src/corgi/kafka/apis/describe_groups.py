@@ -127,7 +127,7 @@ def _classic(coordinated: CoordinatedGroup) -> Group:
 
 
 def _native(call: Call[Request], group: ConsumerGroup) -> Group:
-    topics = call.context.services.places.topics.by_id
+    topics = call.context.services.router.topics.by_id
     members = []
     for name, member in sorted(group.members.items()):
         held = sorted({(topics[topic].name, partition) for topic, partition, _ in member.shown if topic in topics})

@@ -64,7 +64,7 @@ def handle(call: Call[Request]) -> None:
         return
     found: list[tuple[TopicState, range | tuple[int, ...]]]
     if wanted is None:
-        found = [(topic, range(topic.partitions)) for topic in context.services.places.topics.by_name.values()]
+        found = [(topic, range(topic.partitions)) for topic in context.services.router.topics.by_name.values()]
     else:
         if sum(len(topic.partitions) for topic in wanted) > PARTITIONS_MAX:
             call.answer(Response(0, Code.POLICY_VIOLATION))

@@ -59,7 +59,7 @@ def handle(call: Call[Request]) -> None:
     if sum(len(topic.partitions) for topic in topics) > PARTITIONS_MAX:
         call.close(CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions"))
         return
-    places = call.context.services.places
+    places = call.context.services.router
     groups: dict[GroupId, None] = {}
     for _, partition, topic in known(call.context, topics):
         if topic is not None:
@@ -86,7 +86,7 @@ def _tell(
     if topic is None:
         return Answer(partition, Code.UNKNOWN_TOPIC_OR_PARTITION)
     try:
-        group, log = call.context.services.places.to_read(topic, partition)
+        group, log = call.context.services.router.to_read(topic, partition)
     except CorgiError as error:
         return Answer(partition, reading_code_of(error.kind.number), error.message)
     if group in errors:

@@ -97,7 +97,7 @@ def _describe(call: Call[Request], asked: AskedGroup, done: Callable[[Group], No
         by_topic: dict[TopicId, list[Partition]] = {}
         for one in reached:
             by_topic.setdefault(one.topic, []).append(Partition(one.partition, one.start, one.epoch, one.lag))
-        by_id = context.services.places.topics.by_id
+        by_id = context.services.router.topics.by_id
         topics = [
             Topic(by_id[topic].name, context.uuid_of(topic), tuple(partitions))
             for topic, partitions in by_topic.items()

@@ -121,7 +121,7 @@ class _Question:
             self._answers[key] = Answer(place.partition, Code.UNKNOWN_TOPIC_OR_PARTITION)
             return
         try:
-            group, log = context.services.places.to_read(topic.topic, place.partition)
+            group, log = context.services.router.to_read(topic.topic, place.partition)
         except CorgiError as error:
             self._answers[key] = Answer(place.partition, reading_code_of(error.kind.number))
             return

@@ -58,7 +58,7 @@ def stamp_of(context: KafkaContext) -> tuple[int, object]:
     """Changes whenever an answer may; its second part whenever that of a topic may which has not changed itself."""
     alive = context.alive()
     leads = tuple([(context.lead(group.id, alive), context.order(group.id)) for group in context.node.groups])
-    return context.services.places.topics.end, (alive, leads)
+    return context.services.router.topics.end, (alive, leads)
 
 
 def handle(call: Call[memoryview]) -> None:
@@ -119,7 +119,7 @@ class _Query:
 
     def _missing(self) -> list[str]:
         """Names that could be a topic's and are not, as far as this node knows."""
-        known = self._context.services.places.topics.by_name
+        known = self._context.services.router.topics.by_name
         names = [wanted.name for wanted in self._request.topics or () if wanted.name is not None]
         return [name for name in names if name not in known and self._is_missing(name)]
 
@@ -162,7 +162,7 @@ class _Query:
             call.answer_bytes((body,), len(body))
 
         if wanted is None or (not wanted and call.version == 0):
-            known = context.services.places.topics.by_name
+            known = context.services.router.topics.by_name
             call.in_steps(list(known), lambda name: self._add_known(answer, known.get(name)), end)
         else:
             call.in_steps(wanted, lambda one: self._add(answer, one, error), end)

@@ -142,7 +142,7 @@ def _topic(call: Call[Request], wanted: Topic, found: dict[tuple[TopicId, int], 
 
 
 def _all(call: Call[Request], found: dict[tuple[TopicId, int], Found]) -> list[ToldTopic]:
-    by_id = call.context.services.places.topics.by_id
+    by_id = call.context.services.router.topics.by_id
     parts: dict[str, list[Told]] = {}
     for (topic, partition), one in sorted(found.items()):
         if topic in by_id and call.may(Operation.DESCRIBE, Kind.TOPIC, by_id[topic].name):

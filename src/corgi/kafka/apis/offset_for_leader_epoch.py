@@ -90,7 +90,7 @@ def _tell(call: Call[Request], name: str, place: Place, errors: dict[GroupId, in
     if topic is None:
         return Answer(Code.UNKNOWN_TOPIC_OR_PARTITION, place.partition)
     try:
-        group, log = context.services.places.to_read(topic.topic, place.partition)
+        group, log = context.services.router.to_read(topic.topic, place.partition)
     except CorgiError as error:
         return Answer(reading_code_of(error.kind.number), place.partition)
     if group in errors:

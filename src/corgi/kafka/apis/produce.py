@@ -222,7 +222,7 @@ def _fault(batch: memoryview | None, version: int) -> Code:
 def _refused_records(context: KafkaContext, batch: _Batch) -> list[int]:
     """Those without a key where each needs one; otherwise those whose delay does not make sense."""
     try:
-        place = context.services.places.to_write(batch.topic, batch.partition)
+        place = context.services.router.to_write(batch.topic, batch.partition)
     except CorgiError:
         return []
     records = read_batch(batch.data, checked=True)
@@ -234,7 +234,7 @@ def _is_unknown(context: KafkaContext, batch: _Batch) -> bool:
     """Whether the partition has nothing of the producer: its topic was deleted and made again, say. Clients then go on
     with a new epoch; a gap in what a partition has would end them."""
     try:
-        log = context.services.places.to_read(batch.topic, batch.partition)[1]
+        log = context.services.router.to_read(batch.topic, batch.partition)[1]
     except CorgiError:
         return False
     return parse_header(batch.data).producer_id not in log.producers
@@ -243,7 +243,7 @@ def _is_unknown(context: KafkaContext, batch: _Batch) -> bool:
 def _start(context: KafkaContext, topic: TopicId, partition: int) -> int:
     """The log start offset of a partition, or -1."""
     try:
-        return context.services.places.to_read(topic, partition)[1].start
+        return context.services.router.to_read(topic, partition)[1].start
     except CorgiError:
         return -1
 

@@ -95,7 +95,7 @@ def _describe(call: Call[Request], name: str, done: Callable[[Group], None]) -> 
 
 
 def _member(call: Call[Request], member: ShareMember) -> Member:
-    by_id = call.context.services.places.topics.by_id
+    by_id = call.context.services.router.topics.by_id
     assigned = tuple(
         [
             Assigned(call.context.uuid_of(topic), by_id[topic].name, tuple(range(partitions)))

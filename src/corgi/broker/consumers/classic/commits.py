@@ -25,8 +25,8 @@ from corgi.broker.consumers.questions import CURSORS, CursorsOf, Partition, Part
 from corgi.broker.consumers.terms import Term
 from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.places import Places
 from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.steps import for_client
 from corgi.state.commands import Owner
 from corgi.state.cursors import METADATA_MAX, NEW, CheckpointRecord, Cursor, CursorKey, encode_checkpoint
@@ -82,9 +82,9 @@ OnOwnerships = Callable[[Mapping[Unit, CursorOwnership | int]], None]
 class ClassicCommits:
     """Moves and reads checkpoints for Kafka's protocol."""
 
-    def __init__(self, host: ServiceHost, places: Places, questions: Questions, groups: ClassicGroups) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, questions: Questions, groups: ClassicGroups) -> None:
         self._host = host
-        self._places = places
+        self._router = router
         self._questions = questions
         self._groups = groups
 
@@ -146,7 +146,7 @@ class ClassicCommits:
                     errors[place] = ownership
                     continue
                 try:
-                    group = self._places.to_write(unit[0], unit[1]).group
+                    group = self._router.to_write(unit[0], unit[1]).group
                 except CorgiError as error:  # its topic was deleted while others were claimed
                     errors[place] = error.kind.number
                     continue
@@ -234,7 +234,7 @@ class ClassicCommits:
         claims: list[tuple[Unit, GroupId, int]] = []
         for unit in units:
             try:
-                group = self._places.to_write(unit[0], unit[1]).group
+                group = self._router.to_write(unit[0], unit[1]).group
                 epoch = ownerships.look(unit, owners.get(name, unit))
             except CorgiError as error:
                 ownerships.found[unit] = error.kind.number
@@ -331,7 +331,7 @@ class ClassicCommits:
         groups: dict[GroupId, dict[Partition, None]] = {}
         for topic, partition in units:
             try:
-                groups.setdefault(self._places.to_write(topic, partition).group, {})[topic, partition] = None
+                groups.setdefault(self._router.to_write(topic, partition).group, {})[topic, partition] = None
             except CorgiError as error:
                 if BY_NUMBER[error.kind.number].retryable:
                     raise
@@ -350,7 +350,7 @@ class ClassicCommits:
         found: dict[Partition, Found] = {}
 
         def look(one: PartitionCursors) -> None:
-            if one.cursors and self._places.exists(one.topic):
+            if one.cursors and self._router.exists(one.topic):
                 moving = one.held or any((one.topic, one.partition, slice_) in left for slice_ in one.cursors)
                 checkpoint = _of_slices(one.cursors, unstable=bool(moving))
                 if checkpoint.offset >= 0:

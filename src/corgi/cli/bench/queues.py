@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corgi.cli.measuring import Cluster, Folder, Partitions, Repeat, Size, report
+from corgi.cli.bench.common import Cluster, Folder, Partitions, Repeat, Size, report
 from corgi.cli.output import OutputOption
 
 

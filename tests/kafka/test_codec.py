@@ -23,7 +23,7 @@ from corgi.kafka.codec import Body, Fixed, Int32, NullSince, Since, Tag, Uuid, r
 from corgi.kafka.primitives import Reader, put_uvarint
 from corgi.kafka.table import APIS
 
-HOT = {"Produce", "Fetch"}  # by hand; tests/kafka_side/test_hot_apis.py
+HOT = {"Produce", "Fetch"}  # by hand; tests/kafka/test_hot_apis.py
 KNOWN_ERRORS = [-1, 0, 1, 3, 15, 22, 35, 79]
 
 

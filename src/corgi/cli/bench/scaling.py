@@ -8,9 +8,9 @@ from pathlib import Path
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
+from corgi.cli.bench.common import Folder, Size, complain_of_spoiled, flat
 from corgi.cli.common import run
 from corgi.cli.exits import Exit
-from corgi.cli.measuring import Folder, Size, complain_of_spoiled, flat
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.words import say
 

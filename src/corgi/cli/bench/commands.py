@@ -6,12 +6,7 @@ from typing import Any, Literal
 
 from cyclopts import App
 
-from corgi.cli.common import run
-from corgi.cli.comparisons import semantics, strategies, volume
-from corgi.cli.consuming import backlog, rebalance
-from corgi.cli.exits import Exit
-from corgi.cli.growing import growth
-from corgi.cli.measuring import (
+from corgi.cli.bench.common import (
     Cluster,
     Durability,
     Folder,
@@ -22,8 +17,13 @@ from corgi.cli.measuring import (
     complain_of_spoiled,
     report,
 )
+from corgi.cli.bench.comparisons import semantics, strategies, volume
+from corgi.cli.bench.consumers import backlog, rebalance
+from corgi.cli.bench.queues import delays, queues
+from corgi.cli.bench.scaling import growth
+from corgi.cli.common import run
+from corgi.cli.exits import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.queueing import delays, queues
 from corgi.cli.words import say
 
 app = App(

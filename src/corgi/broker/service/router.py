@@ -10,12 +10,9 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 from typing import NamedTuple
 
-from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, parse_header
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, TopicId
 from corgi.base.murmur2 import KeyedPartitions
-from corgi.base.records import iter_batch, read_batch
-from corgi.broker.service.delay_headers import check_undelayed
 from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.service import Service
 from corgi.state.index import PartitionLog
@@ -26,7 +23,7 @@ IDS_AHEAD_MAX = 100_000  # an id this far above the known ones is not a topic th
 ROUTES_MAX = 100_000
 
 
-class Place(NamedTuple):
+class PartitionRoute(NamedTuple):
     """A partition that may be written. ``bytes_max`` is the largest batch that it takes; ``keyed``: its records have
     keys; ``queues``: it has queues, and this tells in which of the topic's partitions that of a key is; ``delays``:
     headers of its records may tell when they are to be published, by this clock (ms since 1970)."""
@@ -39,14 +36,14 @@ class Place(NamedTuple):
     delays: Callable[[], int] | None = None
 
 
-class Places(Service):
+class PartitionRouter(Service):
     """Answers from the views, remembered until the topics change."""
 
     __slots__ = ("_host", "_queues", "_routes")
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
-        self._routes: dict[tuple[TopicId, int], Place] = {}
+        self._routes: dict[tuple[TopicId, int], PartitionRoute] = {}
         self._queues: dict[TopicId, KeyedPartitions] = {}  # of topics that have some
 
     @property
@@ -57,10 +54,10 @@ class Places(Service):
         self._routes.clear()
         self._queues.clear()
 
-    def to_write(self, topic: TopicId, partition: int) -> Place:
+    def to_write(self, topic: TopicId, partition: int) -> PartitionRoute:
         """Raises CorgiError "unknown-topic", "unknown-partition", "partition-not-open"; system topics are refused."""
-        place = self._routes.get((topic, partition))
-        return place if place is not None else self._find(topic, partition)
+        route = self._routes.get((topic, partition))
+        return route if route is not None else self._find(topic, partition)
 
     def group_to_read(self, topic: TopicId, partition: int) -> GroupId:
         """Where a partition lies, also one of a system topic. Raises as ``to_write`` does."""
@@ -82,7 +79,7 @@ class Places(Service):
         """False once the topic is known to be deleted."""
         return not self.topics.deleted(topic)
 
-    def _find(self, topic: TopicId, partition: int) -> Place:
+    def _find(self, topic: TopicId, partition: int) -> PartitionRoute:
         if topic < FIRST_USER_TOPIC:
             raise CorgiError("unknown-topic", f"topic {topic} is not for clients to write")
         found = self.topics.by_id.get(topic)
@@ -95,55 +92,23 @@ class Places(Service):
                 raise CorgiError(
                     "unknown-partition", f"{found.name} has partitions 0 to {found.partitions - 1}, not {partition}"
                 )
-            return Place(group, log.batch_bytes_max, compacted(log.config))
+            return PartitionRoute(group, log.batch_bytes_max, compacted(log.config))
         queues = self._queues.setdefault(topic, KeyedPartitions(found.partitions)) if has_queues(found.config) else None
         delays = self._host.wall_ms if has_delays(found.config) else None
-        place = Place(group, batch_bytes_max(found.config), compacted(found.config), queues, partition, delays)
+        route = PartitionRoute(group, batch_bytes_max(found.config), compacted(found.config), queues, partition, delays)
         if len(self._routes) >= ROUTES_MAX:
             self._routes.clear()
-        self._routes[topic, partition] = place
-        return place
+        self._routes[topic, partition] = route
+        return route
 
-    def _ahead_of_meta(self, topic: TopicId, partition: int) -> Place:
+    def _ahead_of_meta(self, topic: TopicId, partition: int) -> PartitionRoute:
         topics = self.topics
         if topics.deleted(topic):
             raise CorgiError("unknown-topic", f"the topic with the id {topic} was deleted")
         for group in self._host.groups:
             log = log_in(group, topic, partition)
             if log is not None:
-                return Place(group.id, log.batch_bytes_max, compacted(log.config))
+                return PartitionRoute(group.id, log.batch_bytes_max, compacted(log.config))
         if topic >= FIRST_USER_TOPIC + topics.end + IDS_AHEAD_MAX:
             raise CorgiError("unknown-topic", f"no topic has the id {topic}")
         raise CorgiError("partition-not-open", f"this node does not know a topic with the id {topic} yet")
-
-
-def check_writable(place: Place, batch: memoryview, *, placed: bool = False, later: bool = False) -> None:
-    """Whether the partition takes a batch that is sound in itself; ``later``: the caller sees to what is to be
-    published later. Raises CorgiError "record-too-large", or "invalid-record" when the topic is compacted by key and a
-    record has none."""
-    if len(batch) > place.bytes_max:
-        raise CorgiError("record-too-large", f"a batch of {len(batch)} bytes, the topic takes {place.bytes_max}")
-    if place.keyed:
-        for record in iter_batch(batch, checked=True):
-            if record.key is None:
-                raise CorgiError("invalid-record", "the topic is compacted by key, and a record has none")
-    if place.queues is not None:
-        _check_queues(place, place.queues, batch, placed=placed)
-    if place.delays is not None and not later:
-        check_undelayed(batch, parse_header(batch), place.delays())
-
-
-def _check_queues(place: Place, queues: KeyedPartitions, batch: memoryview, *, placed: bool) -> None:
-    """Each record has to lie in the partition in which its queue is looked for; ``placed``: its producer has seen to
-    that."""
-    if parse_header(batch).attributes & ATTRIBUTE_TRANSACTIONAL:
-        raise CorgiError("invalid-record", "a topic with queues takes no transactions over several Paxos groups")
-    for record in read_batch(batch, checked=True):
-        if record.key is None:
-            raise CorgiError("invalid-record", "the topic has queues, and a record has no key to name its queue")
-        if not placed and queues[record.key] != place.partition:
-            raise CorgiError(
-                "invalid-record",
-                f"the queue of the key {record.key[:40]!r} is in partition {queues[record.key]}, not {place.partition}:"
-                " have the client choose it by murmur2 (librdkafka: partitioner=murmur2_random)",
-            )

@@ -199,7 +199,7 @@ def test_a_partition_that_its_group_knows_before_group_zero_does_is_written() ->
     topics = node.groups[0].machine.topics
     topics.by_id.clear()
     topics.end = 0
-    node.services.places.topics_changed(["t"])
+    node.services.router.topics_changed(["t"])
     reply = node.client().call(*produce_of(2, (topic, 1, a_batch(b"v"))))
     assert reply.results[0][0] == 0
     assert log.end == 1

@@ -12,7 +12,7 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.records import Header, encode_batch, read_batch, restamped
 from corgi.broker.service.delay_headers import TIMES_MAX, due_ms
-from corgi.broker.service.places import check_writable
+from corgi.broker.service.validation import check_writable
 from corgi.state.commands import encode_feature_level
 from one_node import OneNode, produce_of
 
@@ -132,7 +132,7 @@ def test_nothing_of_a_transaction_is_delayed() -> None:
     batch = restamped(world.batch(HOUR_MS, sequence=0), 7, 0, 0, transactional=True)
     assert batch[22] & ATTRIBUTE_TRANSACTIONAL
     assert world.send(bytes(batch))[0] == errors.INVALID_RECORD
-    place = world.node.services.places.to_write(world.topic, 0)
+    place = world.node.services.router.to_write(world.topic, 0)
     with pytest.raises(CorgiError, match="nothing of a transaction can be delayed"):
         check_writable(place, memoryview(world.batch(None, HOUR_MS)))
     check_writable(place, memoryview(world.batch(None, 0)))  # it was delayed before, perhaps, and is put back

@@ -9,6 +9,7 @@ from typing import Any, get_args, get_origin
 
 from kio.index import load_request_schema, load_response_schema
 from kio.serial import entity_reader, entity_writer
+from tests.kafka.kafka_python_codec import REQUEST, RESPONSE, there_and_back
 
 from corgi.auth.credentials import Derivation
 from corgi.base.command import Buffer
@@ -17,7 +18,6 @@ from corgi.base.ids import NodeId
 from corgi.kafka.context import KafkaContext, KafkaOptions
 from corgi.kafka.session import KafkaSession
 from corgi.kafka.table import APIS
-from kafka_side.kafka_python_codec import REQUEST, RESPONSE, there_and_back
 from one_node import OneNode
 
 LISTENER = "default"

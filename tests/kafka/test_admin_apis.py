@@ -120,7 +120,7 @@ def test_a_topic_that_cannot_be_is_refused_with_a_reason(
         ((error, why),) = created(client, topic, validate_only=validate_only)
         assert error == code
         assert why
-    assert not world.context.node.services.places.topics.by_name
+    assert not world.context.node.services.router.topics.by_name
 
 
 def test_what_kafka_programs_ask_for_by_habit_is_taken(world: KafkaNode, client: KafkaClient) -> None:
@@ -164,7 +164,7 @@ def test_names_with_two_underscores_are_refused_only_where_they_are_taken(
 def test_a_trial_makes_nothing_and_twins_are_refused(world: KafkaNode, client: KafkaClient) -> None:
     assert created(client, {"name": "a"}, validate_only=True) == [(0, None)]
     assert [code for code, _ in created(client, {"name": "a"}, {"name": "b"}, {"name": "a"})] == [42, 0, 42]
-    assert list(world.context.node.services.places.topics.by_name) == ["b"]
+    assert list(world.context.node.services.router.topics.by_name) == ["b"]
     assert [code for code, _ in created(client, *[{"name": f"t{i}"} for i in range(10_001)])] == [44] * 10_001
 
 

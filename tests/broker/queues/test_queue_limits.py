@@ -208,7 +208,7 @@ def test_a_node_that_began_with_a_snapshot_knows_the_limits() -> None:
     node = world.nodes[NodeId(1)]
     fresh = limits.Limits(
         node,
-        node.services.places,
+        node.services.router,
         node.services.leading,
         None,
         node.wall_ms,  # type: ignore[arg-type]

@@ -173,7 +173,7 @@ def test_a_released_message_comes_again_and_a_rejected_one_goes_to_the_dead_lett
     assert (one.taken(), one.has) == ("", {0: 2, 4: 2})
     assert (one.ask(), one.has) == ("", {0: 2, 4: 2, 5: 1})
     assert inbox.left() == [0, 1, 3, 4, 5]
-    topics = inbox.nodes[inbox.leader()].services.places.topics
+    topics = inbox.nodes[inbox.leader()].services.router.topics
     dead = topics.by_name["inbox.dead.app"]
     for node in inbox.nodes.values():
         assert node.groups[GROUP].machine.partitions[TopicId(dead.topic), 0].end == 1

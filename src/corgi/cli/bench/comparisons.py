@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import TYPE_CHECKING, Any
 
-from corgi.cli.measuring import (
+from corgi.cli.bench.common import (
     Chart,
     Cluster,
     Figure,
