@@ -1,6 +1,26 @@
-"""Where messages go that a consumer group gave up, and the headers that tell their story."""
+"""The format of dead letters: topic names, headers and encoding, shared by the broker and the SDK.
+
+A dead letter is the original key, value, headers and timestamp, plus headers that say where the message came from and
+why it failed. Records in retry topics have the same format.
+
+Invariant: every message that a topic has accepted has a dead letter of at most ``LETTER_BYTES_MAX`` bytes, and every
+pair of topic and consumer group has a legal dead-letter topic name.
+"""
 
 from __future__ import annotations
+
+import re
+from collections.abc import Iterable, Mapping, Sequence
+from hashlib import sha256
+from itertools import islice
+from typing import NamedTuple
+
+from corgi.base.batch import HEADER_BYTES
+from corgi.base.command import Buffer
+from corgi.base.errors import CorgiError
+from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, KIB, TOPIC_NAME_MAX
+from corgi.base.murmur2 import partition_of
+from corgi.base.records import DECODED_BYTES_MAX, RECORD_OVERHEAD_MAX, Header, RecordFields, encode_batch, iter_batch
 
 ATTEMPT = "corgi-attempt"
 ERROR = "corgi-error"
@@ -8,8 +28,182 @@ TOPIC = "corgi-topic"
 PARTITION = "corgi-partition"
 OFFSET = "corgi-offset"
 NOT_BEFORE = "corgi-not-before"
-OWN = frozenset((ATTEMPT, ERROR, TOPIC, PARTITION, OFFSET, NOT_BEFORE))
+OWN = frozenset((ATTEMPT, ERROR, TOPIC, PARTITION, OFFSET, NOT_BEFORE))  # replaced each time a message fails
+
+# These two describe the value, so they are kept if a dead letter fails in turn.
+WRAPPED = "corgi-wrapped"  # the value is the producer's compressed batch; the header is the record's index in it
+OMITTED = "corgi-omitted"  # the value was left out; the header is its length in bytes
+
+LETTER_BYTES_MAX = BATCH_BYTES_MAX + 64 * KIB  # the largest batch, plus space for the headers and a copy of the key
+ERROR_CHARACTERS_MAX = 1_000
+
+_KEY_COPY_BYTES_MAX = 32 * KIB  # the longest key that a wrapped or omitted letter repeats
+_HEADER_OVERHEAD_MAX = 10  # two varint lengths
+_TOPIC_PREFIX_CHARACTERS = 160
+_GROUP_SLUG_CHARACTERS = 48
+_DIGEST_CHARACTERS = 32
+_LEGAL_NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{TOPIC_NAME_MAX}}}")
+_NOT_IN_SLUG = re.compile(r"[^A-Za-z0-9_-]")
+_PLAIN_INFIX = re.compile(r"\.(dead|retry)(?=\.)")
+_ANY_INFIX = re.compile(r"\.(dead|retry)[.-]")
+
+assert _TOPIC_PREFIX_CHARACTERS + len(".retry--") + _GROUP_SLUG_CHARACTERS + _DIGEST_CHARACTERS <= TOPIC_NAME_MAX
+assert _KEY_COPY_BYTES_MAX + 4 * ERROR_CHARACTERS_MAX + 4 * KIB < LETTER_BYTES_MAX - BATCH_BYTES_MAX
+
+
+class Origin(NamedTuple):
+    """Where the failed message is stored."""
+
+    topic: str
+    partition: int
+    offset: int
+
+
+class StoredRecord(NamedTuple):
+    """The batch that holds a message, exactly as it is stored, and the message's index among its records."""
+
+    batch: Buffer
+    position: int
+
+
+# -- topics -----------------------------------------------------------------------------------------------------------
 
 
 def dead_topic(topic: str, group: str) -> str:
-    return f"{topic}.dead.{group}"
+    """Return the name of a consumer group's dead-letter topic.
+
+    The name is ``TOPIC.dead.GROUP`` if that is a legal topic name, and ``TOPIC.dead-GROUP-HASH`` otherwise, with both
+    parts shortened and illegal characters replaced.
+    """
+    return _derived_name(topic, "dead", group)
+
+
+def retry_topic(topic: str, group: str) -> str:
+    """Return the name of a consumer group's retry topic, built in the same way as ``dead_topic``."""
+    return _derived_name(topic, "retry", group)
+
+
+def holds_letters(name: str) -> bool:
+    """Return whether ``name`` has the form of a dead-letter or retry topic."""
+    return _ANY_INFIX.search(name) is not None
+
+
+def limit_for(batch_bytes: int) -> int:
+    """Return the ``max_batch_bytes`` to set on a dead-letter topic that is too strict for a batch of this size."""
+    return BATCH_BYTES_MAX if batch_bytes <= BATCH_BYTES_MAX else LETTER_BYTES_MAX
+
+
+def route_letter(
+    fields: RecordFields, partition: int, partitions: int, config: Mapping[str, str]
+) -> tuple[int, RecordFields]:
+    """Return the partition and the record to write to a dead-letter topic with these partitions and settings.
+
+    A letter normally keeps its partition number. An operator may have created the topic with queues, which decide the
+    partition by key, or with compaction. Both need a key, so a missing key becomes the empty key.
+    """
+    key, value, headers, timestamp = fields
+    queues = config.get("queues") == "true"
+    if key is None and (queues or "compact" in config.get("cleanup", "")):
+        key = b""
+    target = partition_of(key or b"", partitions) if queues else partition % partitions
+    return target, (key, value, headers, timestamp)
+
+
+def _derived_name(topic: str, kind: str, group: str) -> str:
+    plain = f"{topic}.{kind}.{group}"
+    if _LEGAL_NAME.fullmatch(plain):
+        return plain
+    digest = sha256(f"{topic}/{group}".encode(errors="surrogatepass")).hexdigest()[:_DIGEST_CHARACTERS]
+    slug = _NOT_IN_SLUG.sub("_", group[:_GROUP_SLUG_CHARACTERS])
+    # Every plain name contains ".dead." or ".retry.". Hashed names never do, so the two forms cannot collide.
+    return _PLAIN_INFIX.sub(r"_\1", f"{topic[:_TOPIC_PREFIX_CHARACTERS]}.{kind}-{slug}-{digest}")
+
+
+# -- records ----------------------------------------------------------------------------------------------------------
+
+
+def letter(
+    fields: RecordFields, origin: Origin, attempt: int, error: str, extra: Sequence[Header] = ()
+) -> RecordFields:
+    """Return the dead letter of a message. ``error`` is cut to ``ERROR_CHARACTERS_MAX`` characters."""
+    key, value, headers, timestamp = fields
+    kept = [header for header in headers if header[0] not in OWN]
+    added: list[Header] = [
+        (TOPIC, origin.topic.encode()),
+        (PARTITION, b"%d" % origin.partition),
+        (OFFSET, b"%d" % origin.offset),
+        (ATTEMPT, b"%d" % attempt),
+        *extra,
+        (ERROR, error[:ERROR_CHARACTERS_MAX].encode(errors="replace")),
+    ]
+    return key, value, kept + added, timestamp
+
+
+def size_of(fields: RecordFields) -> int:
+    """Return an upper bound on the bytes that a record takes in an uncompressed batch."""
+    key, value, headers, _ = fields
+    size = RECORD_OVERHEAD_MAX + _HEADER_OVERHEAD_MAX + len(key or b"") + len(value or b"")
+    return size + sum([len(name.encode()) + len(data or b"") + _HEADER_OVERHEAD_MAX for name, data in headers])
+
+
+def fits(fields: RecordFields, bytes_max: int = LETTER_BYTES_MAX) -> bool:
+    """Return whether a letter is certain to fit into a batch of ``bytes_max`` without compression."""
+    return HEADER_BYTES + size_of(fields) <= bytes_max
+
+
+def encode_letter(
+    fields: RecordFields, bytes_max: int = LETTER_BYTES_MAX, stored: tuple[Buffer, int] | None = None
+) -> bytes:
+    """Encode one letter as a batch of at most ``bytes_max`` bytes, in the first of these forms that fits.
+
+    1. Uncompressed.
+    2. Compressed with zstd. This is for messages that fitted their topic only because the producer compressed them.
+    3. Wrapped: the value is the producer's own batch, ``stored`` (see ``StoredRecord`` and ``unwrap``). This is for
+       messages that the producer compressed better than zstd does. It always fits into ``LETTER_BYTES_MAX``.
+    4. Omitted: only the headers that locate the original message.
+
+    ``bytes_max`` is ``LETTER_BYTES_MAX``, or ``BATCH_BYTES_MAX`` in a cluster below feature level 3.
+    """
+    key, value, headers, timestamp = fields
+    if len(value or b"") < bytes_max and len(plain := encode_batch([fields])) <= bytes_max:
+        return plain
+    if fits(fields, DECODED_BYTES_MAX) and len(packed := encode_batch([fields], codec="zstd")) <= bytes_max:
+        return packed
+    key = key if len(key or b"") <= _KEY_COPY_BYTES_MAX else b""
+    own = [header for header in headers if header[0] in OWN]
+    if stored is not None:
+        batch, position = stored
+        wrapped = encode_batch([(key, bytes(batch), [*own, (WRAPPED, b"%d" % position)], timestamp)])
+        if len(wrapped) <= bytes_max:
+            return wrapped
+    return encode_batch([(key, None, [*own, (OMITTED, b"%d" % len(value or b""))], timestamp)])
+
+
+def encode_letters(letters: Iterable[RecordFields], bytes_max: int = LETTER_BYTES_MAX) -> list[bytes]:
+    """Encode letters in order, as batches of up to 1 MiB. A larger letter gets its own batch (``encode_letter``)."""
+    runs: list[list[RecordFields]] = []
+    filled = BATCH_BYTES_DEFAULT
+    for fields in letters:
+        size = size_of(fields)
+        if filled + size > BATCH_BYTES_DEFAULT:
+            runs.append([])
+            filled = HEADER_BYTES
+        runs[-1].append(fields)
+        filled += size
+    return [encode_batch(run) if len(run) > 1 else encode_letter(run[0], bytes_max) for run in runs]
+
+
+def unwrap(fields: RecordFields) -> RecordFields:
+    """Return a wrapped letter with its original key, value and headers; return any other letter unchanged."""
+    _, value, headers, timestamp = fields
+    position = dict(headers).get(WRAPPED)
+    if position is None or value is None or not position.isdigit():
+        return fields
+    try:
+        record = next(islice(iter_batch(value), int(position[:9]), None), None)
+    except CorgiError:
+        record = None
+    if record is None:  # an application has set the header on an ordinary message
+        return fields
+    kept = [header for header in record.headers if header[0] not in OWN]
+    return record.key, record.value, kept + [header for header in headers if header[0] in OWN], timestamp

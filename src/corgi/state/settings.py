@@ -9,6 +9,7 @@ from collections.abc import Callable, Mapping
 
 from corgi.base import levels
 from corgi.base.batch import HEADER_BYTES
+from corgi.base.dead_letters import LETTER_BYTES_MAX, holds_letters
 from corgi.base.errors import CorgiError
 from corgi.base.ids import RESERVED_NAMES
 from corgi.base.levels import Level
@@ -87,6 +88,9 @@ def check_together(config: Mapping[str, str]) -> None:
 
 def check_level(config: Mapping[str, str] | Mapping[str, str | None], level: Level) -> None:
     """Raises CorgiError "unsupported-version" for a setting that releases of this feature level do not know."""
+    if level < levels.LARGE_DEAD_LETTERS and _integer(config.get("max_batch_bytes") or "") == LETTER_BYTES_MAX:
+        text = f"max_batch_bytes is at most {BATCH_BYTES_MAX} until the cluster is upgraded"
+        raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
     if level == levels.FIRST:
         for key, value in config.items():
             if (key in KAFKA_HINTS or key in _SECOND_LEVEL or key == "replicas") and value is not None:
@@ -94,10 +98,16 @@ def check_level(config: Mapping[str, str] | Mapping[str, str | None], level: Lev
                 raise CorgiError("unsupported-version", f"{key!r} can be set when the cluster is upgraded", hint=hint)
 
 
+def check_letter_limit(name: str, config: Mapping[str, str]) -> None:
+    """Raise "invalid-argument" if a topic has the batch size limit that is reserved for dead letters and retries."""
+    if batch_bytes_max(config) == LETTER_BYTES_MAX and not holds_letters(name):
+        raise CorgiError("invalid-argument", f"max_batch_bytes is at most {BATCH_BYTES_MAX}, except for dead letters")
+
+
 def batch_bytes_max(config: Mapping[str, str]) -> int:
     """The largest batch that a topic takes; the default when nothing valid is set."""
     value = _integer(config.get("max_batch_bytes", ""))
-    if value is None or not HEADER_BYTES <= value <= BATCH_BYTES_MAX:
+    if value is None or not (HEADER_BYTES <= value <= BATCH_BYTES_MAX or value == LETTER_BYTES_MAX):
         return BATCH_BYTES_DEFAULT
     return value
 
@@ -207,6 +217,11 @@ def _within(low: int, high: int, *, unlimited: bool) -> Callable[[str, str], Non
     return check_setting
 
 
+def _check_batch_bytes(key: str, text: str) -> None:
+    if _integer(text) != LETTER_BYTES_MAX:  # see check_letter_limit
+        _within(HEADER_BYTES, BATCH_BYTES_MAX, unlimited=False)(key, text)
+
+
 def _one_of(*words: str) -> Callable[[str, str], None]:
     def check_setting(key: str, text: str) -> None:
         if text not in words:
@@ -222,7 +237,7 @@ def _any_text(key: str, text: str) -> None:
 
 _KEYS: dict[str, Callable[[str, str], None]] = {
     **dict.fromkeys(KAFKA_HINTS, _any_text),
-    "max_batch_bytes": _within(HEADER_BYTES, BATCH_BYTES_MAX, unlimited=False),
+    "max_batch_bytes": _check_batch_bytes,
     "retention_ms": _within(1, _INT64_MAX, unlimited=True),
     "retention_bytes": _within(1, _INT64_MAX, unlimited=True),
     "cleanup": _one_of(*_CLEANUPS),

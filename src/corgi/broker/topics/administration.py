@@ -28,6 +28,7 @@ from corgi.broker.topics.reconciler import PartitionReconciler
 from corgi.state.commands import guard_topic_absent, guard_topic_at
 from corgi.state.outcomes import Outcome
 from corgi.state.settings import (
+    check_letter_limit,
     check_level,
     check_partition_count,
     check_settings,
@@ -161,6 +162,7 @@ class Administration(Service):
             check_partition_count(message.partitions)
             check_settings(message.config)
             check_together(message.config)
+            check_letter_limit(message.name, message.config)
             self._check_level(message.config)
             if not -1 <= message.anchor <= ANCHOR_MAX:
                 raise CorgiError(
@@ -367,6 +369,7 @@ class Administration(Service):
             if has_queues(config) != has_queues(topic.config):
                 raise CorgiError("invalid-argument", f"whether {topic.name!r} has queues was decided at its creation")
             check_together(config)
+            check_letter_limit(topic.name, config)
             if has_queues(config) and partitions != topic.partitions:
                 what = f"{topic.name!r} has queues, which would move: it keeps its {topic.partitions} partitions"
                 raise CorgiError("invalid-argument", what)
