@@ -13,9 +13,9 @@ from corgi.base.ids import Ballot, GroupId, NodeId, Slot, TopicId, make_origin
 from corgi.base.limits import SUSPICION_S
 from corgi.base.ports import Message
 from corgi.base.records import Record, decode_batch, encode_batch
+from corgi.broker.election.failure_detector import Detector
+from corgi.broker.membership.feature_levels import FeatureLevels
 from corgi.broker.options import NodeOptions
-from corgi.broker.replica.detector import Detector
-from corgi.broker.replica.feature_levels import FeatureLevels
 from corgi.broker.requests import Requests
 from corgi.broker.service.host import Taker
 from corgi.broker.service.steps import Steps

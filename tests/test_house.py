@@ -84,6 +84,7 @@ def complaints_about_names(text: str) -> Iterator[str]:
             yield f"names {name}, which is not there"
 
 
+REPLICA_PACKAGES = ("replication", "election", "storage", "recovery", "membership")
 LED = ("term.group", "part.group", "partition.group")  # of a coordinator's term, and of a queue's partition
 
 
@@ -197,7 +198,7 @@ def test_reaching_for_a_group_is_noticed(line: str, count: int) -> None:
 
 def test_no_service_reaches_for_a_paxos_group_that_may_lie_elsewhere() -> None:
     files = [*SOURCE.glob("broker/*/**/*.py"), *SOURCE.glob("kafka/**/*.py")]
-    readers = [path for path in files if path.parent.name != "replica" and ".machine" in text_of(path)]
+    readers = [path for path in files if path.parent.name not in REPLICA_PACKAGES and ".machine" in text_of(path)]
     assert readers
     assert not [line for path in readers for line in told(path, complaints_about_reaching(text_of(path)))]
 

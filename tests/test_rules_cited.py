@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from corgi.broker.replica.identity import NEXT
+from corgi.broker.recovery.identity import NEXT
 from corgi.broker.transactions.decided import NEXT as NEXT_PHASE
 
 ROOT = Path(__file__).resolve().parent.parent

@@ -12,7 +12,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.node import Node
-from corgi.broker.replica.scrub import Scrubber
+from corgi.broker.storage.scrub import Scrubber
 from memory_cluster import Cluster, TestClock
 
 ONE = NodeId(1)

@@ -18,7 +18,7 @@ import corgi
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Position, Slot
 from corgi.base.limits import KIB, MIB
-from corgi.broker.replica import repair
+from corgi.broker.storage import repair
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.drive import Driver
 from corgi.runtime.folder import Folder

@@ -18,7 +18,8 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.records import encode_batch
 from corgi.broker import node as broker_node
-from corgi.broker.replica import catch_up, proposals
+from corgi.broker.recovery import catch_up
+from corgi.broker.replication import proposals
 from corgi.paxos import acceptor, followers
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.network import NetworkOptions

@@ -9,7 +9,7 @@ import pytest
 from corgi.base.command import CommandKind, encode_command, encode_value
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot, make_origin
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
-from corgi.broker.replica.node_records import NO_GROUP, NodeRecord
+from corgi.broker.recovery.node_records import NO_GROUP, NodeRecord
 from corgi.paxos.messages import Accept, Accepted, Forward
 from corgi.sim.checks.disk_memory import DiskMemory
 from corgi.sim.checks.findings import Findings, Focus

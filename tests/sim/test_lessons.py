@@ -12,13 +12,13 @@ from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot, make_ballot, make_origin, next_boot, origin_boot
 from corgi.base.ports import Hole, LogRecord, RecordKind
 from corgi.base.replica_sets import ReplicaSet
+from corgi.broker.election.failure_detector import Detector
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
-from corgi.broker.replica.detector import Detector
-from corgi.broker.replica.identity import Identity
-from corgi.broker.replica.node_records import NodeRecord
-from corgi.broker.replica.unsynced_votes import A_HOLE
-from corgi.broker.replica.witness import Witness
+from corgi.broker.recovery.identity import Identity
+from corgi.broker.recovery.node_records import NodeRecord
+from corgi.broker.recovery.unsynced_votes import A_HOLE
+from corgi.broker.recovery.witness import Witness
 from corgi.log.record import NO_GROUP
 from corgi.paxos.leader import Candidate
 from corgi.paxos.messages import (

@@ -13,8 +13,8 @@ from corgi.base import errors
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import META, ballot_node
-from corgi.broker.nodes.movers import Movers
-from corgi.broker.replica.identity import Identity
+from corgi.broker.membership.moves import Movers
+from corgi.broker.recovery.identity import Identity
 from corgi.paxos.messages import Refuse
 from corgi.sim.cluster import Cluster, ClusterOptions, address_of
 from corgi.sim.world import World

@@ -8,7 +8,7 @@ import pytest
 
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId, NodeId
-from corgi.broker.replica.leadership import HOME_AFTER_S
+from corgi.broker.election.leadership import HOME_AFTER_S
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.world import World
 

@@ -13,9 +13,9 @@ from corgi.base.ids import GroupId, NodeId, Offset, Position, Slot, TopicId
 from corgi.base.limits import KIB
 from corgi.base.ports import SnapshotName
 from corgi.base.records import encode_batch
-from corgi.broker.replica import installs
-from corgi.broker.replica.group import Group
-from corgi.broker.replica.installs import ASK_AGAIN_S, Installs
+from corgi.broker.recovery import snapshot_install as installs
+from corgi.broker.recovery.snapshot_install import ASK_AGAIN_S, Installs
+from corgi.broker.replication.group import Group
 from corgi.paxos.messages import AskSnapshot, SnapshotPart
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.snapshots import SimSnapshots

@@ -34,39 +34,39 @@ from corgi.base.ports import (
     Wal,
 )  # fmt: skip
 from corgi.base.replica_sets import may_change_set
+from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.gossip import Gossiping
+from corgi.broker.election.heartbeats import Beats
+from corgi.broker.election.leadership import Leadership
+from corgi.broker.election.timekeeper import Timekeeper
+from corgi.broker.membership.announcements import Announcements
+from corgi.broker.membership.feature_levels import FeatureLevels
+from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.membership.meta_sync import OF_NODES, MetaSync
+from corgi.broker.membership.replica_sets import ReplicaSets
+from corgi.broker.membership.roster import META_GROUP, Roster
 from corgi.broker.options import NodeOptions
-from corgi.broker.replica.announcements import Announcements
-from corgi.broker.replica.applying import Applying
-from corgi.broker.replica.backfill import Backfill
-from corgi.broker.replica.beats import Beats
-from corgi.broker.replica.catch_up import CatchUp
-from corgi.broker.replica.detector import Detector
-from corgi.broker.replica.feature_levels import FeatureLevels
-from corgi.broker.replica.gossip import Gossiping
-from corgi.broker.replica.group import Group
-from corgi.broker.replica.holdings import Holdings
-from corgi.broker.replica.identity import Identity
-from corgi.broker.replica.leadership import Leadership
-from corgi.broker.replica.meta_sync import OF_NODES, MetaSync
-from corgi.broker.replica.outgoing import Outgoing
-from corgi.broker.replica.overdue import Overdue
-from corgi.broker.replica.peers import PeerDispatch
-from corgi.broker.replica.proposals import Proposals
-from corgi.broker.replica.repair import Repairs
-from corgi.broker.replica.replay import Replay
-from corgi.broker.replica.replica_sets import ReplicaSets
-from corgi.broker.replica.room import Room
-from corgi.broker.replica.roster import META_GROUP, Roster
-from corgi.broker.replica.scrub import Scrubber
-from corgi.broker.replica.snapshots import Snapshotting
-from corgi.broker.replica.timekeeper import Timekeeper
-from corgi.broker.replica.values import Values
-from corgi.broker.replica.witness import Witness
+from corgi.broker.overdue import Overdue
+from corgi.broker.recovery.backfill import Backfill
+from corgi.broker.recovery.catch_up import CatchUp
+from corgi.broker.recovery.identity import Identity
+from corgi.broker.recovery.replay import Replay
+from corgi.broker.recovery.witness import Witness
+from corgi.broker.replication.apply_queue import Applying
+from corgi.broker.replication.group import Group
+from corgi.broker.replication.outgoing import Outgoing
+from corgi.broker.replication.peer_dispatch import PeerDispatch
+from corgi.broker.replication.proposals import Proposals
 from corgi.broker.requests import Requests
 from corgi.broker.service.host import Taker
 from corgi.broker.service.steps import Steps
 from corgi.broker.services import Services
 from corgi.broker.status import status_reply
+from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.repair import Repairs
+from corgi.broker.storage.scrub import Scrubber
+from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.values import Values
 from corgi.paxos.messages import PEER_VERSION, Heartbeat, PeerMessage
 from corgi.paxos.quorum import NOBODY, Members
 from corgi.paxos.replica import Replica

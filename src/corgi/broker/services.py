@@ -16,15 +16,16 @@ from corgi.broker.consumers.share_offsets import ShareOffsets
 from corgi.broker.consumers.terms import Terms
 from corgi.broker.delays.release import Release
 from corgi.broker.delays.requests import TIMER, TIMERS, DelayRequests
+from corgi.broker.election.liveness import LivenessChecks
+from corgi.broker.membership.moves import Movers
+from corgi.broker.membership.requests import Membership
 from corgi.broker.messages.fetch import Fetches
-from corgi.broker.messages.forgetting import Forgetting
 from corgi.broker.messages.produce import Produces
+from corgi.broker.messages.producer_expiry import Forgetting
 from corgi.broker.messages.producer_requests import ProducerRequests
 from corgi.broker.messages.subscriptions import Subscriptions
 from corgi.broker.messages.together import Together
 from corgi.broker.node_requests import NodeRequests
-from corgi.broker.nodes.membership import Membership
-from corgi.broker.nodes.movers import Movers
 from corgi.broker.queues.dead_letters import DeadLetters
 from corgi.broker.queues.hot import HotQueues
 from corgi.broker.queues.leading import Leading
@@ -32,7 +33,6 @@ from corgi.broker.queues.limits import Limits
 from corgi.broker.queues.lookup import Lookup
 from corgi.broker.queues.queues import Queues
 from corgi.broker.queues.shares import Shares
-from corgi.broker.replica.liveness import LivenessChecks
 from corgi.broker.service.answers import Answers, Kind
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.delivering import Delivering

@@ -8,7 +8,7 @@ from corgi.wire.messages import GroupStatus, StatusReply
 
 if TYPE_CHECKING:
     from corgi.broker.node import Node
-    from corgi.broker.replica.group import Group
+    from corgi.broker.replication.group import Group
 
 
 def status_reply(node: Node, uptime_s: float, counters: dict[str, float]) -> StatusReply:

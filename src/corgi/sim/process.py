@@ -24,7 +24,7 @@ from corgi.base.limits import GROUPS_MAX
 from corgi.base.ports import Hole, LogRecord, Message, SnapshotName
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
-from corgi.broker.replica.group import Group
+from corgi.broker.replication.group import Group
 from corgi.paxos.messages import Accepted, Gossip, Heartbeat, PeerMessage, Rejoined
 from corgi.runtime.drive import LATE_S
 from corgi.sim.checks.disk_memory import DiskMemory

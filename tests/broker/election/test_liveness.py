@@ -8,8 +8,8 @@ import pytest
 
 from corgi.base.ids import NodeId
 from corgi.base.limits import ECHO_APART_S, HEARTBEAT_S, SUSPICION_S
-from corgi.broker.replica.detector import Detector
-from corgi.broker.replica.liveness import LOOK_S, WAIT_S, LivenessChecks
+from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.liveness import LOOK_S, WAIT_S, LivenessChecks
 from corgi.paxos.messages import Heartbeat
 from memory_cluster import Cluster
 

@@ -15,8 +15,8 @@ from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_SKEW_MS_MAX, CLOCK_STEP_MS
 from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch
+from corgi.broker.election.timekeeper import Steady
 from corgi.broker.node import Node
-from corgi.broker.replica.timekeeper import Steady
 from corgi.state.commands import encode_feature_level, encode_partition_open
 from corgi.state.outcomes import Outcome
 from corgi.wire.messages import InitProducer, InitProducerReply
@@ -303,4 +303,6 @@ def test_nobody_reads_a_machines_clock_but_who_judges_it() -> None:
         for path in sorted((root / package).rglob("*.py"))
         if re.search(r"clock\.wall_ms\(\)", path.read_text())
     ]
-    assert reads == [f"broker/replica/{name}.py" for name in ("beats", "detector", "gossip", "timekeeper")]
+    assert reads == [
+        f"broker/election/{name}.py" for name in ("failure_detector", "gossip", "heartbeats", "timekeeper")
+    ]

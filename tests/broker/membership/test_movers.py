@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 
 from corgi.base.ids import NodeId
-from corgi.broker.nodes.movers import AWAY_S, QUIET_S
+from corgi.broker.membership.moves import AWAY_S, QUIET_S
 from corgi.broker.spool.spools import Spools
 from corgi.client.nodes import digest_of
 from corgi.wire.node_messages import DrainNode, InviteNode, JoinCluster, ListNodes, PauseMoves, RemoveNode, SetReplicas

@@ -8,8 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.ids import GroupId, NodeId
-from corgi.broker.nodes import placement
-from corgi.broker.nodes.placement import Places, Wish
+from corgi.broker.membership import placement
+from corgi.broker.membership.placement import Places, Wish
 
 
 def place(present: Places, nodes: dict[NodeId, str], replicas: int) -> Places:

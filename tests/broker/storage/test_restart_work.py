@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corgi.broker.replica.restart_work import READ_SHARE, VALUE_WORK, RestartWork
+from corgi.broker.storage.restart_work import READ_SHARE, VALUE_WORK, RestartWork
 
 ONE = VALUE_WORK + 1  # a value with one command
 

@@ -13,7 +13,7 @@ from corgi.base.command import CommandKind, encode_append, encode_command, encod
 from corgi.base.ids import GroupId, LeaderEpoch, NodeId, Offset, Origin, Slot, TopicId
 from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.node import Node
-from corgi.broker.replica.room import holds_messages, is_message
+from corgi.broker.storage.disk_space import holds_messages, is_message
 from corgi.broker.topics.compaction import due
 from corgi.state.commands import encode_log_start
 from corgi.state.compaction import Compacted, NewestOffsets, encode_compacted

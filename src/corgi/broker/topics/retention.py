@@ -1,7 +1,7 @@
 """Retention: whoever leads a group has the log start of its partitions moved, by age and by size.
 
 The leader proposes; apply trims alike on every replica; what nothing names any more is freed later, by each node for
-itself. Age is that of a batch's newest record by the time that clocks agree on (``broker.replica.timekeeper``); one
+itself. Age is that of a batch's newest record by the time that clocks agree on (``broker.election.timekeeper``); one
 that claims to be from the future is as old as the log knows. A partition's newest batch outlives its size limit, not
 its age.
 

@@ -13,7 +13,7 @@ import msgspec
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
 from corgi.base.replica_sets import ReplicaSet
-from corgi.broker.replica.node_records import NO_GROUP, NodeRecord
+from corgi.broker.recovery.node_records import NO_GROUP, NodeRecord
 from corgi.paxos.messages import Rejoined
 from corgi.sim.checks.disk_memory import DiskMemory
 from corgi.sim.checks.findings import Findings, Focus, focus_of, show

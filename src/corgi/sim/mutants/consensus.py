@@ -9,8 +9,8 @@ from typing import Any
 from corgi.base.command import VALUE_HEADER_BYTES, Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, ballot_node
 from corgi.broker.node import Node
-from corgi.broker.replica.foreign import Foreign
-from corgi.broker.replica.peers import PeerDispatch
+from corgi.broker.replication.forwarded import Foreign
+from corgi.broker.replication.peer_dispatch import PeerDispatch
 from corgi.paxos.acceptor import Acceptor
 from corgi.paxos.leader import Candidate, _Chunks
 from corgi.paxos.learner import Learner

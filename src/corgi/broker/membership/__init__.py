@@ -1,0 +1,1 @@
+"""The cluster's nodes, replica placement, moves between nodes, and feature levels."""

@@ -1,0 +1,235 @@
+"""Groups move to where they should lie: one node records the next places, and each group's leader goes there.
+
+Who leads the group of `__meta` looks which nodes there are and how they do, and records the next steps (``plan``). Each
+leader compares its group with its place: it takes a node in as soon as that has caught up, then lets another one go. As
+long as only the configuration tells of nodes, nothing moves.
+
+Invariant: a replica that lives is not let go while one that is to stay is away.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from functools import partial
+
+from corgi.base.command import CommandKind, encode_data
+from corgi.base.errors import CorgiError
+from corgi.base.ids import META, GroupId, NodeId
+from corgi.base.replica_sets import REPLICAS_MAX
+from corgi.broker.membership.move_plan import REASONS, Facts, GroupFacts, Plan
+from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
+from corgi.broker.service.service import Service
+from corgi.state.nodes import (
+    Change,
+    NodeRecord,
+    Place,
+    View,
+    encode_changes,
+    node_change,
+    place_change,
+    unchanged_since,
+)
+
+META_GROUP = GroupId(0)
+REPLICAS = 3
+LOOK_S = 0.5
+MOVING_LOOK_S = 0.05  # while something moves
+SUBMIT_S = 5.0
+AWAY_S = 5.0  # without a sign of a node, and what was on its way there goes elsewhere
+STILL_S = 2.0  # without a leader, and a group is not waited for
+SLOW_S = 30.0  # nor is a memory group for longer: it may have a leader and stand still, for days
+QUIET_S = 3.0  # behind a node that has come, only what is urgent moves: more may be coming
+URGENT = ("missing", "drain", "surplus")
+
+ChangeSet = Callable[[GroupId, Sequence[NodeId]], None]
+OfNode = Callable[[NodeId], bool]
+
+
+class Movers(Service):
+    """``change_set``: as ``ReplicaSets.change``. ``linked``: whether a node is in touch; ``full``: its disk.
+    ``spooling``: whether messages wait in the spool of this one."""
+
+    def __init__(
+        self, host: ServiceHost, change_set: ChangeSet, linked: OfNode, full: OfNode, spooling: Callable[[], bool]
+    ) -> None:
+        self._host = host
+        self._change_set = change_set
+        self._linked = linked
+        self._full = full
+        self._spooling = spooling
+        self._look_at = 0.0
+        self._looked = self._view
+        self._deciding = False
+        self._plan = Plan(Facts({}, {}))
+        self._watching_since = math.inf
+        self._seen_at: dict[NodeId, float] = {}
+        self._led_at: dict[GroupId, float] = {}
+        self._copied_since: dict[GroupId, float] = {}  # memory groups that have a newcomer
+        self._came_at = -math.inf
+
+    @property
+    def _view(self) -> View:
+        return self._host.meta.nodes.view
+
+    @property
+    def replicas(self) -> int:
+        """How many a group is to have that has no number of its own."""
+        founders = len(self._host.options.first_replicas)
+        most = REPLICAS_MAX - 1 if self._view.nodes else founders  # a move takes one more
+        return self._view.policy.replicas or max(REPLICAS, min(founders, most))
+
+    def replicas_of(self, group: GroupId) -> int:
+        """How many this group is to have."""
+        index, further = group - self._host.options.first_groups, self._view.further
+        return len(further[index].nodes) if 0 <= index < len(further) else self.replicas
+
+    def plan(
+        self, records: Mapping[NodeId, NodeRecord], then: Callable[[Plan], None], drain: Collection[NodeId] = ()
+    ) -> None:
+        """Make one by what this node sees of these nodes; ``drain``: as if those were to leave."""
+        now, options = self._host.clock.now(), self._host.options
+        absent_s = {node: now - self._seen_at.get(node, now) for node in records if not self.is_there(node)}
+        facts = Facts(
+            {group.id: self._facts_of(group) for group in self._host.groups},
+            {node: record.label for node, record in records.items()},
+            leaving=frozenset(node for node, record in records.items() if record.leaving or node in drain),
+            full=frozenset(filter(self._full, records)),
+            away=frozenset(node for node, s in absent_s.items() if s > min(AWAY_S, options.replace_after_s)),
+            lost=frozenset(node for node, s in absent_s.items() if s > options.replace_after_s),
+        )
+
+        def making(plan: Plan) -> Iterator[None]:
+            yield from plan.making()
+            self._plan = plan
+            then(plan)
+
+        if facts == self._plan.facts:
+            then(self._plan)
+        else:
+            self._host.steps.run(making(Plan(facts)))
+
+    def is_there(self, node: NodeId) -> bool:
+        return node == self._host.options.node or self._linked(node)
+
+    def misses_replicas(self, group: PaxosGroup) -> bool:
+        """Fewer are in touch than it is to have, and could."""
+        staying = len(self._host.options.members) - sum(record.leaving for record in self._view.nodes.values())
+        return sum(map(self.is_there, group.replica.replicas)) < min(self.replicas_of(group.id), staying)
+
+    def holds(self, node: NodeId) -> int:
+        """How many groups lie on a node, or are on their way there."""
+        return sum(node in (*replicas_of(group), *self._facts_of(group).place.nodes) for group in self._host.groups)
+
+    def advance(self, now: float) -> None:
+        """With the heartbeats: that is often enough."""
+        if now < self._look_at and self._view is self._looked:
+            return
+        self._look_at, self._looked = now + LOOK_S, self._view
+        if not self._view.nodes:
+            return
+        self._notice(now)
+        own = self._host.options.node
+        if self._is_replaced(own) and not self._spooling() and not self._deciding:
+            self._record([node_change(own, None)])
+        if self._host.groups[META_GROUP].replica.leading and not self._deciding:
+            self._decide(now)
+        for group in self._host.groups:
+            place = self._view.places.get(group.id)
+            if place is not None and {*place.nodes} != {*replicas_of(group)}:
+                self._look_at = now + MOVING_LOOK_S
+                if group.replica.leading:
+                    self._step(group, place.nodes)
+
+    # -- where to -----------------------------------------------------------------------------------------------------
+
+    def _facts_of(self, group: PaxosGroup) -> GroupFacts:
+        place = self._view.places.get(group.id) or Place(replicas_of(group) or self._host.options.first_replicas)
+        known = group.held or group.newest_set.nodes  # else no leader has told this node yet
+        present = replicas_of(group) if known else place.nodes
+        return GroupFacts(present, place, self.replicas_of(group.id), self._host.options.is_memory(group.id))
+
+    def _notice(self, now: float) -> None:
+        """Who is there, and which groups are led. A node that is cut off itself learns nothing about the others."""
+        for group in self._host.groups:
+            if self._is_led(group):
+                self._led_at[group.id] = now
+        if now < self._watching_since or self._stands_still(META_GROUP, now):
+            self._watching_since = now
+            self._seen_at.clear()
+        for node in self._view.nodes:
+            if self.is_there(node) or node not in self._seen_at:
+                if now - self._seen_at.get(node, -math.inf) > AWAY_S:
+                    self._came_at = now
+                self._seen_at[node] = now
+
+    def _is_led(self, group: PaxosGroup) -> bool:
+        replica = group.replica
+        return replica.leading or (replica.leader != 0 and self._linked(replica.leader))
+
+    def _stands_still(self, group: GroupId, now: float) -> bool:
+        return now - self._led_at.get(group, -math.inf) > STILL_S
+
+    def _decide(self, now: float) -> None:
+        view = self._view
+        ready = set(filter(self.is_there, view.nodes))
+        if view.places and len(ready) < len(view.nodes) and now - self._watching_since <= AWAY_S:
+            return  # whether the others are away for more than a moment is not known yet
+        self._deciding = True
+        self.plan(view.nodes, partial(self._planned, view, ready))
+
+    def _planned(self, view: View, ready: set[NodeId], plan: Plan) -> None:
+        self._deciding = False
+        if view is not self._view:
+            return
+        now, still, slow = self._host.clock.now(), set(), set()
+        for number, group in plan.facts.groups.items():
+            if self._stands_still(number, now) or 2 * len(plan.facts.away & {*group.present}) > len(group.present):
+                still.add(number)
+            if not (group.memory and group.newcomers):
+                self._copied_since.pop(number, None)
+            elif now - self._copied_since.setdefault(number, now) > SLOW_S:
+                slow.add(number)
+        reasons = () if view.policy.paused else URGENT if now - self._came_at < QUIET_S else REASONS
+        steps = plan.steps(ready, still, reasons, slow)
+        changes = [place_change(group, step) for group, step in steps.items() if step != view.places.get(group)]
+        replaced = filter(self._is_replaced, sorted(plan.facts.away))  # who lives removes itself: it knows its spool
+        self._record(changes or [node_change(node, None) for node in replaced])
+
+    def _is_replaced(self, node: NodeId) -> bool:
+        """Another node has come in its place, and nothing lies on it any more."""
+        record = self._view.nodes.get(node)
+        return record is not None and record.replaced and not self.holds(node)
+
+    def _record(self, changes: list[Change]) -> None:
+        if not changes:
+            return
+        self._deciding = True
+        body = encode_data([(META, 0, encode_changes([unchanged_since(self._view), *changes], self._host.wall_ms()))])
+        self._host.submit(META_GROUP, CommandKind.DATA, body, self._decided, timeout_s=SUBMIT_S, makes_room=True)
+
+    def _decided(self, _: object) -> None:
+        self._deciding = False
+
+    # -- going there --------------------------------------------------------------------------------------------------
+
+    def _step(self, group: PaxosGroup, target: tuple[NodeId, ...]) -> None:
+        present = group.replica.replicas
+        missing = [node for node in target if node not in present]
+        if missing and len(present) <= len(target) and self._view.nodes.keys() >= {*present}:
+            steps = [[*present, node] for node in missing]
+        else:
+            steps = [[node for node in present if node != gone] for gone in self._may_go(present, target)]
+        for nodes in steps:
+            try:
+                self._change_set(group.id, sorted(nodes, key=lambda node: node != target[0]))
+            except CorgiError:
+                continue  # another one may be ready, or this one at the next look
+            return
+
+    def _may_go(self, present: Sequence[NodeId], target: Sequence[NodeId]) -> list[NodeId]:
+        """Who is away goes first, this node last: it has to hand over."""
+        extra = [node for node in present if node not in target]
+        if not all(map(self.is_there, present)):
+            return [node for node in extra if not self.is_there(node)]
+        return sorted(extra, key=lambda node: (node == self._host.options.node, node))

@@ -1,0 +1,396 @@
+"""Requests about nodes: who is invited, who joins, leaves and is removed. Any node answers; the log decides.
+
+A node joins, as a story: (1) an operator has a word made, whose hash is a record of `__meta`; (2) the newcomer names
+the word to any node, and where it is reached; (3) one command takes the word back and records the node under an id that
+was never given; (4) all others apply the record and connect to it; (5) groups move there (``movers``).
+
+Invariant: what is recorded was decided from the records as they are then, whoever else is asked at the same time.
+"""
+
+from __future__ import annotations
+
+import hashlib
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from msgspec.structs import replace
+
+from corgi.base import errors, levels
+from corgi.base.command import CommandKind, encode_data
+from corgi.base.errors import BY_NUMBER, CorgiError
+from corgi.base.ids import META, GroupId, NodeId
+from corgi.base.levels import Level
+from corgi.base.limits import GROUPS_MAX
+from corgi.base.ports import ClientSession
+from corgi.broker.membership.move_plan import Plan
+from corgi.broker.membership.moves import REPLICAS, SUBMIT_S, Movers
+from corgi.broker.membership.placement import Wish, place
+from corgi.broker.service.barriers import Barriers
+from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.service import Handler, Service, plain
+from corgi.state.nodes import (
+    Change,
+    Invite,
+    NodeRecord,
+    Place,
+    View,
+    encode_changes,
+    further_change,
+    invite_change,
+    node_change,
+    policy_change,
+    unchanged_since,
+)
+from corgi.state.outcomes import Outcome
+from corgi.wire.node_messages import (
+    ClusterNode,
+    DrainNode,
+    GroupPlace,
+    InviteNode,
+    JoinCluster,
+    JoinClusterReply,
+    KnownNode,
+    ListNodes,
+    ListNodesReply,
+    NodesReply,
+    PauseMoves,
+    RemoveNode,
+    SetReplicas,
+)
+
+META_GROUP = GroupId(0)
+RISING_LOOK_S = 0.05
+ROUNDS_MAX = 8  # how often a change is tried again because nodes changed meanwhile
+
+Then = Callable[[int, str], None]  # error number (0 ok), message
+Make = Callable[[View], list[Change]]  # from what is so now; raises CorgiError
+
+
+class Membership(Service):
+    """``incarnations``: of the disks of peers, as far as they have connected. ``rising_to``: the feature level that the
+    cluster is about to have."""
+
+    __slots__ = ("_barriers", "_host", "_incarnations", "_look_at", "_movers", "_own", "_rising", "_rising_to")
+
+    def __init__(
+        self,
+        host: ServiceHost,
+        barriers: Barriers,
+        movers: Movers,
+        incarnations: Mapping[NodeId, bytes],
+        rising_to: Callable[[], Level],
+    ) -> None:
+        self._host = host
+        self._barriers = barriers
+        self._incarnations = incarnations
+        self._rising_to = rising_to
+        self._rising: list[tuple[float, Callable[[], None]]] = []  # until when they wait for it
+        self._look_at = 0.0
+        self._movers = movers
+        own = host.options.node
+        self._own = self._configured(own) if own in host.options.reached else None  # until it is known to be recorded
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {
+            ListNodes: plain(self._list),
+            InviteNode: plain(self._invite),
+            JoinCluster: plain(self._join),
+            DrainNode: plain(self._drain),
+            RemoveNode: plain(self._remove),
+            SetReplicas: plain(self._set_replicas),
+            PauseMoves: plain(self._pause),
+        }
+
+    @property
+    def _view(self) -> View:
+        return self._host.meta.nodes.view
+
+    # -- requests -------------------------------------------------------------------------------------------------
+
+    def _list(self, client: ClientSession, correlation: int, message: ListNodes) -> None:
+        def confirmed(failed: dict[GroupId, int]) -> None:
+            if failed:
+                client.reply(correlation, ListNodesReply(next(iter(failed.values())), "the log does not answer"))
+            else:
+                self._movers.plan(self._recorded(self._view), partial(planned, self._view), message.drain)
+
+        def planned(view: View, plan: Plan) -> None:
+            if not client.closed:
+                client.reply(correlation, self._listed(view, plan))
+
+        self._barriers.confirm(client, (META_GROUP,), timeout_s(message.timeout_ms), confirmed)
+
+    def _invite(self, client: ClientSession, correlation: int, message: InviteNode) -> None:
+        until_ms = self._host.wall_ms() + message.valid_ms
+
+        def make(view: View) -> list[Change]:
+            now_ms = self._host.wall_ms()
+            over = [invite_change(digest, None) for digest, old in view.invites.items() if old.until_ms < now_ms]
+            if message.replaces:
+                _known(self._recorded(view), message.replaces)
+            return [*over, invite_change(message.digest, Invite(until_ms, message.count, message.replaces))]
+
+        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+
+    def _join(self, client: ClientSession, correlation: int, message: JoinCluster) -> None:
+        digest = hashlib.sha256(message.word.encode()).hexdigest()
+        record = NodeRecord(*message.place, message.advertised, message.incarnation, message.label, message.kafka)
+
+        def make(view: View) -> list[Change]:
+            if self._node_of(view, message.incarnation):
+                return []  # it asks again
+            invite = view.invites.get(digest)
+            if invite is None or invite.until_ms < self._host.wall_ms():
+                raise _uninvited()
+            known = self._recorded(view)
+            for other, one in known.items():
+                if (one.host, one.port) == message.place and other != invite.replaces:
+                    what = f"node {other} has the address {one.host}:{one.port}; take another one, or its place"
+                    raise CorgiError("invalid-argument", f"{what}: corgi node replace {other}")
+            node = NodeId(1 + max(view.highest, *known))
+            left = replace(invite, count=invite.count - 1) if invite.count > 1 else None
+            changes = [invite_change(digest, left), *self._founders(view)]
+            old = known.get(invite.replaces)
+            if old is None:
+                return [*changes, node_change(node, record)]
+            goes = node_change(invite.replaces, replace(old, leaving=True, replaced=True))
+            return [*changes, goes, node_change(node, replace(record, label=record.label or old.label))]
+
+        def then(error: int, text: str) -> None:
+            node = self._node_of(self._view, message.incarnation)
+            client.reply(correlation, self._welcome(node) if node and not error else JoinClusterReply(error, text))
+
+        self._change(client, message.timeout_ms, make, then)
+
+    def _drain(self, client: ClientSession, correlation: int, message: DrainNode) -> None:
+        def make(view: View) -> list[Change]:
+            known = self._recorded(view)
+            record = _known(known, message.node)
+            staying = [node for node, one in known.items() if node != message.node and not one.leaving]
+            if not message.stay and not staying:
+                raise CorgiError("invalid-argument", f"node {message.node} is the last one that stays")
+            wanted = max(self._movers.replicas_of(group.id) for group in self._host.groups)
+            if len(staying) < wanted and not (message.stay or message.force or record.leaving):
+                raise _too_few(message.node, len(staying), wanted)
+            changed = replace(record, leaving=not message.stay, replaced=record.replaced and not message.stay)
+            return [*self._founders(view), node_change(message.node, changed)]
+
+        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+
+    def _remove(self, client: ClientSession, correlation: int, message: RemoveNode) -> None:
+        def make(view: View) -> list[Change]:
+            if message.node <= view.highest and message.node not in view.nodes:
+                return []  # it asks again: the answer may have gone with the node
+            _known(self._recorded(view), message.node)
+            if held := self._movers.holds(message.node):
+                what = f"node {message.node} still holds {held} groups: have it drained first"
+                raise CorgiError("invalid-argument", what)
+            return [node_change(message.node, None)]
+
+        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+
+    def _set_replicas(self, client: ClientSession, correlation: int, message: SetReplicas) -> None:
+        def make(view: View) -> list[Change]:
+            return [*self._founders(view), policy_change(replace(view.policy, replicas=message.replicas))]
+
+        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+
+    def _pause(self, client: ClientSession, correlation: int, message: PauseMoves) -> None:
+        def make(view: View) -> list[Change]:
+            return [policy_change(replace(view.policy, paused=message.paused))]
+
+        self._change(client, message.timeout_ms, make, _answer(client, correlation))
+
+    def groups_for(self, replicas: int) -> tuple[int, bytes]:
+        """The first of the groups for topics with so many replicas, as many as the cluster began with; and, unless they
+        are there, the batch of `__meta` that makes them. Raises CorgiError "invalid-argument" or "no-quorum"."""
+        view, options = self._view, self._host.options
+        staying = {node: record.label for node, record in self._recorded(view).items() if not record.leaving}
+        if replicas > len(staying):
+            raise CorgiError(
+                "invalid-argument", f"{replicas} replicas need as many nodes, and there are {len(staying)}"
+            )
+        if replicas == min(self._movers.replicas, len(staying)):
+            return 0, b""
+        if replicas < REPLICAS:
+            what = f"a topic has the cluster's number of replicas, or {REPLICAS} at least: fewer survive no lost disk"
+            raise CorgiError("invalid-argument", what)
+        for index, founders in enumerate(view.further):
+            if len(founders.nodes) == replicas:
+                return options.first_groups + index, b""
+        first = options.first_groups + len(view.further)
+        if first + options.groups > GROUPS_MAX:
+            raise CorgiError(
+                "invalid-argument", f"that takes more than the {GROUPS_MAX} groups that a cluster may have"
+            )
+        there = {node: label for node, label in staying.items() if self._movers.is_there(node)}
+        if replicas > len(there):
+            raise CorgiError("no-quorum", f"{replicas} replicas need as many nodes, and {len(there)} can be reached")
+        sets = place({GroupId(first + i): Wish((), replicas) for i in range(options.groups)}, there)
+        made = [further_change(group - options.first_groups, Place(nodes)) for group, nodes in sets.items()]
+        return first, encode_changes([unchanged_since(view), *self._founders(view), *made], self._host.wall_ms())
+
+    # -- changing the record ----------------------------------------------------------------------------------------
+
+    def _change(self, client: ClientSession, timeout_ms: int, make: Make, then: Then) -> None:
+        """Have what ``make`` wants of the present view recorded; again if that has changed meanwhile."""
+        until = self._host.clock.now() + timeout_s(timeout_ms)
+        if not self._has_risen:
+            if self._rising_to() < levels.REPLICA_SETS:
+                raise _too_early()
+            if not self._rising:
+                self._look_at = self._host.clock.now() + RISING_LOOK_S
+            self._rising.append((until, partial(self._decide, client, until, make, then)))
+            return
+        self._decide(client, until, make, then)
+
+    @property
+    def _has_risen(self) -> bool:
+        return self._host.meta.level >= levels.REPLICA_SETS
+
+    def advance(self, now: float) -> None:
+        """A cluster that was just made rises in its first second: who asks before waits for that. This is called with
+        the heartbeats, which is often enough."""
+        if self._own is not None and now >= self._look_at and self._host.options.node in self._view.nodes:
+            self._register(self._own)
+        if not self._rising or now < self._look_at:
+            return
+        self._look_at = now + RISING_LOOK_S
+        rising, self._rising = self._rising, []
+        for until, decide in rising:
+            if self._has_risen or now >= until:
+                decide()  # or time is up
+            else:
+                self._rising.append((until, decide))
+
+    def _register(self, own: NodeRecord) -> None:
+        """Have the node's record tell the addresses and the label that it was started with; once in a life."""
+
+        def decided(outcome: Outcome) -> None:
+            if outcome.error == errors.UNSETTLED and self._view is not view and node in self._view.nodes:
+                self._register(own)  # somebody else was first
+            elif outcome.error:
+                self._own, self._look_at = own, self._host.clock.now() + RISING_LOOK_S
+
+        self._own = None
+        node, view = self._host.options.node, self._view
+        old = view.nodes[node]
+        new = replace(old, host=own.host, port=own.port, advertised=own.advertised, kafka=own.kafka)
+        new = replace(new, label=own.label or old.label)
+        if new != old:
+            self._submit([node_change(node, new)], SUBMIT_S, decided)
+
+    def _submit(self, changes: list[Change], patience_s: float, decided: Callable[[Outcome], None]) -> None:
+        body = encode_data([(META, 0, encode_changes([unchanged_since(self._view), *changes], self._host.wall_ms()))])
+        self._host.submit(META_GROUP, CommandKind.DATA, body, decided, timeout_s=patience_s, makes_room=True)
+
+    def _decide(self, client: ClientSession, until: float, make: Make, then: Then) -> None:
+        rounds = 0
+
+        def attempt(failed: dict[GroupId, int]) -> None:
+            left_s = max(until - self._host.clock.now(), 0.001)
+            if failed:
+                then(next(iter(failed.values())), "the log does not answer")
+                return
+            try:
+                changes = make(self._view)
+            except CorgiError as error:
+                then(error.kind.number, error.message)
+                return
+            if not changes:
+                then(errors.OK, "")
+                return
+            self._submit(changes, left_s, decided)
+
+        def decided(outcome: Outcome) -> None:
+            nonlocal rounds
+            rounds += 1
+            if outcome.error == errors.UNSETTLED and rounds < ROUNDS_MAX:
+                attempt({})  # what was decided before is applied here now
+                return
+            then(outcome.error, "" if not outcome.error else outcome.detail or BY_NUMBER[outcome.error].meaning)
+
+        self._barriers.confirm(client, (META_GROUP,), max(until - self._host.clock.now(), 0.001), attempt)
+
+    def _founders(self, view: View) -> list[Change]:
+        """What records the nodes of the configuration, if nobody is recorded yet."""
+        return [] if view.nodes else [node_change(node, record) for node, record in self._recorded(view).items()]
+
+    def _recorded(self, view: View) -> dict[NodeId, NodeRecord]:
+        """The nodes as they are recorded, or would be."""
+        return view.nodes or {node: self._configured(node) for node in sorted(self._host.options.members)}
+
+    def _configured(self, node: NodeId) -> NodeRecord:
+        options = self._host.options
+        return NodeRecord(
+            *options.reached.get(node, options.addresses[node]),
+            options.addresses[node],
+            options.incarnation if node == options.node else self._incarnations.get(node, bytes(16)),
+            options.labels.get(node, ""),
+            {name: told[node] for name, told in options.kafka.items() if node in told},
+        )
+
+    # -- answers ----------------------------------------------------------------------------------------------------
+
+    def _node_of(self, view: View, incarnation: bytes) -> NodeId:
+        return next((node for node, record in view.nodes.items() if record.incarnation == incarnation), NodeId(0))
+
+    def _welcome(self, node: NodeId) -> JoinClusterReply:
+        options = self._host.options
+        members = tuple([
+            KnownNode(other, (record.host, record.port), record.advertised, record.label, record.kafka)
+            for other, record in self._view.nodes.items()
+        ])  # fmt: skip
+        facts = (options.cluster.hex(), node, options.groups, options.memory_groups)
+        return JoinClusterReply(errors.OK, "", *facts, options.first_replicas, members)
+
+    def _listed(self, view: View, plan: Plan) -> ListNodesReply:
+        known, movers = self._recorded(view), self._movers
+        nodes = [
+            ClusterNode(node, *record.advertised, record.label, movers.is_there(node), record.leaving, bool(view.nodes))
+            for node, record in known.items()
+        ]
+        groups = [
+            GroupPlace(number, self._host.groups[number].replica.leader, one.present, plan.goals[number], one.replicas)
+            for number, one in plan.facts.groups.items()
+        ]
+        policy = (movers.replicas, view.policy.paused, self._host.options.move_bytes_per_s)
+        return ListNodesReply(errors.OK, "", tuple(nodes), tuple(groups), tuple(plan.moves), *policy)
+
+
+def _known(nodes: Mapping[NodeId, NodeRecord], node: NodeId) -> NodeRecord:
+    found = nodes.get(node)
+    if found is None:
+        raise CorgiError("invalid-argument", f"there is no node {node}", hint="see: corgi node ls")
+    return found
+
+
+def _too_few(node: NodeId, staying: int, wanted: int) -> CorgiError:
+    return CorgiError(
+        "invalid-argument",
+        f"without node {node} only {staying} of {wanted} replicas would be left: have another node join first, ask for "
+        "fewer (corgi cluster replicas), or force it (--force)",
+    )
+
+
+def _too_early() -> CorgiError:
+    return CorgiError(
+        "unsupported-version",
+        "the cluster has yet to rise to the feature level of this release: corgi cluster level tells when",
+    )
+
+
+def _uninvited() -> CorgiError:
+    return CorgiError(
+        "authentication-failed",
+        "nobody was invited by this word, or somebody has used it, or it is too old; ask for another one",
+    )
+
+
+def _answer(client: ClientSession, correlation: int) -> Then:
+    def then(error: int, text: str) -> None:
+        if not client.closed:
+            client.reply(correlation, NodesReply(error, text))
+
+    return then

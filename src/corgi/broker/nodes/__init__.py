@@ -1,1 +1,0 @@
-"""Which nodes belong to the cluster, and which of them hold what."""

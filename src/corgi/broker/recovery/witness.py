@@ -1,0 +1,95 @@
+"""What a node does for a peer that asks whether it may vote: tells what it remembers, and leads in a fresh ballot.
+
+The asker's side, and why that is enough, is in ``identity``.
+
+Invariant: the ballot that a peer is told was won after the peer's doubt began.
+"""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING
+
+from corgi.base.ids import Ballot, GroupId, NodeId, Slot
+from corgi.broker.recovery.identity import Identity, Standing
+from corgi.paxos.leader import Tenure
+from corgi.paxos.messages import Recall, Rejoin, Rejoined, Remembered
+
+if TYPE_CHECKING:
+    from corgi.broker.node import Node
+
+
+class Witness:
+    """Answers Recall and Rejoin."""
+
+    def __init__(self, node: Node, identity: Identity) -> None:
+        self._node = node
+        self._identity = identity
+        self._wanted: dict[tuple[GroupId, NodeId], tuple[int, Ballot]] = {}  # the nonce, and the highest ballot by then
+
+    def on_recall(self, sender: NodeId, message: Recall) -> None:
+        """Which of two disks of the asker is the newer one only a node can tell whose own disk is not an old one."""
+        memory = self._identity.peer_marks.of[sender]
+        another = bool(memory.incarnation) and memory.incarnation != message.incarnation
+        reason = "the node had another disk before" if another else memory.forgotten(message)
+        if not reason and not memory.incarnation:
+            self._identity.peer_marks.remember(sender, message.incarnation)
+        promised = tuple([group.replica.acceptor.promised for group in self._node.groups])
+        told = "" if another and self._identity.state == Standing.RECOVERING else reason
+        sure = not another or self._identity.state != Standing.ASKING
+        latest = not reason and self._identity.voting and self._knows_no_later_vote(sender, message)
+        sets = tuple([group.newest_set for group in self._node.groups])
+        absent = tuple(sorted(self._node.holdings.absent))
+        self._node.network.send(sender, Remembered(not reason, told, promised, sure, another, latest, sets, absent))
+
+    def _knows_no_later_vote(self, sender: NodeId, told: Recall) -> bool:
+        return all(
+            group.id < len(told.voted)
+            and max(group.replica.acceptor.highest_ballot, group.machine.leader_ballot) <= told.voted[group.id]
+            for group in self._node.holdings.here
+            if sender in group.replica.members.bit and not group.replica.acceptor.lazy
+        )
+
+    def on_rejoin(self, sender: NodeId, message: Rejoin, incarnation: bytes) -> None:
+        """The asker's nonce makes a fresh ballot necessary once; asking again repeats the answer."""
+        memory = self._identity.peer_marks.of[sender]
+        if incarnation != memory.incarnation:
+            self._identity.peer_marks.take_disk(sender, incarnation)
+        if not message.arrives and not self._node.options.is_memory(message.group):
+            self._identity.peer_marks.forget_length(sender)
+        if message.group in self._node.holdings.absent:
+            return
+        replica = self._node.groups[message.group].replica
+        key = (message.group, sender)
+        if replica.tenure is not None and replica.tenure.lossy.get(sender) == message.nonce:
+            self._tell_lossy(sender, message, replica.tenure)
+            return
+        if self._wanted.get(key, (0, Ballot(0)))[0] != message.nonce:
+            memory.ballots[message.group], memory.slots[message.group] = Ballot(0), Slot(0)  # it says so itself
+            replica.proposer.saw(message.above)
+            self._wanted[key] = (message.nonce, replica.proposer.highest_seen)
+            if replica.tenure is not None:
+                replica.prepare_anew()
+            else:
+                replica.want_leader()
+        self.epoch_applied(message.group)
+
+    def _tell_lossy(self, peer: NodeId, message: Rejoin, tenure: Tenure) -> None:
+        """Its own promise, given since it began to recover, was needed for this ballot: no fresher one is possible, and
+        there is nothing older that somebody could still complete."""
+        if tenure.epoch_slot:
+            told = Rejoined(message.group, message.nonce, tenure.ballot, tenure.epoch_slot)
+            self._node.network.send(peer, told)
+
+    def epoch_applied(self, group_id: GroupId) -> None:
+        """This node may have become leader in a fresh ballot: tell those who wait for one."""
+        replica = self._node.groups[group_id].replica
+        tenure = replica.tenure
+        if tenure is None or not replica.leading:
+            return
+        for (group, peer), (nonce, seen) in list(self._wanted.items()):
+            if group != group_id:
+                continue
+            if tenure.ballot > seen:
+                self._node.network.send(peer, Rejoined(group, nonce, tenure.ballot, tenure.epoch_slot))
+            elif replica.proposing:
+                replica.prepare_anew()

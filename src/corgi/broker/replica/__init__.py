@@ -1,1 +1,0 @@
-"""A node's part in Paxos: its groups, disk, peers, leadership, repair and snapshots."""

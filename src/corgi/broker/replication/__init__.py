@@ -1,0 +1,1 @@
+"""The write path of a Paxos group: batching, proposing, forwarding and applying commands."""

@@ -1,0 +1,370 @@
+"""Commands on their way into one group: queued here, proposed or forwarded, settled by apply.
+
+Rules (docs/consensus.md): a forward names its ballot; only the origin submits a command again, after it has applied the
+first slot of a newer leader without having seen the command, or to the same leader when a forward may have been lost;
+the state machine drops the second copy by the command's id. Success is told after apply here.
+
+How order survives a takeover, as a story: (1) batches 0-9 and 10-19 of a producer go out in two commands; (2) the
+leader dies, the first became a no-op, the second was chosen; (3) at apply the second is a gap: refused, no state left;
+(4) this node has the first still unsettled, so it keeps the refused part; (5) when the new leader's epoch record is
+applied, both are submitted again in their old order.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from corgi.base import errors
+from corgi.base.batch import HEADER_BYTES, parse_header
+from corgi.base.command import (
+    COMMAND_HEADER_BYTES,
+    Buffer,
+    CommandKind,
+    encode_command,
+    encode_data,
+    is_atomic,
+    iter_data,
+)
+from corgi.base.ids import Ballot, GroupId, NodeId, Origin, ballot_node
+from corgi.base.limits import FORWARD_RETRY_S, PENDING_BYTES_MAX, RETRANSMIT_MAX_S, SLOW_BYTES_S, VALUE_BYTES_MAX
+from corgi.broker.replication.batching import Gathering
+from corgi.broker.replication.command_queue import Line
+from corgi.state.outcomes import AppendResult, Outcome
+
+GAP_RETRIES_MAX = 20
+LATE_RETRIES_MAX = 3  # of what may have been no gap of its producer's
+
+Done = Callable[[Outcome], None]
+
+
+class Pending:
+    """One command without an outcome. ``ballot`` is the leader's it was given to; 0 while it is queued."""
+
+    __slots__ = (
+        "attempts", "ballot", "counter", "deadline", "done", "encoded", "given_at", "kind", "leader_ack", "lost",
+        "order", "partial", "repeats", "settled", "turn",
+    )  # fmt: skip
+
+    def __init__(
+        self,
+        kind: CommandKind,
+        counter: int,
+        encoded: bytes,
+        done: Done,
+        deadline: float,
+        leader_ack: Callable[[], None] | None,
+    ) -> None:
+        self.kind = kind
+        self.counter = counter
+        self.order = counter  # the place in line; a command submitted anew keeps it
+        self.encoded = encoded
+        self.done = done
+        self.deadline = deadline
+        self.leader_ack = leader_ack
+        self.ballot = Ballot(0)
+        self.given_at = 0.0
+        self.repeats = 0  # how often it went to a leader again that had not told its outcome in time
+        self.lost = False  # the link on which it was forwarded broke
+        self.turn = 0  # counts what was given to leaders: who was given last goes behind
+        self.attempts = 0
+        self.settled = False
+        self.partial: tuple[Outcome, tuple[int, ...]] | None = None  # first outcome, and which appends are tried again
+
+
+class Proposals:
+    """The unsettled commands of this node in one group, in order."""
+
+    def __init__(
+        self,
+        group: GroupId,
+        origin: Origin,
+        count: Callable[[str, int], None],
+        large_bytes: int = VALUE_BYTES_MAX,
+    ) -> None:
+        self.group = group
+        self.origin = origin
+        self.bytes_held = 0
+        self.bytes_given = 0  # of these, to leaders, …
+        self.large_bytes_given = 0  # … and of these, of large commands
+        self.large_bytes = large_bytes
+        self._count = count
+        self._counter = 0
+        self._settled = 1  # every counter below it has its outcome
+        self._unsettled: dict[int, Pending] = {}  # by counter, ascending
+        self.line = self._lined_up(())
+        self._soonest = float("inf")
+        self._turn = 0
+        self._told_early_to = 0  # commands up to this counter were unsettled when one was settled out of its turn
+        self.gathering: Gathering | None = None  # small batches of this turn, behind all that is in line
+
+    def __len__(self) -> int:
+        return len(self._unsettled)
+
+    @property
+    def queued(self) -> bool:
+        return self.line.waiting > 0
+
+    @property
+    def full(self) -> bool:
+        return self.bytes_held >= PENDING_BYTES_MAX
+
+    def submit(
+        self, kind: CommandKind, body: Buffer, done: Done, deadline: float, leader_ack: Callable[[], None] | None = None
+    ) -> None:
+        """Queue a command; ``done`` is called exactly once."""
+        if self.gathering is not None:
+            self.close()
+        pending = Pending(kind, self._next(), b"", done, deadline, leader_ack)
+        self._add(pending, body)
+        self.line.put(pending)
+
+    def gather(self, timeout_s: float, deadline: float) -> Gathering:
+        """Begin a command for small batches; ``close`` has to be called before the turn ends."""
+        self.close()
+        self.gathering = Gathering(timeout_s, deadline)
+        return self.gathering
+
+    def close(self) -> None:
+        """Put the command in line that batches were gathered for, if there is one."""
+        gathering, self.gathering = self.gathering, None
+        if gathering is not None:
+            self.submit(CommandKind.DATA, gathering.body(), gathering.applied, gathering.deadline)
+
+    def foreign_id(self) -> int:
+        """A command id for what the node proposes on its own behalf, outside this queue; nobody waits for it."""
+        return self._next()
+
+    def settled_mark(self) -> int:
+        """Every counter below this one has its outcome or was given up."""
+        unsettled, settled = self._unsettled, self._settled
+        while settled < self._counter and settled not in unsettled:
+            settled += 1
+        self._settled = settled
+        return settled
+
+    def _next(self) -> int:
+        self._counter += 1
+        return self._counter
+
+    def _add(self, pending: Pending, body: Buffer) -> None:
+        counter = pending.counter
+        pending.encoded = encode_command(pending.kind, self.origin, counter, self.settled_mark(), body)
+        self._unsettled[counter] = pending
+        self.bytes_held += len(pending.encoded)
+        if pending.deadline < self._soonest:
+            self._soonest = pending.deadline
+
+    def renew(self, origin: Origin) -> list[Pending]:
+        """Count on under another origin; returns what was under way under the old one: its outcome stays unknown."""
+        self.origin = origin
+        given_up = list(self._unsettled.values())
+        for pending in given_up:
+            self._drop(pending)
+        return given_up
+
+    def take(
+        self, bytes_max: int, commands_max: int, ballot: Ballot, now: float, *, large: bool = True
+    ) -> list[Pending]:
+        """The next commands for the leader of ``ballot``: at least one if any is queued that is not ``large``, or may
+        be."""
+        while taken := self.line.take(bytes_max, commands_max, large=large):
+            waiting = [pending for pending in taken if not pending.settled]
+            if waiting:
+                for pending in waiting:
+                    self._give(pending, ballot, now)
+                return waiting
+        return []
+
+    def _give(self, pending: Pending, ballot: Ballot, now: float) -> None:
+        pending.ballot = ballot
+        pending.given_at = now
+        pending.lost = False
+        self._count_given(pending, 1)
+        self._turn += 1
+        pending.turn = self._turn
+
+    def _count_given(self, pending: Pending, sign: int) -> None:
+        size = len(pending.encoded)
+        self.bytes_given += sign * size
+        if size > self.large_bytes:
+            self.large_bytes_given += sign * size
+
+    def settle(self, outcome: Outcome, *, late: bool = False) -> None:
+        """A command of this node was applied. ``late``: that is not told in its turn, and what was missing before a gap
+        may have been settled since."""
+        pending = self._unsettled.get(outcome.counter)
+        if pending is None:
+            return
+        if late:
+            self._told_early_to = self._counter
+        late = pending.counter <= self._told_early_to and pending.attempts < LATE_RETRIES_MAX
+        gaps = self._own_gaps(pending, outcome, late=late) if outcome.appends else ()
+        if gaps and pending.attempts < GAP_RETRIES_MAX:
+            self._keep_gaps(pending, outcome, gaps)
+            return
+        self._drop(pending)
+        pending.done(_merged(pending, outcome))
+
+    def _drop(self, pending: Pending) -> None:
+        del self._unsettled[pending.counter]
+        pending.settled = True
+        self.bytes_held -= len(pending.encoded)
+        if pending.ballot:
+            self._count_given(pending, -1)
+
+    def _own_gaps(self, pending: Pending, outcome: Outcome, *, late: bool) -> tuple[int, ...]:
+        """Appends refused as a gap whose missing predecessor is a command of this node that is still unsettled, or may
+        have been at that time."""
+        refused = [i for i, result in enumerate(outcome.appends) if result.error == errors.OUT_OF_ORDER_SEQUENCE]
+        if not refused:
+            return ()
+        whole = is_atomic(pending.encoded)
+        if whole and not _has_claim(pending.encoded):
+            return ()
+        mine = _producers(pending.encoded)
+        earlier: set[tuple[int, int, int]] = set()
+        for other in self._earlier(pending):
+            earlier.update(_producers(other.encoded))
+        gaps = tuple(i for i in refused if late or mine[i] in earlier)
+        return tuple(refused) if gaps and whole else gaps
+
+    def _earlier(self, pending: Pending) -> Iterator[Pending]:
+        """The unsettled commands with data that were submitted before this one."""
+        for other in self._unsettled.values():
+            if other.order < pending.order and other.kind is CommandKind.DATA:
+                yield other
+
+    def _keep_gaps(self, pending: Pending, outcome: Outcome, gaps: Sequence[int]) -> None:
+        """Keep the refused appends in doubt, under a new id, in the old place: they go out with their predecessor."""
+        self._count("own_gaps", 1)
+        appends = list(iter_data(pending.encoded))
+        body: Buffer = encode_data([appends[i] for i in gaps])
+        if is_atomic(pending.encoded):
+            body = memoryview(pending.encoded)[COMMAND_HEADER_BYTES:]
+        self._drop(pending)
+        again = Pending(pending.kind, self._next(), b"", pending.done, pending.deadline, None)
+        self._add(again, body)
+        again.order = pending.order
+        again.attempts = pending.attempts + 1
+        again.repeats = pending.repeats
+        if all(other.ballot == 0 or other.turn > pending.turn for other in self._earlier(pending)):
+            # Those before it have gone out again meanwhile, or are about to: it may follow.
+            self.line = self._lined_up((*self.line, again))
+        else:
+            again.ballot = pending.ballot
+            again.given_at = pending.given_at
+            self._count_given(again, 1)
+        again.partial = (_merged(pending, outcome), tuple(gaps) if pending.partial is None else _compose(pending, gaps))
+
+    def new_leader(self, ballot: Ballot) -> None:
+        """The epoch record of ``ballot`` was applied: what was given to an older leader and not seen goes out again."""
+        self._again([p for p in self._unsettled.values() if 0 < p.ballot < ballot])
+
+    def peer_lost(self, peer: NodeId) -> None:
+        """The link to a node broke, and what was forwarded to it may be lost."""
+        for pending in self._unsettled.values():
+            if ballot_node(pending.ballot) == peer:
+                pending.lost = True
+
+    def retry_forwards(self, ballot: Ballot, now: float, *, linked: bool = True) -> bool:
+        """Forwards to the leader of ``ballot`` without outcome for too long go out again; True if there are any.
+
+        Links lose nothing while they hold, so what takes long is late rather than lost: each time it gets twice as
+        long, besides what a slow disk needs for all that is on its way. ``linked``: the leader can be reached, by a new
+        link perhaps; then what was on the old one need not wait.
+        """
+        if not ballot:
+            return False  # what was given to nobody is queued
+        written_s = self.bytes_given / SLOW_BYTES_S
+        doubtful = [
+            pending
+            for pending in self._unsettled.values()
+            if pending.ballot == ballot
+            and ((linked and pending.lost) or now - pending.given_at > _patience_s(pending) + written_s)
+        ]
+        for pending in doubtful:
+            pending.repeats += 1
+        self._again(doubtful)
+        return bool(doubtful)
+
+    def _again(self, doubtful: list[Pending]) -> None:
+        if not doubtful:
+            return
+        self._count("resubmitted", len(doubtful))
+        for pending in doubtful:
+            pending.ballot = Ballot(0)
+            self._count_given(pending, -1)
+        self.line = self._lined_up((*doubtful, *self.line))
+
+    def _lined_up(self, queued: Iterable[Pending]) -> Line[Pending]:
+        """Those that still wait, in the order in which they were submitted first."""
+        waiting = sorted((pending for pending in queued if not pending.settled), key=lambda pending: pending.order)
+        return Line(_encoded, self.large_bytes, waiting)
+
+    def refuse(self, which: Callable[[Buffer], bool], reason: int) -> list[tuple[Pending, Outcome]]:
+        """Give up those that wait here for a leader and that ``which`` names; what their callers must be told."""
+        refused = [pending for pending in self.line if not pending.settled and which(pending.encoded)]
+        told: list[tuple[Pending, Outcome]] = []
+        for pending in refused:
+            self._drop(pending)
+            error = reason if not pending.given_at and pending.partial is None else errors.TIMEOUT
+            told.append((pending, Outcome(self.origin, pending.counter, error, (), -1)))
+        self.line = self._lined_up(self.line)
+        return told
+
+    def expire(self, now: float, reason: int) -> None:
+        """Answer what is past its deadline: the outcome is unknown, and the command is never submitted again."""
+        if now < self._soonest:
+            return
+        late = [p for p in self._unsettled.values() if p.deadline <= now]
+        for pending in late:
+            self._drop(pending)
+        self._soonest = min((p.deadline for p in self._unsettled.values()), default=float("inf"))
+        for pending in late:
+            error = reason if pending.ballot == 0 and pending.partial is None else errors.TIMEOUT
+            pending.done(Outcome(self.origin, pending.counter, error, (), -1))
+
+
+def _encoded(pending: Pending) -> bytes:
+    return pending.encoded
+
+
+def _patience_s(pending: Pending) -> float:
+    """How long a leader may take to tell the outcome of a command."""
+    return min(FORWARD_RETRY_S * (1 << pending.repeats), RETRANSMIT_MAX_S)
+
+
+def _producers(encoded: bytes) -> list[tuple[int, int, int]]:
+    """(topic, partition, producer id) of each append of an encoded DATA command."""
+    found = []
+    for topic, partition, batch in iter_data(encoded):
+        producer = parse_header(batch).producer_id if len(batch) >= HEADER_BYTES else -1
+        found.append((int(topic), partition, producer))
+    return found
+
+
+def _has_claim(encoded: bytes) -> bool:
+    """Whether an encoded DATA command is one batch of a producer, stored in several parts."""
+    for _, _, batch in iter_data(encoded):
+        return len(batch) == HEADER_BYTES and not parse_header(batch).record_count
+    return False
+
+
+def _compose(pending: Pending, gaps: Sequence[int]) -> tuple[int, ...]:
+    """Places in the first command of appends that are tried yet another time."""
+    assert pending.partial is not None
+    places = pending.partial[1]
+    return tuple(places[i] for i in gaps)
+
+
+def _merged(pending: Pending, outcome: Outcome) -> Outcome:
+    """The outcome of the whole command, when only some of its appends were tried again."""
+    if pending.partial is None:
+        return outcome
+    first, places = pending.partial
+    appends: list[AppendResult] = list(first.appends)
+    for place, result in zip(places, outcome.appends, strict=False):
+        appends[place] = result
+    stored = any(result.error == errors.OK for result in appends)
+    error = errors.OK if stored else outcome.error
+    return Outcome(first.origin, first.counter, error, tuple(appends), outcome.timestamp_ms, outcome.detail)

@@ -1,0 +1,1 @@
+"""Disk space, snapshots, segment rewriting, scrubbing and repair."""

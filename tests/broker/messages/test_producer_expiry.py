@@ -1,0 +1,131 @@
+"""Producers that stored nothing for a day are forgotten, some at a time, and one that comes back goes on in order."""
+
+from __future__ import annotations
+
+from itertools import pairwise
+
+import pytest
+
+from corgi.base import errors
+from corgi.base.command import CommandKind
+from corgi.base.ids import TopicId
+from corgi.base.levels import Level
+from corgi.broker.messages import producer_expiry as forgetting
+from corgi.state.commands import encode_feature_level
+from one_node import Client, OneNode, a_batch, produce_of
+
+DAY_S = 86_400.0
+OLD = 7  # a producer id
+
+
+def a_node(level: int = 2) -> tuple[OneNode, TopicId]:
+    node = OneNode()
+    for group in node.groups:
+        node.apply(group, [node.command(CommandKind.FEATURE_LEVEL, encode_feature_level(Level(level)))])
+    return node, node.create()
+
+
+def send(node: OneNode, topic: TopicId, sequence: int, producer: int = OLD, client: Client | None = None) -> int:
+    """The error that the batch is answered with."""
+    batch = a_batch(b"v", producer_id=producer, producer_epoch=0, base_sequence=sequence)
+    reply = (client or node.client()).call(*produce_of(2, (topic, 0, batch)))
+    return int(reply.results[0][0])
+
+
+def days(node: OneNode, count: float) -> None:
+    """Time passes, and the node looks now and then."""
+    for _ in range(int(count * 100)):
+        node.wait(DAY_S / 100)
+
+
+def test_a_producer_is_forgotten_after_a_day_and_goes_on_when_it_comes_back() -> None:
+    node, topic = a_node()
+    assert [send(node, topic, i) for i in range(3)] == [0, 0, 0]
+    days(node, 0.9)
+    assert OLD in node.log(topic, 0).producers
+    days(node, 0.2)
+    assert node.log(topic, 0).producers == {}
+    assert send(node, topic, 3) == 0
+    assert send(node, topic, 3) == 0, "twice, and stored once"
+    assert send(node, topic, 5) == errors.OUT_OF_ORDER_SEQUENCE
+    assert node.log(topic, 0).end == 4
+
+
+def test_who_goes_on_is_not_forgotten() -> None:
+    node, topic = a_node()
+    for i in range(5):
+        assert send(node, topic, i) == 0
+        days(node, 0.5)
+    assert OLD in node.log(topic, 0).producers
+
+
+def test_nothing_is_forgotten_beside_nodes_that_would_not_keep_the_order() -> None:
+    node, topic = a_node(level=1)
+    assert send(node, topic, 0) == 0
+    days(node, 2)
+    assert OLD in node.log(topic, 0).producers
+    assert send(node, topic, 2) == errors.OUT_OF_ORDER_SEQUENCE
+
+
+def test_a_command_forgets_a_bounded_number(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(forgetting, "FORGOTTEN_MAX", 10)
+    node, topic = a_node()
+    for producer in range(35):
+        assert send(node, topic, 0, producer) == 0
+    log = node.log(topic, 0)
+    days(node, 0.99)
+    counts = [len(log.producers)]
+    while counts[-1]:
+        node.wait(forgetting.MORE_S)
+        counts.append(len(log.producers))
+    assert max(before - after for before, after in pairwise(counts)) == 10
+
+
+def test_a_clock_that_jumps_makes_nobody_idle() -> None:
+    node, topic = a_node()
+    days(node, 0.1)
+    assert send(node, topic, 0) == 0
+    wall_ms = node.wall_ms
+    node.wall_ms = lambda: wall_ms() + 3 * 86_400_000  # type: ignore[method-assign]
+    node.wait(100.0)
+    node.wait(100.0)
+    assert OLD in node.log(topic, 0).producers, "its client may be about to repeat its last batch"
+    days(node, 0.05)
+    assert node.log(topic, 0).producers == {}
+
+
+def test_what_follows_the_first_batch_of_a_forgotten_producer_waits_for_it() -> None:
+    """Else the second is stored if the first is lost, and the first is refused for good."""
+    node, topic = a_node()
+    assert send(node, topic, 0) == 0
+    days(node, 1.2)
+    client = node.client()
+    first, second = (a_batch(b"v", producer_id=OLD, producer_epoch=0, base_sequence=i) for i in (1, 2))
+    asked = [client.ask(*produce_of(2, (topic, 0, batch))) for batch in (first, second)]
+    assert client.answer(asked[1]).results[0][0] == errors.UNSETTLED
+    lost = [one for one in node.submitted if one[1] == CommandKind.DATA]
+    node.submitted = [one for one in node.submitted if one not in lost]
+    node.answer_instead = lambda group, kind: errors.TIMEOUT if kind == CommandKind.DATA else 0
+    node.submitted += lost
+    node.turns()
+    assert client.answer(asked[0]).results[0][0] == errors.TIMEOUT
+    node.answer_instead = lambda group, kind: 0
+    assert send(node, topic, 2, client=client) == errors.UNSETTLED, "the first one is still to come"
+    assert [send(node, topic, i, client=client) for i in (1, 2, 3)] == [0, 0, 0]
+    assert node.log(topic, 0).end == 4
+    assert not node.services.produces.gaps.first
+
+
+def test_an_old_producer_is_new_in_a_partition_in_order() -> None:
+    node, topic = a_node()
+    assert send(node, topic, 0) == 0
+    days(node, 1.2)
+    other = node.create("other")
+    client = node.client()
+    batches = [a_batch(b"v", producer_id=OLD, producer_epoch=0, base_sequence=i) for i in range(2)]
+    node.answer_instead = lambda group, kind: errors.OVERLOADED
+    assert client.call(*produce_of(2, (other, 0, batches[0]))).results[0][0] == errors.OVERLOADED
+    node.answer_instead = lambda group, kind: 0
+    assert client.call(*produce_of(2, (other, 0, batches[1]))).results[0][0] == errors.UNSETTLED
+    assert node.log(other, 0).end == 0
+    assert [client.call(*produce_of(2, (other, 0, batch))).results[0][0] for batch in batches] == [0, 0]

@@ -1,0 +1,94 @@
+"""A turn applies a bounded part of what is chosen; the rest follows in order, and no group waits for another."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any
+
+import pytest
+
+from corgi.base.ids import GroupId, Slot
+from corgi.broker.replication import apply_queue as applying
+from corgi.broker.replication.apply_queue import Applying
+
+ROOM = 10
+
+
+class Host:
+    """Two groups whose values take 4 of a turn's 10."""
+
+    def __init__(self) -> None:
+        self.options = SimpleNamespace(apply_per_turn=ROOM)
+        self.groups = [SimpleNamespace(machine=SimpleNamespace(applied=0, work=4)) for _ in range(2)]
+        self.done: list[tuple[int, int]] = []
+        self.applying = Applying(self)  # type: ignore[arg-type]
+        self.applying.flush()
+
+    def apply(self, group: int, slot: int, value: Any) -> None:
+        machine = self.groups[group].machine
+        assert machine.applied + 1 == slot, "in order, each once"
+        machine.applied = slot
+        self.done.append((group, slot))
+
+    def chosen(self, group: int, *slots: int) -> None:
+        for slot in slots:
+            self.applying.chosen(GroupId(group), Slot(slot), b"x" * 100)
+
+    def turn(self) -> list[tuple[int, int]]:
+        """What the end of a turn applies."""
+        self.done.clear()
+        self.applying.flush()
+        return self.done[:]
+
+
+def test_a_turn_applies_until_it_has_done_enough() -> None:
+    host = Host()
+    host.chosen(0, *range(1, 11))
+    assert host.done == [(0, 1), (0, 2), (0, 3)], "the third begins while there is room"
+    assert host.applying.behind(GroupId(0))
+    assert host.turn() == [(0, 4), (0, 5), (0, 6)]
+    assert host.turn() == [(0, 7), (0, 8), (0, 9)]
+    assert host.turn() == [(0, 10)]
+    assert not host.applying
+    host.chosen(0, 11)
+    assert host.done[-1] == (0, 11), "at once again"
+
+
+def test_a_group_does_not_wait_until_another_is_done() -> None:
+    host = Host()
+    host.chosen(0, *range(1, 100))
+    host.chosen(1, 1, 2)
+    assert host.turn() == [(0, 4), (1, 1), (0, 5)]
+    assert host.turn() == [(1, 2), (0, 6), (0, 7)]
+
+
+def test_what_waits_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(applying, "APPLY_WAITING_BYTES", 500)
+    host = Host()
+    host.chosen(0, *range(1, 101))
+    assert host.done[-1] == (0, 95)
+
+
+def test_a_snapshot_may_overtake_what_waits() -> None:
+    host = Host()
+    host.chosen(0, *range(1, 8))
+    host.groups[0].machine.applied = 6
+    assert host.turn() == [(0, 7)]
+    assert not host.applying
+
+
+def test_nothing_is_applied_of_what_counts_as_chosen_no_more() -> None:
+    host = Host()
+    host.chosen(0, *range(1, 8))
+    host.applying.forget(GroupId(0))
+    host.groups[0].machine.applied = 0
+    assert host.turn() == []
+    host.chosen(0, 1)
+    assert host.done == [(0, 1)]
+
+
+def test_what_is_behind_a_value_that_cannot_be_read_is_left_alone() -> None:
+    host = Host()
+    host.chosen(0, 2, 3)
+    assert host.done == []
+    assert not host.applying

@@ -1,0 +1,120 @@
+"""Small requests that come in one turn: they share a command, and each has an answer of its own."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any
+
+from corgi.base import errors
+from corgi.base.command import CommandKind
+from corgi.broker.replication.batching import BATCHES_MAX
+from corgi.broker.service.bounds import GATHERED_BYTES_MAX
+from corgi.wire import messages as m
+from memory_cluster import Cluster
+from one_node import a_batch
+
+
+class Client:
+    closed = False
+
+    def __init__(self) -> None:
+        self.told: dict[int, Any] = {}
+
+    def reply(self, correlation: int, response: Any, payload: Sequence[Any] = ()) -> None:
+        self.told[correlation] = response
+
+
+class World:
+    def __init__(self) -> None:
+        self.cluster = Cluster(groups=1)
+        self.cluster.run(1.0)
+        self.node = self.cluster.nodes[self.cluster.leader()]
+        self.client = Client()
+        self.ask(0, m.CreateTopic("t", 2))
+        self.cluster.run(0.2)
+        self.topic = self.client.told.pop(0).topic.topic
+        assert not len(self.proposals)
+
+    @property
+    def proposals(self) -> Any:
+        return self.node.groups[0].proposals
+
+    def ask(self, number: int, message: Any, payload: bytes = b"") -> None:
+        self.node.client_request(self.client, number, message, memoryview(payload))  # type: ignore[arg-type]
+
+    def publish(self, number: int, batch: bytes, *, partition: int = 0, acks: int = 2, timeout_ms: int = 1000) -> None:
+        self.ask(number, m.Produce(acks, timeout_ms, ((self.topic, partition, len(batch)),)), batch)
+
+    def end_turn(self) -> int:
+        """How many commands it made."""
+        self.node.flush()
+        return len(self.proposals)
+
+    def results(self) -> list[tuple[int, int]]:
+        self.cluster.settle()
+        return [self.client.told[number].results[0][:2] for number in sorted(self.client.told)]
+
+
+def test_requests_of_one_turn_are_one_command() -> None:
+    world = World()
+    for number in range(5):
+        world.publish(number, a_batch(b"%d" % number), partition=number % 2)
+    assert world.end_turn() == 1
+    assert world.results() == [(0, 0), (0, 0), (0, 1), (0, 1), (0, 2)]
+    world.publish(5, a_batch(b"next turn"))
+    assert world.end_turn() == 1
+    assert world.results()[-1] == (0, 3)
+
+
+def test_a_batch_that_is_refused_leaves_the_others_alone() -> None:
+    world = World()
+    known = {"producer_id": 7, "producer_epoch": 0}
+    world.publish(0, a_batch(b"0", **known, base_sequence=0))
+    world.publish(1, a_batch(b"too far", **known, base_sequence=9))
+    world.publish(2, a_batch(b"again", **known, base_sequence=0))
+    world.publish(3, a_batch(b"1"))
+    assert world.end_turn() == 1
+    assert world.results() == [(0, 0), (errors.OUT_OF_ORDER_SEQUENCE, -1), (0, 0), (0, 1)]
+
+
+def test_nothing_passes_what_was_gathered() -> None:
+    world = World()
+    world.publish(0, a_batch(b"small"))
+    world.publish(1, a_batch(b"x" * GATHERED_BYTES_MAX))
+    world.publish(2, a_batch(b"behind the large one"))
+    world.node.submit(world.node.groups[0].id, CommandKind.BARRIER, b"", lambda _: None, timeout_s=1.0)
+    world.publish(3, a_batch(b"behind the barrier"))
+    world.publish(4, a_batch(b"as soon as the leader has it"), acks=1)
+    assert world.end_turn() == 6
+    assert world.results() == [(0, 0), (0, 1), (0, 2), (0, 3), (0, -1)]
+
+
+def test_each_waits_as_long_as_it_wants() -> None:
+    world = World()
+    world.cluster.cut = {(one, other) for one in world.cluster.members for other in world.cluster.members}
+    world.publish(0, a_batch(b"short"), timeout_ms=100)
+    world.publish(1, a_batch(b"long"), timeout_ms=400)
+    world.publish(2, a_batch(b"as long"), timeout_ms=400)
+    assert world.end_turn() == 2
+    world.cluster.run(0.2)
+    assert sorted(world.client.told) == [0]
+    world.cluster.run(0.5)
+    assert {reply.results[0][0] for reply in world.client.told.values()} <= {errors.TIMEOUT, errors.NO_QUORUM}
+    assert sorted(world.client.told) == [0, 1, 2]
+
+
+def test_a_command_ends() -> None:
+    world = World()
+    for number in range(BATCHES_MAX + 1):
+        world.publish(number, a_batch(b"x"))
+    assert world.end_turn() == 2
+    assert world.results() == [(0, number) for number in range(BATCHES_MAX + 1)]
+
+
+def test_what_is_not_taken_is_told_to_each() -> None:
+    world = World()
+    world.proposals.bytes_held += 2**40
+    world.publish(0, a_batch(b"0"))
+    world.publish(1, a_batch(b"1"))
+    assert world.end_turn() == 0
+    assert world.results() == [(errors.OVERLOADED, -1)] * 2

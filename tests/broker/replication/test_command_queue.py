@@ -1,0 +1,107 @@
+"""Who may pass whom on the way into a group, and what forwarded commands are taken once."""
+
+from __future__ import annotations
+
+from corgi.base.command import Buffer, CommandKind, encode_command, encode_data, peek_command
+from corgi.base.ids import Ballot, NodeId, Origin, TopicId, make_origin
+from corgi.base.limits import PENDING_BYTES_MAX
+from corgi.broker.replication.command_queue import Line
+from corgi.broker.replication.forwarded import Foreign
+
+ORIGIN = make_origin(NodeId(1), 1)
+LARGE_BYTES = 1000
+OLD, NEW = Ballot(7), Ballot(8)
+
+
+def data(number: int, partition: int, size: int = 10, *, guarded: bool = False) -> bytes:
+    guards = [(1, b"")] if guarded else []
+    body = encode_data([(TopicId(20), partition, bytes(size))], guards)
+    return encode_command(CommandKind.DATA, ORIGIN, number, 1, body)
+
+
+def barrier(number: int) -> bytes:
+    return encode_command(CommandKind.BARRIER, ORIGIN, number, 1, b"")
+
+
+def numbers(commands: list[Buffer]) -> list[int]:
+    return [peek_command(command)[2] for command in commands]
+
+
+def line(*commands: bytes) -> Line[Buffer]:
+    return Line(lambda command: command, LARGE_BYTES, commands)
+
+
+def test_small_messages_pass_a_large_one_of_another_partition() -> None:
+    waiting = line(data(1, 0), data(2, 1, 5000), data(3, 2), data(4, 1), data(5, 3))
+    assert numbers(waiting.take(10**6, 100, large=False)) == [1, 3, 5]
+    assert waiting.take(10**6, 100, large=False) == []
+    assert numbers(waiting.take(10**6, 100, large=True)) == [2, 4], "a partition keeps its order"
+    assert waiting.waiting == 0
+
+
+def test_nothing_passes_what_it_may_depend_on() -> None:
+    waiting = line(data(1, 1, 5000), data(2, 2), barrier(3), data(4, 2), data(5, 3, guarded=True))
+    assert numbers(waiting.take(10**6, 100, large=False)) == [2]
+    assert numbers(waiting.take(10**6, 100, large=True)) == [1, 3, 4, 5]
+    waiting = line(data(1, 1, 5000), data(2, 2, guarded=True), data(3, 3))
+    assert waiting.take(10**6, 100, large=False) == []
+
+
+def test_when_the_large_ones_are_gone_nobody_is_held_up_any_more() -> None:
+    waiting = line(data(1, 1, 5000), barrier(2))
+    waiting.take(10**6, 100, large=True)
+    waiting.put(data(3, 1))
+    waiting.put(barrier(4))
+    assert numbers(waiting.take(10**6, 100, large=False)) == [3, 4]
+
+
+def test_what_has_left_holds_up_nobody_although_large_ones_still_wait() -> None:
+    waiting = line(data(1, 1, 5000), barrier(2), data(3, 1), data(4, 2, 5000), data(5, 3))
+    assert waiting.take(10**6, 100, large=False) == []
+    assert numbers(waiting.take(LARGE_BYTES, 100, large=True)) == [1]
+    assert numbers(waiting.take(10**6, 100, large=False)) == [2, 3], "they waited for the large one that has left"
+    for number, partition in ((6, 1), (7, 2)):
+        waiting.put(data(number, partition))
+    assert numbers(waiting.take(10**6, 100, large=False)) == [6]
+    assert numbers(waiting.take(10**6, 100, large=True)) == [4, 5, 7]
+
+
+def test_a_large_one_is_taken_alone_or_with_what_fits() -> None:
+    waiting = line(data(1, 1, 5000), data(2, 2, 5000), data(3, 3, 5000))
+    assert numbers(waiting.take(LARGE_BYTES, 100, large=True)) == [1]
+    assert numbers(waiting.take(LARGE_BYTES, 100, large=True)) == [2]
+
+
+def test_a_forwarded_command_is_taken_once_in_a_ballot() -> None:
+    foreign = Foreign(LARGE_BYTES)
+    assert foreign.put(data(1, 0), OLD)
+    assert not foreign.put(data(1, 0), OLD), "it waits"
+    assert numbers(foreign.take(10**6, 100, large=True)) == [1]
+    assert not foreign.put(data(1, 0), OLD), "it is on its way"
+    assert foreign.put(data(1, 0), NEW), "what was on its way in an older ballot may be lost"
+    foreign.applied(ORIGIN, 1)
+    assert foreign.put(data(1, 0), NEW), "the state machine knows, and drops the copy"
+
+
+def test_forwarded_commands_that_are_given_up_may_come_again() -> None:
+    foreign = Foreign(LARGE_BYTES)
+    foreign.put(data(1, 0), OLD)
+    foreign.put(barrier(2), OLD)
+    foreign.refuse(lambda command: peek_command(command)[0] == CommandKind.DATA)
+    assert foreign.put(data(1, 0), OLD)
+    assert numbers(foreign.take(10**6, 100, large=True)) == [2, 1]
+    foreign.clear()
+    assert not foreign
+    assert foreign.put(barrier(2), OLD)
+
+
+def test_forwarded_commands_fill_no_memory_without_bound() -> None:
+    foreign = Foreign(LARGE_BYTES)
+    size = PENDING_BYTES_MAX // 4
+    large = bytes(size)
+    taken = 0
+    while foreign.put(encode_command(CommandKind.BARRIER, Origin(5), taken, 0, large), OLD):
+        taken += 1
+    assert taken == 4
+    foreign.take(size, 1, large=True)
+    assert foreign.put(barrier(1), OLD)
