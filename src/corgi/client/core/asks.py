@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from math import inf
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
@@ -15,11 +16,15 @@ from corgi.client.core.backoff import Backoff
 from corgi.client.core.links import Answer, Chance, Clock
 from corgi.client.core.options import ClientOptions
 from corgi.client.core.routing import NO_NODE, Routing
-from corgi.wire.messages import WireMessage
+from corgi.wire.delay_messages import CancelTimer, PublishLater
+from corgi.wire.messages import InitProducer, Metadata, WireMessage
 
 Judge = Callable[[WireMessage], CorgiError | None]  # the error inside an answer, if there is one
 _NO_LEADER = frozenset(("not-leader", "outcome-unknown", "recovering", "timeout"))  # where there is no majority
 ANY_GROUP = 0  # what concerns no partition goes where topics are kept
+# Requests that a publish waits for and that leave no state on their connection. When their node is silent and another
+# has replaced it as leader, they are sent again without waiting for the connection to time out.
+_HEDGED = (PublishLater, CancelTimer, Metadata, InitProducer)
 
 
 class Ask:
@@ -39,6 +44,7 @@ class Ask:
         "repeated",
         "retry_at",
         "sent_at",
+        "term",
     )
 
     def __init__(
@@ -64,6 +70,7 @@ class Ask:
         self.repeated = False
         self.retry_at = 0.0
         self.sent_at = 0.0
+        self.term = 0  # of the Paxos group, as known when the request was last sent
         self.last_error: CorgiError | None = None
 
 
@@ -115,17 +122,23 @@ class Asks:
             self._out[ask] = None
             ask.node = node
             ask.sent_at = now
-            self._routing.links[node].request(ask.message, ask.payload, partial(self._answered, ask))
+            ask.term = self._routing.term(ask.group)
+            self._routing.links[node].request(ask.message, ask.payload, partial(self._answered, ask, now))
 
     def advance(self, now: float) -> None:
-        """Give up what is too late."""
+        """Fail requests that are past their deadline, and resend those whose leader was replaced."""
         for ask in [ask for ask in (*self._waiting, *self._out) if ask.deadline <= now]:
             self._finish(ask, self._time_is_up(ask), memoryview(b""))
+        for ask in [ask for ask in self._out if self._hedge_at(ask) <= now]:
+            ask.repeated = True
+            del self._out[ask]
+            self._waiting[ask] = None
 
     def next_deadline(self, now: float) -> float | None:
         """What is due already waits for a link, not for the time."""
         times = [ask.retry_at for ask in self._waiting if ask.retry_at > now]
-        times += [ask.deadline for ask in (*self._waiting, *self._out)]
+        times += [ask.deadline for ask in self._waiting]
+        times += [min(ask.deadline, self._hedge_at(ask)) for ask in self._out]
         return min(times, default=None)
 
     def close(self, error: CorgiError) -> None:
@@ -134,9 +147,16 @@ class Asks:
         for ask in (*self._waiting, *self._out):
             self._finish(ask, error.copy(), memoryview(b""))
 
-    def _answered(self, ask: Ask, answer: Answer, payload: memoryview) -> None:
-        if ask not in self._out:
-            return  # given up meanwhile
+    def _hedge_at(self, ask: Ask) -> float:
+        """Return when to send the request to the new leader; infinity if there is no reason to."""
+        if not self._routing.replaced(ask.group, ask.node, ask.term) or not isinstance(ask.message, _HEDGED):
+            return inf
+        link = self._routing.links.get(ask.node)
+        return inf if link is None else max(ask.sent_at, link.heard_at()) + self._options.hedge_s
+
+    def _answered(self, ask: Ask, sent_at: float, answer: Answer, payload: memoryview) -> None:
+        if ask not in self._out or sent_at != ask.sent_at:
+            return  # timed out or sent again meanwhile
         error = answer if isinstance(answer, CorgiError) else ask.judge(answer)
         if error is None:
             self._finish(ask, answer, payload)

@@ -285,12 +285,15 @@ class GroupQueue:
 class Sending:
     """One produce request that is out."""
 
-    __slots__ = ("abandoned", "attempts", "batches", "group", "node", "sent_at")
+    __slots__ = ("abandoned", "attempts", "batches", "group", "node", "sent_at", "term")
 
-    def __init__(self, group: GroupQueue, node: NodeId, batches: list[OutgoingBatch], sent_at: float) -> None:
+    def __init__(
+        self, group: GroupQueue, node: NodeId, batches: list[OutgoingBatch], sent_at: float, term: int
+    ) -> None:
         self.group = group
         self.node = node
         self.batches = batches
         self.attempts = [batch.attempt for batch in batches]
         self.sent_at = sent_at
+        self.term = term  # of the Paxos group, as known when the request was sent
         self.abandoned = False  # hedged: another node was asked meanwhile

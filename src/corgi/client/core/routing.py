@@ -120,6 +120,14 @@ class Routing:
         self.leaders[group] = leader
         return changed
 
+    def term(self, group: int) -> int:
+        """Return the newest known term of a Paxos group, or 0."""
+        return self.terms[group] if group < len(self.terms) else 0
+
+    def replaced(self, group: int, node: NodeId, term: int) -> bool:
+        """Return whether a reachable node other than ``node`` has become the group's leader after ``term``."""
+        return self.term(group) > term and node != self.leaders[group] and self.leaders[group] in self.links
+
     def group_of(self, topic: str, partition: int) -> int:
         """The Paxos group of a partition; 0 while it is not known."""
         route = self.topics.get(topic)

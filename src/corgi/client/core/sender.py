@@ -123,7 +123,7 @@ class Sender:
         """Do what is due: retries, hedges, deadlines of batches."""
         self._results.advance(now)
         self._dirty |= self._pace.due(now)
-        if self._out and next(iter(self._out)).sent_at + self._times.patience_s <= now:
+        if self._out and next(iter(self._out)).sent_at + self._options.hedge_s <= now:
             self._look_at_the_late(now)
         if self._results.active and now >= self._scan_at:
             self._scan_at = now + SCAN_S
@@ -139,7 +139,7 @@ class Sender:
         if self._results.active:
             deadlines.append(self._scan_at)
         if self._out:
-            deadlines.append(max(next(iter(self._out)).sent_at + self._times.patience_s, self._looked_at + LOOK_S))
+            deadlines.append(max(next(iter(self._out)).sent_at + self._options.hedge_s, self._looked_at + LOOK_S))
         return min(deadlines, default=None)
 
     def close(self) -> None:
@@ -290,7 +290,7 @@ class Sender:
                 self._results.succeed(batch, UNKNOWN_OFFSET, -1)
                 self._results.settle(batch.queue, now)
             return
-        sending = Sending(group, node, batches, now)
+        sending = Sending(group, node, batches, now, self._routing.term(group.group))
         self._out[sending] = None
         group.requests += 1
         group.sent_at = now
@@ -349,20 +349,24 @@ class Sender:
         One that was asked in the place of who refused is no better then, and the next is asked: it may be one that
         nobody hears, which answers our pings and nothing else. Whatever else that node should answer no more goes with
         the first: patience doubles with each look, and what was left behind would wait that long.
+
+        The adaptive timeout is seconds long after an outage, because it includes the answers that the outage delayed.
+        If the cluster has replaced the node as leader, the minimum timeout applies instead.
         """
         self._looked_at = now
-        patience_s = self._times.patience_s
         silent: set[NodeId] = set()
         left: set[NodeId] = set()
         for sending in self._out:
-            if now - sending.sent_at < patience_s:
+            if now - sending.sent_at < self._options.hedge_s:
                 break
             if sending.group.acks != QUORUM or type(sending.group) is SpoolQueue:
                 continue  # not safe to ask twice, or not worth the order
+            replaced = self._routing.replaced(sending.group.group, sending.node, sending.term)
+            patience_s = self._options.hedge_s if replaced else self._times.patience_s
             link = self._routing.links.get(sending.node)
             if link is not None and now - max(sending.sent_at, link.heard_at()) >= patience_s:
                 silent.add(sending.node)
-            elif self._misplaced(sending):
+            elif now - sending.sent_at >= self._times.patience_s and self._misplaced(sending):
                 left.add(sending.node)
         late = [
             sending
