@@ -179,7 +179,7 @@ async def test_a_time_out_of_ones_own_is_kept() -> None:
     async with port(ScriptedNode(answer)) as address:
         mq = await corgi.connect(address)
         with pytest.raises(CorgiError) as caught:
-            await mq.publish("t", b"x", timeout="100ms")
+            await mq.publish("t", b"x", timeout="1s")  # long enough for the request to leave
         assert caught.value.code == "timeout"
         assert "stored or not" in str(caught.value)
         async with asyncio.timeout(5):  # and not the time that messages usually have

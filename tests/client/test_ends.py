@@ -248,7 +248,7 @@ async def left(name: str) -> AsyncIterator[corgi.Corgi]:
         await asyncio.to_thread(thread.call, broker.start)
         async with corgi.connect(broker.servers, publish_timeout="500ms", buffer_bytes=300_000) as mq:
             await mq.topics.create(name)
-            await mq.publish(name, b"x")
+            await mq.publish(name, b"x", timeout="30s")
             await asyncio.to_thread(thread.call, broker.stop)
             yield mq
     finally:

@@ -146,8 +146,9 @@ async def test_only_the_newest_of_a_time_are_told(mq: corgi.Corgi, name: str) ->
 
 async def test_the_newest_are_those_of_all_partitions(mq: corgi.Corgi, name: str) -> None:
     await mq.topics.create(f"{name}-plain", partitions=2)
-    for partition, value in ((1, b"old"), (0, b"new"), (1, b"newer"), (0, b"newest")):
-        await mq.publish(f"{name}-plain", value, partition=partition, timestamp=time.time_ns() // 1_000_000)
+    first_ms = time.time_ns() // 1_000_000 - 10
+    for step, (partition, value) in enumerate(((1, b"old"), (0, b"new"), (1, b"newer"), (0, b"newest"))):
+        await mq.publish(f"{name}-plain", value, partition=partition, timestamp=first_ms + step)
     assert [one.message.value for one in await mq.trace(f"{name}-plain", most=3)] == [b"new", b"newer", b"newest"]
 
 

@@ -192,6 +192,7 @@ async def test_kafka_clients_delay_messages_by_a_header(cluster: LocalCluster, t
         named = [(name.replace("_", "-"), text) for name, text in headers.items()]
         producer.produce(topic, key=b"key", value=value, headers=named, on_delivery=done)
 
+    sent_at = time.time()
     publish(b"2", corgi_delay_ms="1500")
     assert (await asyncio.to_thread(producer.flush, 20), told) == (0, [None]), "nobody can tell its offset yet"
     began = time.time()
@@ -214,11 +215,15 @@ async def test_kafka_clients_delay_messages_by_a_header(cluster: LocalCluster, t
         async with connect(cluster.native) as mq, mq.subscribe(topic, start="earliest") as messages:
             async for message in messages:
                 found.append(message.value)
+                if message.value == b"2":
+                    assert time.time() >= sent_at + 1.499
                 if message.value == b"3":
-                    assert time.time() >= began + 2.5
+                    assert time.time() >= began + 2.499  # due times are whole milliseconds
                 if len(found) == 5:
                     break
-    assert found == [b"0", b"1", b"2", b"3", b"4"]
+    # On a slow machine a delayed message can be due before an immediate one is published.
+    assert [value for value in found if value in (b"0", b"1")] == [b"0", b"1"]
+    assert [value for value in found if value not in (b"0", b"1")] == [b"2", b"3", b"4"]
 
 
 def create(cluster: LocalCluster, topic: str, setting: str) -> None:

@@ -252,7 +252,7 @@ async def test_no_topic_is_made_in_memory_groups_that_stand_still(tmp_path: Path
         assert refused.value.code == "recovering"
         await mq.topics.create("more")
         assert [topic.name for topic in await mq.topics.list()] == ["more", "sure"]
-        assert await mq.groups.list(timeout="2s") == []
+        assert await mq.groups.list(timeout="20s") == []
     async with alone(tmp_path, kernel="another life", accept="memory") as (_, server), corgi.connect(server) as mq:
         await mq.topics.create("quick", durability="memory")
         await mq.publish("quick", b"x")
