@@ -17,7 +17,7 @@ from corgi.chaos.cluster import ChaosCluster
 from corgi.chaos.conductor import ChaosOptions, run_chaos
 from corgi.chaos.drain import Drained, drain
 from corgi.chaos.health import wait_healthy
-from corgi.cli.exits import Exit
+from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 from corgi.client.corgi import connect
 from corgi.server.local import LocalOptions

@@ -16,7 +16,7 @@ from corgi.base.errors import CorgiError
 from corgi.chaos.namespace import OWN, standing_in
 from corgi.chaos.namespaces import Namespaces, made
 from corgi.chaos.network import CLIENTS
-from corgi.cli.exits import Exit
+from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 
 PATIENCE_S = 20.0

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from corgi.cli.exits import Exit
+from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 
 DOCUMENT = (Path(__file__).resolve().parents[2] / "docs/internals/histories.md").read_text(encoding="utf-8")

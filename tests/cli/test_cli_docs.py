@@ -8,9 +8,9 @@ import msgspec
 import pytest
 from cyclopts import App
 
-from corgi.cli.exits import INTERRUPTED, TERMINATED, Exit
-from corgi.cli.formats import PLACES
+from corgi.cli.exit_codes import INTERRUPTED, TERMINATED, Exit
 from corgi.cli.main import COMMANDS, main
+from corgi.cli.message_format import PLACES
 from corgi.server.config import KEYS, Member, ServerConfig
 
 DOCS = Path(__file__).resolve().parents[2] / "docs"

@@ -12,8 +12,8 @@ import pytest
 import corgi as package
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.cli import errors as errors_command
-from corgi.cli import foreign
-from corgi.cli.exits import Exit, exit_of
+from corgi.cli import suggestions
+from corgi.cli.exit_codes import Exit, exit_of
 from corgi.cli.main import COMMANDS, main
 
 PATIENCE_S = 30.0
@@ -159,7 +159,7 @@ def test_more_words_than_a_command_takes_are_named(capsys: pytest.CaptureFixture
 
 
 def test_what_commands_of_other_brokers_are_called_here_exists() -> None:
-    for name, words in foreign.COMMANDS.items():
+    for name, words in suggestions.COMMANDS.items():
         assert name.split()[0] in COMMANDS
         assert not set(words) & set(COMMANDS)
 

@@ -14,9 +14,9 @@ import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
-from corgi.cli import common
-from corgi.cli.common import addresses_of
-from corgi.cli.exits import Exit
+from corgi.cli import connection
+from corgi.cli.connection import addresses_of
+from corgi.cli.exit_codes import Exit
 from corgi.cli.main import main
 from corgi.cli.status import survey
 from corgi.cli.sub import start_of
@@ -419,14 +419,14 @@ def test_one_look_at_a_cluster(corgi: Shell) -> None:
     code, out, err = corgi("status")
     assert code == 0
     assert "127.0.0.1:" in out
-    assert f"cluster {told['cluster']} is well" in err
+    assert f"cluster {told['cluster']} is healthy" in err
 
 
 def test_an_unreachable_cluster_has_its_exit_code(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     """And is told at once where all addresses refuse: nothing here would last as long as the time for connecting."""
-    monkeypatch.setattr(common, "CONNECT_S", 3600.0)
+    monkeypatch.setattr(connection, "CONNECT_S", 3600.0)
     with reserve_free(2) as free:
         addresses = [f"127.0.0.1:{port}" for port in free.ports]
         code, out, err = Shell(capsys)("status", "--cluster", ",".join(addresses))
@@ -517,13 +517,13 @@ def reply(
 @pytest.mark.parametrize(
     ("replies", "problem"),
     [
-        ([reply(1)], "node 2 at 127.0.0.1:7451 does not answer"),
+        ([reply(1)], "node 2 at 127.0.0.1:7451 is unreachable"),
         ([reply(1), reply(2, voting=False)], "node 2 does not vote"),
-        ([reply(1, leader=0), reply(2, leader=0)], "no leader is known for group 0"),
-        ([reply(1), reply(2, leader=3, term=2)], "no leader is known for group 0"),
+        ([reply(1, leader=0), reply(2, leader=0)], "no leader is known for Paxos group 0"),
+        ([reply(1), reply(2, leader=3, term=2)], "no leader is known for Paxos group 0"),
         ([reply(1), StatusReply("c", NodeId(2), "", 1.0, True, ((NodeId(1), False, 9.0, 0.0),), reply(2).groups, {})],
-         "node 2 has no link to node 1"),
-        ([reply(1, digest=7), reply(2, digest=8)], "nodes 1, 2 differ in group 0"),
+         "node 2 has no connection to node 1"),
+        ([reply(1, digest=7), reply(2, digest=8)], "nodes 1, 2 diverged in Paxos group 0"),
     ],
 )  # fmt: skip
 def test_what_is_wrong_is_named(replies: list[StatusReply], problem: str) -> None:
@@ -543,9 +543,9 @@ def after_a_power_loss(number: int, topics: int) -> StatusReply:
 def test_memory_groups_without_a_majority_are_a_problem_where_there_are_such_topics() -> None:
     told = survey("c", [node(1), node(2)], [after_a_power_loss(1, 1), after_a_power_loss(2, 1)])
     words = "\n".join(told["problems"])
-    assert "node 1 does not vote in groups of topics with durability memory" in words
+    assert "node 1 does not vote for topics with durability memory" in words
     assert "--accept-loss memory" in words
-    assert "no leader is known for group 1" in words
+    assert "no leader is known for Paxos group 1" in words
     assert survey("c", [node(1), node(2)], [after_a_power_loss(1, 0), after_a_power_loss(2, 0)])["healthy"]
 
 
@@ -564,7 +564,7 @@ def test_a_log_that_grows_for_topics_that_stand_still_is_a_problem() -> None:
     held = after_a_power_loss(1, 1)
     held.counters["memory_log_bytes_held"] = 3.0 * 2**20
     told = survey("c", [node(1), node(2)], [held, reply(2)])
-    assert any("node 1 holds 3 MiB of its log" in words for words in told["problems"])
+    assert any("node 1 cannot free 3 MiB of its log" in words for words in told["problems"])
 
 
 def test_only_the_replicas_of_a_group_count_for_its_health() -> None:
@@ -583,8 +583,8 @@ def test_only_the_replicas_of_a_group_count_for_its_health() -> None:
     assert well["problems"] == []
     assert [one["holds"] for one in well["nodes"]] == [[0], [0], [], []]
     assert survey("c", nodes, others)["problems"][1:] == [
-        "a replica is missing of group 0",
-        "partitions in group 0 stand still without a majority: start 1 of the nodes 2",
+        "a replica is missing in Paxos group 0",
+        "Paxos group 0 has no majority and is unavailable: start 1 of the nodes 2",
     ]
 
 
@@ -594,7 +594,7 @@ def test_a_healthy_pair_has_no_problem() -> None:
 
 def test_a_node_far_behind_is_a_problem() -> None:
     behind = [reply(1), reply(2, applied=10 - 5000)]
-    assert survey("c", [node(1), node(2)], behind)["problems"] == ["node 2 is 5000 slots behind in a group"]
+    assert survey("c", [node(1), node(2)], behind)["problems"] == ["node 2 lags by 5000 slots in a Paxos group"]
 
 
 @pytest.mark.parametrize(

@@ -21,13 +21,16 @@ def reply(number: int, *, known: int = 2, noted: int = 1, level: int = 1, rises_
 @pytest.mark.parametrize(
     ("replies", "words"),
     [
-        ([reply(1), reply(2, known=1)], "uses feature level 1; level 2 waits for node 2 to be upgraded and to answer"),
-        ([reply(1)], "waits for node 2 to be upgraded and to answer"),
+        (
+            [reply(1), reply(2, known=1)],
+            "uses feature level 1; level 2 is waiting for node 2 to be upgraded and reachable",
+        ),
+        ([reply(1)], "is waiting for node 2 to be upgraded and reachable"),
         (
             [reply(1, rises_in_s=7300), reply(2, rises_in_s=8000)],
-            "level 2 comes by itself in 2 h, or now: corgi",
+            "level 2 activates automatically in 2 h; to activate it now: corgi",
         ),
-        ([reply(1, noted=2), reply(2, noted=2)], "level 2 is on its way"),
+        ([reply(1, noted=2), reply(2, noted=2)], "level 2 is being activated"),
         ([reply(1, noted=2, level=2), reply(2, noted=2, level=2)], "the cluster uses feature level 2"),
         ([reply(1, known=1), reply(2, known=1)], "the cluster uses feature level 1"),
     ],

@@ -15,9 +15,9 @@ import pytest
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_MAX
-from corgi.cli.formats import PLACES, as_json, compile_format, harmless, iso
-from corgi.cli.lines import Record, key_reader, read_chunks
-from corgi.cli.source import CHUNK_BYTES
+from corgi.cli.input_files import CHUNK_BYTES
+from corgi.cli.input_lines import Record, key_reader, read_chunks
+from corgi.cli.message_format import PLACES, as_json, compile_format, harmless, iso
 
 
 class Message(NamedTuple):

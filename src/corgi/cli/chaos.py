@@ -13,10 +13,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
 from corgi.base.errors import CorgiError
-from corgi.cli.common import run as run_coroutine
-from corgi.cli.exits import Exit
+from corgi.cli.connection import run as run_coroutine
+from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.words import printable, say
+from corgi.cli.terminal import printable, say
 
 if TYPE_CHECKING:
     import asyncio

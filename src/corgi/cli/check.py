@@ -7,10 +7,10 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 from corgi.base.errors import CorgiError
-from corgi.cli.exits import Exit
+from corgi.cli.exit_codes import Exit
+from corgi.cli.input_files import open_source
 from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.source import open_source
-from corgi.cli.words import printable, say
+from corgi.cli.terminal import printable, say
 
 if TYPE_CHECKING:
     from corgi.history.model import History

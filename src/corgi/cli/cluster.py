@@ -1,4 +1,4 @@
-"""``corgi cluster``: what concerns all nodes together: replicas, their moves, and the feature level."""
+"""``corgi cluster``: replica moves, the replication factor and the feature level."""
 
 from __future__ import annotations
 
@@ -10,24 +10,24 @@ from cyclopts import App, Parameter
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.cli.common import ClusterOption, connected, run
-from corgi.cli.exits import Exit
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
 from corgi.cli.feature_level import describe_level, survey_level
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.status import linked_nodes
-from corgi.cli.words import counted, lasted, say, sized
+from corgi.cli.terminal import format_bytes, format_duration, plural, say
 
 if TYPE_CHECKING:
     from corgi.client.corgi import Corgi
     from corgi.client.messages import NodeDescription
     from corgi.client.nodes import Plan
 
-RISE_S = 10.0  # for all groups to rise
+RISE_S = 10.0  # how long --raise waits for all Paxos groups
 POLL_S = 0.05
 
 app = App(
     name="cluster",
-    help="Plan and pause moves, set replicas, raise the feature level.",
+    help="Manage replica moves, the replication factor and the feature level.",
     help_epilogue="""Examples:
 
 corgi cluster plan --drain 2
@@ -46,9 +46,10 @@ def plan(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Show what is to move, why, how many bytes, and how long it takes.
+    """Show the planned replica moves, with their reason, size and duration.
 
-    It changes nothing. Reasons: missing, drain, surplus, label, balance.
+    This command changes nothing. The reason is missing, drain, surplus, label or
+    balance.
 
     Example: corgi cluster plan --drain 2
 
@@ -56,8 +57,10 @@ def plan(
     [{"group", "source", "target", "reason", "begun", "bytes"}], "groups":
     [{"group", "nodes", "goal", "replicas"}]}
 
-    Args:
-        drain: As if this node were drained; may be repeated.
+    Parameters
+    ----------
+    drain
+        Plan as if this node were being drained. Repeatable.
     """
     import msgspec
 
@@ -72,34 +75,47 @@ def plan(
         return Exit.OK
     if found.moves:
         rows = [
-            (m.group, m.source or "-", m.target or "-", m.reason, sized(m.bytes), "moves" if m.begun else "waits")
+            (
+                m.group,
+                m.source or "-",
+                m.target or "-",
+                m.reason,
+                format_bytes(m.bytes),
+                "moving" if m.begun else "waiting",
+            )
             for m in found.moves
         ]
-        print_table((">group", ">from", ">to", "why", ">to copy", "state"), rows)
+        print_table((">group", ">from", ">to", "reason", ">to copy", "state"), rows)
     say(_summary(found))
     if short := sum(len(group.goal) < group.replicas for group in found.groups):
-        say(f"there are too few nodes for all replicas of {counted(short, 'group')}")
+        say(f"there are too few nodes to fully replicate {plural(short, 'Paxos group')}")
     if stuck := sum(bool({*drain} & {*group.goal}) for group in found.groups):
-        say(f"{counted(stuck, 'group')} could not leave: the other nodes are away or full")
+        say(f"{plural(stuck, 'Paxos group')} cannot be moved: the other nodes are unreachable or full")
     return Exit.OK
 
 
 def _summary(found: Plan) -> str:
-    took = f"at least {lasted(found.seconds)} at {sized(found.bytes_per_s)}/s a node"
-    what = f"{counted(len(found.moves), 'move')}, {sized(found.bytes)}, {took}" if found.moves else "nothing is to move"
-    return f"{what}; moves are paused: corgi cluster resume" if found.paused else what
+    took = f"at least {format_duration(found.seconds)} at {format_bytes(found.bytes_per_s)}/s per node"
+    summary = (
+        f"{plural(len(found.moves), 'move')}, {format_bytes(found.bytes)}, {took}"
+        if found.moves
+        else "no moves are planned"
+    )
+    return f"{summary}; moves are paused: corgi cluster resume" if found.paused else summary
 
 
 @app.command(help_epilogue="")
 def replicas(count: int | None = None, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Show or set on how many nodes each Paxos group lies.
+    """Show or set the replication factor: the number of nodes in each Paxos group.
 
     Example: corgi cluster replicas 3
 
     JSON: {"replicas"}
 
-    Args:
-        count: 1 to 8. With 3 one node may be away, with 5 two.
+    Parameters
+    ----------
+    count
+        1 to 8. Three replicas tolerate one failed node, five tolerate two.
     """
 
     async def work() -> Plan:
@@ -121,9 +137,9 @@ def replicas(count: int | None = None, /, *, cluster: ClusterOption = None, outp
 
 @app.command(help_epilogue="")
 def pause(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Have no further move begin, not even for a missing replica.
+    """Stop starting replica moves, including repairs of missing replicas.
 
-    Moves that have begun are finished.
+    Moves in progress run to completion.
 
     Example: corgi cluster pause
 
@@ -134,7 +150,7 @@ def pause(*, cluster: ClusterOption = None, output: OutputOption = "table") -> i
 
 @app.command(help_epilogue="")
 def resume(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Have moves go on.
+    """Resume replica moves.
 
     Example: corgi cluster resume
 
@@ -152,7 +168,7 @@ def _set_paused(cluster: str | None, output: str, *, paused: bool) -> int:
     if output == "json":
         print_json({"paused": paused})
     else:
-        say("no further move begins until: corgi cluster resume" if paused else "moves go on")
+        say("moves are paused; to continue: corgi cluster resume" if paused else "moves resumed")
     return Exit.OK
 
 
@@ -164,22 +180,26 @@ def level(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Show which feature level the cluster uses, and what it waits for.
+    """Show or raise the feature level of the cluster.
 
-    A new release brings a level. The cluster uses it a day after the last node
-    was upgraded; until then each node can go back to the release before.
+    A release can add a feature level. The cluster activates it one day after the
+    last node was upgraded. Until then, any node can be rolled back to the
+    previous release.
 
     Example: corgi cluster level --raise
 
     JSON: {"level", "known", "rises_in_s", "awaited": [node], "nodes": [{"node",
-    "software", "known", "noted"}]}; rises_in_s is null unless it is known.
+    "software", "known", "noted"}]}. rises_in_s is null if no time is scheduled.
 
-    Args:
-        raise_: Use the newest level now; no node can go back from then on.
-        gone: A node that never comes back, and is not waited for; may be repeated.
+    Parameters
+    ----------
+    raise_
+        Activate the newest level now. Nodes cannot be rolled back afterwards.
+    gone
+        With --raise: do not wait for this permanently lost node. Repeatable.
     """
     if gone and not raise_:
-        raise CorgiError("invalid-argument", "--gone says for whom --raise does not wait", hint="add --raise")
+        raise CorgiError("invalid-argument", "--gone requires --raise", hint="add --raise")
 
     async def work() -> dict[str, Any]:
         async with connected(cluster) as mq:
@@ -193,22 +213,22 @@ def level(
         print_json(document)
     else:
         rows = [(n["node"], n["software"] or "-", n["known"] or "-", n["noted"] or "-") for n in document["nodes"]]
-        print_table((">node", "software", ">knows level", ">has noted"), rows)
+        print_table((">node", "software", ">supported level", ">recorded level"), rows)
         say(describe_level(document))
     return Exit.OK
 
 
 async def _raise(mq: Corgi, nodes: Sequence[NodeDescription], gone: tuple[int, ...]) -> None:
-    """Returns when all groups have risen, or have had the time for it."""
+    """Raise the level and wait up to RISE_S for all Paxos groups to apply it."""
     import asyncio
 
-    strangers = set(gone) - {node.node for node in nodes}
-    if strangers:
-        raise CorgiError("invalid-argument", f"node {min(strangers)} is no member of this cluster")
+    unknown = set(gone) - {node.node for node in nodes}
+    if unknown:
+        raise CorgiError("invalid-argument", f"node {min(unknown)} is not a member of this cluster")
     old = [reply for reply in await mq.status() if not reply.counters.get("feature_level_known")]
     if old:
-        what = f"node {old[0].node} runs {old[0].software}, which does not know feature level {levels.NEWEST}"
-        raise CorgiError("unsupported-version", what, hint="upgrade every node first; see: corgi cluster level")
+        message = f"node {old[0].node} runs {old[0].software}, which does not support feature level {levels.NEWEST}"
+        raise CorgiError("unsupported-version", message, hint="upgrade every node first; see: corgi cluster level")
     wanted = await mq.raise_level(gone)
     deadline = time.monotonic() + RISE_S
     while time.monotonic() < deadline:

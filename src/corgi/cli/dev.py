@@ -16,9 +16,9 @@ from typing import TYPE_CHECKING, Annotated
 from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.exits import Exit
+from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, stderr_console
-from corgi.cli.words import say
+from corgi.cli.terminal import say
 from corgi.server.address import KAFKA_PORT, NATIVE_PORT
 
 if TYPE_CHECKING:

@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Any
 from cyclopts import App
 
 from corgi.base.errors import CorgiError
-from corgi.cli.common import ClusterOption, connected, run
-from corgi.cli.exits import Exit
-from corgi.cli.formats import as_json
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
+from corgi.cli.message_format import as_json
 from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.words import counted, say
+from corgi.cli.terminal import plural, say
 
 if TYPE_CHECKING:
     from collections.abc import AsyncIterator, Callable
@@ -109,7 +109,7 @@ def replay(topic: str, group: str, /, *, cluster: ClusterOption = None, output: 
     if output == "json":
         print_json({"replayed": count})
     else:
-        say(f"{counted(count, 'message')} put back")
+        say(f"{plural(count, 'message')} put back")
     return Exit.OK
 
 
@@ -155,7 +155,7 @@ def retry(topic: str, group: str, /, *, cluster: ClusterOption = None, output: O
     if output == "json":
         print_json({"retried": count})
     else:
-        say(f"{counted(count, 'message')} will be handled again")
+        say(f"{plural(count, 'message')} will be handled again")
     return Exit.OK
 
 
@@ -187,7 +187,7 @@ def drop(topic: str, group: str, /, *, cluster: ClusterOption = None, output: Ou
     if output == "json":
         print_json({"dropped": count})
     else:
-        say(f"{counted(count, 'message')} dropped")
+        say(f"{plural(count, 'message')} dropped")
     return Exit.OK
 
 

@@ -8,12 +8,12 @@ from typing import TYPE_CHECKING, Annotated, Any, cast
 from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.common import ClusterOption, connected, run
-from corgi.cli.exits import Exit
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json
 from corgi.cli.sub import start_of
+from corgi.cli.terminal import say
 from corgi.cli.trace import event_document, event_line
-from corgi.cli.words import say
 
 if TYPE_CHECKING:
     from corgi.client.tracing import TraceEvent, TracePlace

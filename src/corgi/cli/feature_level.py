@@ -1,4 +1,4 @@
-"""Which feature level a cluster uses, and what it waits for: from what its nodes say of themselves."""
+"""The feature level of a cluster, derived from the status replies of its nodes."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
 from corgi.base import levels
-from corgi.cli.words import lasted
+from corgi.cli.terminal import format_duration
 
 if TYPE_CHECKING:
     from corgi.client.messages import NodeDescription
@@ -14,23 +14,23 @@ if TYPE_CHECKING:
 
 
 def survey_level(nodes: Sequence[NodeDescription], replies: Sequence[StatusReply]) -> dict[str, Any]:
-    """What the nodes say of feature levels, put together. Releases before there were levels say nothing of them."""
-    told: dict[int, StatusReply] = {reply.node: reply for reply in replies}
+    """Combine the levels that the nodes report. Release 0.1.0 reports none and counts as level 1."""
+    by_node: dict[int, StatusReply] = {reply.node: reply for reply in replies}
 
     def gauge(node: int, name: str = "") -> int:
-        return round(told[node].counters.get(f"feature_level{name}", levels.FIRST)) if node in told else 0
+        return round(by_node[node].counters.get(f"feature_level{name}", levels.FIRST)) if node in by_node else 0
 
     rows: list[dict[str, Any]] = [
         {
             "node": node.node,
-            "software": told[node.node].software if node.node in told else "",
+            "software": by_node[node.node].software if node.node in by_node else "",
             "known": gauge(node.node, "_known"),
             "noted": gauge(node.node, "_noted"),
         }
         for node in nodes
     ]
     known = max((row["known"] for row in rows), default=levels.FIRST)
-    level = min((gauge(node) for node in told), default=levels.FIRST)
+    level = min((gauge(node) for node in by_node), default=levels.FIRST)
     rises = [reply.counters.get("feature_level_rises_in_s", -1.0) for reply in replies]
     soon = min((left for left in rises if left >= 0), default=None)
     awaited = [row["node"] for row in rows if row["known"] < known] if level < known else []
@@ -38,14 +38,15 @@ def survey_level(nodes: Sequence[NodeDescription], replies: Sequence[StatusReply
 
 
 def describe_level(document: dict[str, Any]) -> str:
-    """In one sentence."""
+    """Describe the result of ``survey_level`` in one sentence."""
     level, known = document["level"], document["known"]
     if level == known:
         return f"the cluster uses feature level {level}"
-    said = f"the cluster uses feature level {level}; level {known} "
+    prefix = f"the cluster uses feature level {level}; level {known} "
     if document["awaited"]:
         names = ", ".join(map(str, document["awaited"]))
-        return said + f"waits for node {names} to be upgraded and to answer"
+        return prefix + f"is waiting for node {names} to be upgraded and reachable"
     if document["rises_in_s"] is not None:
-        return said + f"comes by itself in {lasted(document['rises_in_s'])}, or now: corgi cluster level --raise"
-    return said + "is on its way"
+        delay = format_duration(document["rises_in_s"])
+        return prefix + f"activates automatically in {delay}; to activate it now: corgi cluster level --raise"
+    return prefix + "is being activated"

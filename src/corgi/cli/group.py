@@ -7,11 +7,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import App, Parameter
 
-from corgi.cli.common import ClusterOption, connected, run
-from corgi.cli.exits import Exit
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.sub import start_of
-from corgi.cli.words import counted, lasted, say
+from corgi.cli.terminal import format_duration, plural, say
 
 if TYPE_CHECKING:
     from corgi.client.groups import GroupDescription, GroupSummary
@@ -108,9 +108,9 @@ def describe(group: str, /, *, cluster: ClusterOption = None, output: OutputOpti
         print_json({**document(found), **times})
         return Exit.OK
     kind = "" if found.kind == "native" else f"{found.kind}, "
-    who = counted(len(found.members), "member")
+    who = plural(len(found.members), "member")
     if found.kind == "queues":
-        who = counted(len({unit.member for unit in found.units if unit.member}), "worker")
+        who = plural(len({unit.member for unit in found.units if unit.member}), "worker")
     print(f"{found.name}: {kind}{found.state}, {who}, lag {found.lag}{_late(late)}")
     if found.members:
         print_table(
@@ -237,8 +237,8 @@ def document(group: GroupDescription) -> dict[str, Any]:
 def _late(late: Lateness) -> str:
     if not late.behind_s:
         return ""
-    ready = "not catching up" if late.ready_in_s is None else f"caught up in {lasted(late.ready_in_s)}"
-    return f", {lasted(late.behind_s)} behind, {ready}"
+    ready = "not catching up" if late.ready_in_s is None else f"caught up in {format_duration(late.ready_in_s)}"
+    return f", {format_duration(late.behind_s)} behind, {ready}"
 
 
 def _short(member: str) -> str:

@@ -14,8 +14,8 @@ from importlib import import_module
 from typing import TYPE_CHECKING, TextIO
 
 from corgi.base.errors import CorgiError
-from corgi.cli.exits import INTERRUPTED, TERMINATED, Exit, TerminatedError, exit_of
-from corgi.cli.words import complain, let_go, printable, say
+from corgi.cli.exit_codes import INTERRUPTED, TERMINATED, Exit, TerminatedError, exit_of
+from corgi.cli.terminal import discard_output, print_error, printable, say
 
 if TYPE_CHECKING:
     from cyclopts import App, CycloptsError
@@ -78,7 +78,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         code = _run(words)
         sys.stdout.flush()
     except BrokenPipeError:
-        let_go(sys.stdout)
+        discard_output(sys.stdout)
         return Exit.OK
     except KeyboardInterrupt as interrupt:
         return TERMINATED if isinstance(interrupt, TerminatedError) else INTERRUPTED
@@ -141,7 +141,7 @@ def _run(words: list[str]) -> int:
     try:
         result = build(words[0])(words)
     except CycloptsError as error:
-        complain(_usage_error(error, words))
+        print_error(_usage_error(error, words))
         return Exit.USAGE
     return result if isinstance(result, int) else Exit.OK
 
@@ -164,7 +164,7 @@ def _help_of(words: Sequence[str]) -> str:
 def _usage_error(error: CycloptsError, words: Sequence[str]) -> CorgiError:
     from cyclopts import MissingArgumentError, UnknownCommandError, UnknownOptionError, UnusedCliTokensError
 
-    from corgi.cli.foreign import hint_of
+    from corgi.cli.suggestions import hint_of
 
     told, hint = str(error).strip(), _help_of(words)
     if isinstance(error, UnknownCommandError):
@@ -181,7 +181,7 @@ def _usage_error(error: CycloptsError, words: Sequence[str]) -> CorgiError:
 def _unknown_command(word: str) -> CorgiError:
     import difflib
 
-    from corgi.cli.foreign import command_of
+    from corgi.cli.suggestions import command_of
 
     near = command_of(word) or next(iter(difflib.get_close_matches(word, COMMANDS, n=1)), "")
     hint = f"did you mean: corgi {near}?" if near else "see: corgi --help"
@@ -197,7 +197,7 @@ def _print_help(stream: TextIO) -> int:
 
 def _print_version() -> int:
     """Likewise."""
-    from corgi.cli.release import release_line
+    from corgi.cli.version_info import release_line
 
     print(release_line())
     return Exit.OK
@@ -214,7 +214,7 @@ def _told(error: Exception, words: Sequence[str]) -> Exit:
     if isinstance(error, CorgiError):
         if error.code == "invalid-argument" and error.hint == error.kind.hint and words[0] in COMMANDS:
             error = CorgiError(error.code, error.message, hint=_help_of(words))
-        complain(error)
+        print_error(error)
         return exit_of(error)
     say(f"error: {type(error).__name__}: {printable(str(error))}")
     say("hint: this is a fault of corgi; run it again with CORGI_TRACEBACK=1 and report what it shows")
@@ -244,6 +244,6 @@ def _ready_streams() -> None:
 def _output_error(error: Exception) -> Exception:
     """What is written to does not take it: stdout, or a report's file (an error in opening would name the file)."""
     if isinstance(error, OSError) and error.filename is None and error.errno in _UNWRITABLE:
-        let_go(sys.stdout)
+        discard_output(sys.stdout)
         return CorgiError("output-failed", f"the output cannot be written: {error.strerror}")
     return error

@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 
 from cyclopts import Parameter
 
-from corgi.cli.words import printable
+from corgi.cli.terminal import printable
 
 if TYPE_CHECKING:
     from rich.console import Console

@@ -15,12 +15,12 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.common import ClusterOption, connected, run
-from corgi.cli.exits import Exit
-from corgi.cli.lines import KeyOf, key_reader, read_chunks
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
+from corgi.cli.input_files import STDIN, unreadable
+from corgi.cli.input_lines import KeyOf, key_reader, read_chunks
 from corgi.cli.output import OutputOption, print_json
-from corgi.cli.source import STDIN, unreadable
-from corgi.cli.words import counted, say
+from corgi.cli.terminal import plural, say
 
 if TYPE_CHECKING:
     from collections.abc import Coroutine, Generator, Iterator
@@ -141,7 +141,7 @@ def pub(
         print_json(document | ({"spooled": spooled} if spooled else {}))
     else:
         what = "published" if delay is None else f"stored, to be published in {delay}:"
-        say(f"{what} {counted(press.acknowledged, 'message')} in {took_s:.1f} s")
+        say(f"{what} {plural(press.acknowledged, 'message')} in {took_s:.1f} s")
         press.tell_spooled()
     return Exit.OK
 
@@ -182,13 +182,13 @@ class _Press:
 
     def told(self) -> str:
         """What became of the messages, and from which line on somebody has to look."""
-        told = f"published {counted(self.acknowledged, 'message')}, {self.open} "
+        told = f"published {plural(self.acknowledged, 'message')}, {self.open} "
         told += "has no acknowledgement" if self.open == 1 else "have no acknowledgement"
         return f"{told}, from line {self._open[0][1]} on" if self._open else told
 
     def tell_spooled(self) -> None:
         for node, count in sorted(self.spooled.items()):
-            say(f"{counted(count, 'message')} spooled on node {node}: on its disk alone until a majority is back")
+            say(f"{plural(count, 'message')} spooled on node {node}: on its disk alone until a majority is back")
 
     async def run(self, mq: Corgi, chunks: Iterator[list[bytes]]) -> None:
         """Until the lines end. Raises the error of the first message that failed, also while no line comes."""

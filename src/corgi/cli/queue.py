@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import App, Parameter
 
-from corgi.cli.common import ClusterOption, connected, run
-from corgi.cli.exits import Exit
-from corgi.cli.formats import as_json
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
+from corgi.cli.message_format import as_json
 from corgi.cli.output import OutputOption, print_json, print_table, table_in_place
-from corgi.cli.words import counted, printable, say
+from corgi.cli.terminal import plural, printable, say
 
 if TYPE_CHECKING:
     from collections.abc import Iterable, Sequence
@@ -244,7 +244,7 @@ def purge(
     if output == "json":
         print_json({"purged": count})
     else:
-        say(f"{counted(count, 'message')} of {key} will not come to {group}")
+        say(f"{plural(count, 'message')} of {key} will not come to {group}")
     return Exit.OK
 
 
@@ -269,7 +269,7 @@ def _state(one: QueueDescription) -> str:
     if one.worker:
         return f"worked on by {one.worker}"
     if one.not_before_ms:
-        return f"tried {counted(one.attempts, 'time')}, waits for another try"
+        return f"tried {plural(one.attempts, 'time')}, waits for another try"
     return "ready" if one.length else "empty"
 
 

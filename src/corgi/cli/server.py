@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from cyclopts import Group, Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.exits import Exit
+from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json
-from corgi.cli.words import say
+from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
     from corgi.server.config import ServerConfig

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.exits import Exit
+from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.words import say
+from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
     from corgi.sim.campaign import SeedOutcome, Task

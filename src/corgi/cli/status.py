@@ -1,4 +1,4 @@
-"""``corgi status``: one look at a cluster."""
+"""``corgi status``: the health of a cluster, its nodes and its Paxos groups."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import TYPE_CHECKING, Any
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.cli.common import ClusterOption, connected, run
-from corgi.cli.exits import Exit
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
 from corgi.cli.feature_level import describe_level, survey_level
 from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.words import counted, lasted, printable, say, sized
+from corgi.cli.terminal import format_bytes, format_duration, plural, printable, say
 
 if TYPE_CHECKING:
     from corgi.base.ids import NodeId
@@ -21,33 +21,33 @@ if TYPE_CHECKING:
     from corgi.client.nodes import Plan
     from corgi.wire.messages import GroupStatus, StatusReply
 
-LINKS_S = 1.0  # for reaching the nodes that were not named
-PLAN_S = 3.0  # it takes a majority; all else is told without one
+LINKS_S = 1.0  # to connect to nodes that were not given as seeds
+PLAN_S = 3.0  # the plan needs a majority; the rest of the report does not
 POLL_S = 0.02
 SPOOL = ("messages", "bytes", "full", "dropped_messages", "unreadable_bytes")
-LAG_MAX = 1000  # slots; a node further behind is worth a word
+LAG_MAX = 1000  # slots; a larger replication lag is reported as a problem
 
 
 def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Show nodes, groups, leaders and lag in one look.
+    """Show the health of the nodes and Paxos groups.
 
-    Exit code 0: all is well. 3: something is not, and it is named. 5: no node
-    answers.
+    The exit code is 0 if the cluster is healthy, 3 if there are problems (they
+    are listed), and 5 if no node is reachable.
 
     Example: corgi status --cluster 10.0.0.1:7450
 
     JSON: {"cluster", "healthy", "problems": [text], "nodes": [{"node",
-    "address", "label", "reachable", "voting", "software", "uptime_s", "pid", "holds", "leads",
-    "lag", "disk_bytes", "live_bytes", "disk_full", "values_to_come",
-    "groups_recovering", "memory_groups_in_doubt", "memory_log_bytes_held",
-    "peers": [{"node", "connected", "silent_s", "clock_offset_ms"}],
-    "spool": {"messages", "bytes", "full", "dropped_messages", "unreadable_bytes"},
-    "counters": {}, "damage": {"found", "repaired", "missing", "lost",
-    "lost_ranges": [{"topic_id", "partition", "first", "last"}]}}], "groups":
-    [{"group", "leader", "chosen", "open_slots", "pending", "leadership_changes", "applied": {node: slot},
-    "differing": [node], "replicas": [node], "missing", "live_bytes"}],
-    "moves": as `corgi cluster plan` shows them, "paused",
-    "feature_level": as `corgi cluster level` shows it}
+    "address", "label", "reachable", "voting", "software", "uptime_s", "pid",
+    "holds", "leads", "lag", "disk_bytes", "live_bytes", "disk_full",
+    "values_to_come", "groups_recovering", "memory_groups_in_doubt",
+    "memory_log_bytes_held", "peers": [{"node", "connected", "silent_s",
+    "clock_offset_ms"}], "spool": {"messages", "bytes", "full",
+    "dropped_messages", "unreadable_bytes"}, "counters": {}, "damage": {"found",
+    "repaired", "missing", "lost", "lost_ranges": [{"topic_id", "partition",
+    "first", "last"}]}}], "groups": [{"group", "leader", "chosen", "open_slots",
+    "pending", "leadership_changes", "applied": {node: slot}, "differing":
+    [node], "replicas": [node], "missing", "live_bytes"}], "moves": as in corgi
+    cluster plan, "paused", "feature_level": as in corgi cluster level}
     """
 
     async def work() -> dict[str, Any]:
@@ -55,7 +55,9 @@ def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
             nodes = await linked_nodes(mq)
             replies = await mq.status()
             known = survey_level(nodes, replies)["level"] >= levels.REPLICA_SETS
-            return survey(mq.cluster, nodes, replies, await _plan(mq) if known and _decides(replies) else None)
+            return survey(
+                mq.cluster, nodes, replies, await _plan(mq) if known and _meta_has_majority(replies) else None
+            )
 
     document = run(work())
     if output == "json":
@@ -70,15 +72,16 @@ def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
 def survey(
     cluster: str, nodes: Sequence[NodeDescription], replies: list[StatusReply], plan: Plan | None = None
 ) -> dict[str, Any]:
-    """Put together what each node says of itself; and what is wrong."""
+    """Combine the status replies of the nodes into one report with a list of problems."""
     import msgspec
 
     by_node: dict[int, StatusReply] = {reply.node: reply for reply in replies}
     groups = _groups(nodes, replies, plan)
-    told = [_node(node, by_node.get(node.node), groups) for node in nodes]
-    problems = _problems(told) + _group_problems(told, groups, replies)
+    reports = [_node(node, by_node.get(node.node), groups) for node in nodes]
+    problems = _problems(reports) + _group_problems(reports, groups, replies)
     problems += [
-        f"nodes {', '.join(map(str, group['differing']))} differ in group {group['group']}: keep the folders, report it"
+        f"nodes {', '.join(map(str, group['differing']))} diverged in Paxos group {group['group']}: "
+        "keep their data folders and report this bug"
         for group in groups
         if group["differing"]
     ]
@@ -86,7 +89,7 @@ def survey(
         "cluster": cluster,
         "healthy": not problems,
         "problems": problems,
-        "nodes": told,
+        "nodes": reports,
         "groups": groups,
         "moves": msgspec.to_builtins(plan.moves) if plan else [],
         "paused": any(reply.counters.get("moves_paused") for reply in replies),
@@ -94,8 +97,8 @@ def survey(
     }
 
 
-def _decides(replies: list[StatusReply]) -> bool:
-    """A majority of the group that holds `__meta` answers."""
+def _meta_has_majority(replies: list[StatusReply]) -> bool:
+    """Return whether a majority of the Paxos group that stores ``__meta`` replied."""
     answering = {reply.node for reply in replies}
     sets = [reply.groups[0].replicas for reply in replies]
     return any(2 * len(answering.intersection(nodes)) > len(nodes) for nodes in sets)
@@ -111,7 +114,7 @@ async def _plan(mq: Corgi) -> Plan | None:
 
 
 async def linked_nodes(mq: Corgi) -> Sequence[NodeDescription]:
-    """All nodes, after giving the links a moment to come up."""
+    """Return all nodes, after waiting up to LINKS_S for connections to them."""
     import asyncio
 
     deadline = time.monotonic() + LINKS_S
@@ -123,7 +126,7 @@ async def linked_nodes(mq: Corgi) -> Sequence[NodeDescription]:
 
 
 def _groups(nodes: Sequence[NodeDescription], replies: list[StatusReply], plan: Plan | None) -> list[dict[str, Any]]:
-    """Per group: of what the nodes say, the leader of the highest term is believed."""
+    """Summarize each Paxos group. If nodes disagree on the leader, the highest term wins."""
     groups: list[dict[str, Any]] = []
     wanted = {group.group: len(group.goal) for group in plan.groups} if plan else {}
     for number in sorted({status.group for reply in replies for status in reply.groups}):
@@ -151,7 +154,7 @@ def _groups(nodes: Sequence[NodeDescription], replies: list[StatusReply], plan: 
 
 
 def _differing(views: Mapping[NodeId, GroupStatus]) -> list[NodeId]:
-    """Nodes that have applied the same slots with other outcomes: never, unless there is a fault in Corgi."""
+    """Return the nodes whose state differs at the same applied slot. Any such node indicates a bug."""
     digests: dict[int, dict[int, list[NodeId]]] = {}
     for node, view in views.items():
         if view.digest:
@@ -177,7 +180,7 @@ def _node(node: NodeDescription, reply: StatusReply | None, groups: list[dict[st
         "disk_bytes": round(reply.counters.get("log_bytes_held", 0)) if reply else None,
         "live_bytes": round(reply.counters.get("log_live_bytes", 0)) if reply else None,
         "disk_full": bool(reply and reply.counters.get("disk_full")),
-        "values_to_come": _of_replicas(reply.counters, "values_to_come") if reply else 0,
+        "values_to_come": _count_without_moves(reply.counters, "values_to_come") if reply else 0,
         "peers": [
             {"node": peer, "connected": up, "silent_s": round(silent_s, 3), "clock_offset_ms": round(offset_ms, 1)}
             for peer, up, silent_s, offset_ms in (reply.peers if reply else ())
@@ -191,18 +194,18 @@ def _node(node: NodeDescription, reply: StatusReply | None, groups: list[dict[st
     }
 
 
-def _of_replicas(counters: Mapping[str, float], name: str) -> int:
-    """A count of values without those of groups that are moving to the node: nobody relies on these yet."""
+def _count_without_moves(counters: Mapping[str, float], name: str) -> int:
+    """Return a value count without the Paxos groups still moving to the node, which nothing depends on yet."""
     return max(0, round(counters.get(name, 0) - counters.get("values_moving", 0)))
 
 
 def _damage(reply: StatusReply | None) -> dict[str, Any]:
-    """What the node found wrong with its stored messages, and what became of it."""
+    """Summarize the corruption that a node has found and repaired."""
     counters = reply.counters if reply else {}
     return {
         "found": int(sum(counters.get(name, 0) for name in ("damaged_records", "log_holes", "scrub_damaged"))),
         "repaired": int(counters.get("repaired_values", 0)),
-        "missing": _of_replicas(counters, "values_missing"),
+        "missing": _count_without_moves(counters, "values_missing"),
         "lost": int(counters.get("values_lost", 0)),
         "lost_ranges": [
             {"topic_id": topic, "partition": partition, "first": first, "last": last}
@@ -216,21 +219,21 @@ def _problems(nodes: list[dict[str, Any]]) -> list[str]:
     for node in nodes:
         name = f"node {node['node']}"
         if not node["reachable"]:
-            problems.append(f"{name} at {node['address']} does not answer")
+            problems.append(f"{name} at {node['address']} is unreachable")
             continue
         if node["values_to_come"]:
-            problems.append(f"{name} is incomplete: {node['values_to_come']} values are still to come from the others")
+            problems.append(f"{name} is incomplete: it is still fetching {node['values_to_come']} values from peers")
         if not node["voting"]:
-            problems.append(f"{name} does not vote{_where(node)}: it recovers")
+            problems.append(f"{name} does not vote{_recovery_scope(node)}: it is recovering")
         if node["memory_log_bytes_held"]:
             problems.append(
-                f"{name} holds {sized(node['memory_log_bytes_held'])} of its log, and ever more, for topics with "
-                "durability memory of which something is lost here. Start the nodes that are gone, or this one once "
-                "with --accept-loss memory, before its disk is full"
+                f"{name} cannot free {format_bytes(node['memory_log_bytes_held'])} of its log, and the amount grows, "
+                "because it lost data of topics with durability memory. Before its disk fills up, start the missing "
+                "nodes, or restart this node once with --accept-loss memory"
             )
         if node["disk_full"]:
-            problems.append(f"the disk of {name} is full: shorten retention, delete topics, or give it room")
-        problems += _of_spool(name, node["spool"])
+            problems.append(f"the disk of {name} is full: shorten retention, delete topics, or add disk space")
+        problems += _spool_problems(name, node["spool"])
         damage = node["damage"]
         if damage["lost"]:
             problems.append(f"{name} cannot read {damage['lost']} values, and no other node can")
@@ -238,64 +241,65 @@ def _problems(nodes: list[dict[str, Any]]) -> list[str]:
             where = f"topic {lost['topic_id']} partition {lost['partition']}"
             problems.append(f"{name} lost offsets {lost['first']} to {lost['last']} of {where}")
         if node["lag"] > LAG_MAX:
-            problems.append(f"{name} is {node['lag']} slots behind in a group")
+            problems.append(f"{name} lags by {node['lag']} slots in a Paxos group")
         cut = [str(peer["node"]) for peer in node["peers"] if not peer["connected"]]
         gone = {str(other["node"]) for other in nodes if not other["reachable"]}
-        problems.extend(f"{name} has no link to node {peer}" for peer in cut if peer not in gone)
+        problems.extend(f"{name} has no connection to node {peer}" for peer in cut if peer not in gone)
     return problems
 
 
 def _group_problems(nodes: list[dict[str, Any]], groups: list[dict[str, Any]], replies: list[StatusReply]) -> list[str]:
-    def most(name: str) -> int:
+    def highest(name: str) -> int:
         return round(max((reply.counters.get(name, 0) for reply in replies), default=0))
 
     problems: list[str] = []
-    end = len(groups) - most("groups_further")
-    memory = groups[end - most("memory_groups") : end]
-    if not most("memory_topics"):  # nothing waits for those
+    end = len(groups) - highest("groups_further")
+    memory = groups[end - highest("memory_groups") : end]
+    if not highest("memory_topics"):  # unused memory groups are not a problem
         groups = [group for group in groups if group not in memory]
     reachable = {node["node"] for node in nodes if node["reachable"]}
     doubtful = {node["node"] for node in nodes if node["memory_groups_in_doubt"] and not node["voting"]}
     sets = [set(group["replicas"]) for group in memory]
     if any(found & doubtful and 2 * len(found & (reachable - doubtful)) <= len(found) for found in sets):
         problems.append(
-            "topics with durability memory stand still: too few nodes know for sure what they voted for. Start those "
-            "that are gone, or, to go on without what is lost, each that recovers once with --accept-loss memory"
+            "topics with durability memory are unavailable: too few nodes are sure of their votes. Start the missing "
+            "nodes, or accept the loss by restarting each recovering node once with --accept-loss memory"
         )
     leaderless = [str(group["group"]) for group in groups if group["leader"] not in reachable]
     if leaderless:
-        problems.append(f"no leader is known for group {', '.join(leaderless)}")
+        problems.append(f"no leader is known for Paxos group {', '.join(leaderless)}")
     short = [str(group["group"]) for group in groups if group["missing"] and len(group["replicas"]) < len(nodes)]
-    if short:  # of a group that lies everywhere, the nodes that do not answer tell it all
-        problems.append(f"a replica is missing of group {', '.join(short)}")
+    if short:  # for a Paxos group on all nodes, the unreachable nodes are already reported
+        problems.append(f"a replica is missing in Paxos group {', '.join(short)}")
     return problems + _without_majority([group for group in groups if len(group["replicas"]) < len(nodes)], reachable)
 
 
 def _without_majority(groups: list[dict[str, Any]], reachable: set[int]) -> list[str]:
-    """Which of the nodes that are away have to come back, for which groups."""
+    """Describe which unreachable nodes must return for which Paxos groups to regain a majority."""
     needs: dict[tuple[int, str], list[str]] = {}
     for group in groups:
         away = [str(node) for node in group["replicas"] if node not in reachable]
         if (count := len(away) - (len(group["replicas"]) - 1) // 2) > 0:
             needs.setdefault((count, ", ".join(away)), []).append(str(group["group"]))
     return [
-        f"partitions in group {', '.join(numbers)} stand still without a majority: start {count} of the nodes {away}"
+        f"Paxos group {', '.join(numbers)} has no majority and is unavailable: start {count} of the nodes {away}"
         for (count, away), numbers in needs.items()
     ]
 
 
-def _of_spool(name: str, spool: dict[str, int]) -> list[str]:
-    told = {
-        "bytes": f"holds {counted(spool['messages'], 'message')} ({sized(spool['bytes'])}) until there is a majority",
-        "full": "is full: bring a majority back, or give it room (its disk, spool_bytes)",
-        "unreadable_bytes": f"had {sized(spool['unreadable_bytes'])} that were torn or damaged: see the node's log",
+def _spool_problems(name: str, spool: dict[str, int]) -> list[str]:
+    size, unreadable = format_bytes(spool["bytes"]), format_bytes(spool["unreadable_bytes"])
+    texts = {
+        "bytes": f"holds {plural(spool['messages'], 'message')} ({size}) until there is a majority",
+        "full": "is full: restore a majority, add disk space, or raise spool_bytes",
+        "unreadable_bytes": f"had {unreadable} of torn or corrupt data: see the node's log",
     }
-    return [f"the spool of {name} {text}" for key, text in told.items() if spool[key]]
+    return [f"the spool of {name} {text}" for key, text in texts.items() if spool[key]]
 
 
-def _where(node: dict[str, Any]) -> str:
+def _recovery_scope(node: dict[str, Any]) -> str:
     doubtful = node["memory_groups_in_doubt"]
-    return " in groups of topics with durability memory" if doubtful and doubtful == node["groups_recovering"] else ""
+    return " for topics with durability memory" if doubtful and doubtful == node["groups_recovering"] else ""
 
 
 def _show(document: dict[str, Any]) -> None:
@@ -304,14 +308,16 @@ def _show(document: dict[str, Any]) -> None:
         state = "unreachable" if not node["reachable"] else "up" if node["voting"] else "not voting"
         leads = ",".join(map(str, node["leads"])) if node["leads"] and node["reachable"] else "-"
         lag = "-" if node["lag"] is None else node["lag"]
-        sizes = [sized(node["disk_bytes"]), sized(node["live_bytes"])]
-        rows.append((node["node"], node["address"], node["label"], state, lasted(node["uptime_s"]), leads, lag, *sizes))
-    print_table((">node", "address", "label", "state", ">up for", "leads groups", ">lag", ">log", ">live"), rows)
+        sizes = [format_bytes(node["disk_bytes"]), format_bytes(node["live_bytes"])]
+        rows.append(
+            (node["node"], node["address"], node["label"], state, format_duration(node["uptime_s"]), leads, lag, *sizes)
+        )
+    print_table((">node", "address", "label", "state", ">uptime", "leads groups", ">lag", ">log", ">live"), rows)
     print()
     groups = [
         (
             *(g["group"], g["leader"] or "?", g["chosen"], g["open_slots"], g["pending"], g["leadership_changes"]),
-            *(sized(g["live_bytes"]), _lies(g, document["moves"])),
+            *(format_bytes(g["live_bytes"]), _format_replicas(g, document["moves"])),
         )
         for g in document["groups"]
     ]
@@ -323,24 +329,23 @@ def _show(document: dict[str, Any]) -> None:
     if found:
         print_table((">node", ">damage found", ">repaired", ">missing", ">lost"), found)
         print()
-    print_table(
-        (">group", ">leader", ">chosen", ">open", ">pending", ">changes of leader", ">live", "on nodes"), groups
-    )
+    print_table((">group", ">leader", ">chosen", ">open", ">pending", ">leader changes", ">live", "on nodes"), groups)
     if moves := document["moves"]:
-        say(f"{counted(len(moves), 'move')} to go, {sized(sum(move['bytes'] for move in moves))}: corgi cluster plan")
+        size = format_bytes(sum(move["bytes"] for move in moves))
+        say(f"{plural(len(moves), 'move')} remaining, {size}: corgi cluster plan")
     if document["paused"]:
         say("moves are paused, and missing replicas are not replaced: corgi cluster resume")
     for node in document["nodes"]:
         if dropped := node["spool"]["dropped_messages"]:
-            say(f"node {node['node']} has dropped {counted(dropped, 'spooled message')}: its log tells why")
+            say(f"node {node['node']} has dropped {plural(dropped, 'spooled message')}: see its log for the reason")
     for problem in document["problems"]:
         say(f"problem: {printable(problem)}")
     if document["healthy"]:
-        say(f"cluster {document['cluster']} is well")
+        say(f"cluster {document['cluster']} is healthy")
 
 
-def _lies(group: dict[str, Any], moves: list[dict[str, Any]]) -> str:
-    """1,2,3 +4 -3 (1 missing)."""
+def _format_replicas(group: dict[str, Any], moves: list[dict[str, Any]]) -> str:
+    """Format a replica set with its moves in progress, such as ``1,2,3 +4 -3 (1 missing)``."""
     words = [",".join(map(str, group["replicas"]))]
     for move in moves:
         if move["group"] == group["group"] and move["begun"]:

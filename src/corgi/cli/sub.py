@@ -10,11 +10,11 @@ from typing import TYPE_CHECKING, Annotated
 from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.common import ClusterOption, connected, run
-from corgi.cli.exits import Exit
-from corgi.cli.formats import PLACES, Shown, as_json, compile_format, harmless
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
+from corgi.cli.message_format import PLACES, Shown, as_json, compile_format, harmless
 from corgi.cli.output import OutputOption
-from corgi.cli.words import say
+from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
     from corgi.client.arguments import StartAt

@@ -8,10 +8,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from cyclopts import App, Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.common import ClusterOption, connected, run
-from corgi.cli.exits import Exit
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.words import counted, say
+from corgi.cli.terminal import plural, say
 
 if TYPE_CHECKING:
     from corgi.client.messages import PartitionDescription, TopicDescription
@@ -115,7 +115,7 @@ def create(
     if output == "json":
         print_json(document(topic))
     else:
-        say(f"created {topic.name} with {counted(len(topic.partitions), 'partition')}")
+        say(f"created {topic.name} with {plural(len(topic.partitions), 'partition')}")
     return Exit.OK
 
 
@@ -237,7 +237,7 @@ def alter(
     if output == "json":
         print_json(document(topic))
     else:
-        say(f"{topic.name} has {counted(len(topic.partitions), 'partition')}, settings: {_shown(topic.config)}")
+        say(f"{topic.name} has {plural(len(topic.partitions), 'partition')}, settings: {_shown(topic.config)}")
     return Exit.OK
 
 

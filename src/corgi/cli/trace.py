@@ -7,11 +7,11 @@ from datetime import datetime
 from typing import TYPE_CHECKING, Any
 
 from corgi.base.errors import CorgiError
-from corgi.cli.common import ClusterOption, connected, run
-from corgi.cli.exits import Exit
-from corgi.cli.formats import as_json
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
+from corgi.cli.message_format import as_json
 from corgi.cli.output import OutputOption, print_json
-from corgi.cli.words import one_line, say
+from corgi.cli.terminal import one_line, say
 
 if TYPE_CHECKING:
     from corgi.client.tracing import MessageTrace, TraceEvent

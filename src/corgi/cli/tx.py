@@ -7,10 +7,10 @@ from typing import TYPE_CHECKING, Annotated
 from cyclopts import App, Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.common import ClusterOption, connected, run
-from corgi.cli.exits import Exit
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.words import say
+from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
     from corgi.client.prepared import OpenTransaction

@@ -21,7 +21,7 @@ from corgi.auth.credentials import (
 )
 from corgi.auth.security import check_user_name
 from corgi.base.errors import CorgiError
-from corgi.cli.exits import Exit
+from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json
 
 app = App(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import corgi
 from corgi.cli.output import OutputOption, print_json
-from corgi.cli.release import python_version, release_line
+from corgi.cli.version_info import python_version, release_line
 
 
 def version(*, output: OutputOption = "table") -> None:

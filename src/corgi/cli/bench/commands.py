@@ -21,10 +21,10 @@ from corgi.cli.bench.comparisons import semantics, strategies, volume
 from corgi.cli.bench.consumers import backlog, rebalance
 from corgi.cli.bench.queues import delays, queues
 from corgi.cli.bench.scaling import growth
-from corgi.cli.common import run
-from corgi.cli.exits import Exit
+from corgi.cli.connection import run
+from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.words import say
+from corgi.cli.terminal import say
 
 app = App(
     name="bench",

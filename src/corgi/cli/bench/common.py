@@ -9,10 +9,10 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.common import addresses_of, run
-from corgi.cli.exits import Exit
+from corgi.cli.connection import addresses_of, run
+from corgi.cli.exit_codes import Exit
 from corgi.cli.output import print_json, print_table
-from corgi.cli.words import say
+from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
     from corgi.bench.target import Target

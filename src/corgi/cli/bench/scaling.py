@@ -9,10 +9,10 @@ from pathlib import Path
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 from corgi.cli.bench.common import Folder, Size, complain_of_spoiled, flat
-from corgi.cli.common import run
-from corgi.cli.exits import Exit
+from corgi.cli.connection import run
+from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.words import say
+from corgi.cli.terminal import say
 
 
 def growth(

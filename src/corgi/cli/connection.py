@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.exits import TerminatedError
+from corgi.cli.exit_codes import TerminatedError
 from corgi.server.address import LOOPBACK, NATIVE_PORT, parse_address
 
 if TYPE_CHECKING:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_MAX
-from corgi.cli.source import CHUNK_BYTES, open_source
+from corgi.cli.input_files import CHUNK_BYTES, open_source
 
 Record = tuple[bytes | None, bytes]  # key, value
 KeyOf = Callable[[bytes], Record | None]
