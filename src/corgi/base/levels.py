@@ -29,6 +29,7 @@ REPLICA_SETS = Level(2)  # a Paxos group may move away from the cluster's foundi
 # Level 3, release 0.3.0
 LARGE_RETRY_TABLES = Level(3)  # a million messages may wait for a retry; queue consumer groups can be reset
 LARGE_DEAD_LETTERS = Level(3)  # a dead-letter topic may accept batches slightly above the 8 MiB limit
+TRACE_NOTES = Level(3)  # `__checkpoints` records failed attempts, and which messages a commit handled
 
 # The peer protocol version of the first release of each level.
 PEER_VERSIONS = {FIRST: 1, Level(2): 4, Level(3): 5}

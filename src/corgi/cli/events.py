@@ -16,7 +16,7 @@ from corgi.cli.terminal import say
 from corgi.cli.trace import event_document, event_line
 
 if TYPE_CHECKING:
-    from corgi.client.tracing import TraceEvent, TracePlace
+    from corgi.client.trace.search import TraceEvent, TracePlace
 
 
 def events(

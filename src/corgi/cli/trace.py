@@ -14,7 +14,7 @@ from corgi.cli.output import OutputOption, print_json
 from corgi.cli.terminal import one_line, say
 
 if TYPE_CHECKING:
-    from corgi.client.tracing import MessageTrace, TraceEvent
+    from corgi.client.trace.search import MessageTrace, TraceEvent
 
 
 def trace(

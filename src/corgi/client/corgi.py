@@ -60,7 +60,7 @@ from corgi.client.publish.publishing import Key, Publisher, Value
 from corgi.client.queues import Queues
 from corgi.client.shell import Shell
 from corgi.client.topics import Topics, ask_each_node, ask_for
-from corgi.client.tracing import MessageTrace, TraceEvent, TracePlace, Traces
+from corgi.client.trace.search import MessageTrace, TraceEvent, TracePlace, Traces
 from corgi.client.typed import Topic
 from corgi.wire.messages import RaiseLevel, RaiseLevelReply, Status, StatusReply
 

@@ -18,7 +18,7 @@ from corgi.client.consume.subscription import Subscription
 from corgi.client.messages import Message
 from corgi.client.shell import Shell
 from corgi.client.topics import Topics, info_of, route_of
-from corgi.client.tracing import TraceEvent, TracePlace, read_record
+from corgi.client.trace.search import TraceEvent, TracePlace, read_record
 from corgi.state.cursors import CheckpointKey
 from corgi.state.settled import Settlement
 

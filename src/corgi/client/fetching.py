@@ -17,7 +17,7 @@ from corgi.client.core.asks import Ask
 from corgi.client.core.links import Answer
 from corgi.client.messages import Message
 from corgi.client.shell import Shell
-from corgi.client.sought import Sought
+from corgi.client.trace.filters import MessageFilter
 from corgi.wire.messages import Fetch, FetchReply, WireMessage
 
 PIECE_BYTES = 1 * MIB
@@ -31,7 +31,7 @@ class Place(NamedTuple):
     topic: TopicId
     partition: int
     group: int
-    sought: Sought | None = None
+    sought: MessageFilter | None = None
 
 
 class Piece(NamedTuple):

@@ -20,7 +20,7 @@ from opentelemetry.trace import SpanKind
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
 from corgi.client.messages import Message
-from corgi.client.passing import TRACEPARENT, follow_trace
+from corgi.client.trace.context import follow_trace, trace_of
 
 H = TypeVar("H", bound=Callable[..., Any])
 
@@ -66,5 +66,5 @@ def _span(message: Message[Any]) -> Iterator[None]:
             "messaging.corgi.offset": message.offset,
         },
     ):
-        follow_trace(trace_headers().get(TRACEPARENT))
+        follow_trace(trace_of(trace_headers().items()))
         yield

@@ -42,6 +42,7 @@ from corgi.state.settled import SettledKey, SettledSets
 from corgi.state.timeline import Timeline
 from corgi.state.timers import Timers
 from corgi.state.topics import Topics
+from corgi.state.trace_notes import TRACE_NOTE
 from corgi.state.transaction_records import TransactionRecords
 from corgi.state.transactions import Transactions
 
@@ -374,6 +375,8 @@ class GroupState:
         told, value = read_checkpoint(batch)
         if told.kind == SETTLEMENT and self.level >= levels.QUEUES:
             return self._settle(SettledKey(told.group, TopicId(told.topic), told.partition), value)
+        if told.kind == TRACE_NOTE and self.level >= levels.TRACE_NOTES:
+            return lambda: None
         cursors = self.cursors
         key, cursor = cursors.stage(told, value, self.partitions, self.log_time_ms, self.level)
         before = cursors.find(key)

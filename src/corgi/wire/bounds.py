@@ -22,7 +22,7 @@ from corgi.wire.queue_bounds import QUEUE_CHECKS
 from corgi.wire.queue_messages import SettleMessages
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_place, check_range, check_text
 from corgi.wire.spool_messages import Spool
-from corgi.wire.trace_messages import FindTogether
+from corgi.wire.trace_bounds import TRACE_CHECKS
 from corgi.wire.transaction_bounds import TRANSACTION_CHECKS, check_batches
 from corgi.wire.transaction_messages import Atomic, Prepare, Transact
 
@@ -130,11 +130,6 @@ def _list_offsets(message: m.ListOffsets) -> None:
         check_range("time", timestamp, -3, I64)
 
 
-def _find_together(message: FindTogether) -> None:
-    check_place(message.topic, message.partition)
-    check_range("offset", message.offset, 0, I64 - 1)
-
-
 def _delete_records(message: m.DeleteRecords) -> None:
     check_range("timeout_ms", message.timeout_ms, 0, TIMEOUT_MS_MAX)
     for topic, partition, offset in message.partitions:
@@ -165,5 +160,5 @@ _CHECKS: dict[type[m.WireMessage], Callable[[Any], None]] = {
     **QUEUE_CHECKS,
     **DELAY_CHECKS,
     **NODE_CHECKS,
-    FindTogether: _find_together,
+    **TRACE_CHECKS,
 }

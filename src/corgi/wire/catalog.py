@@ -7,9 +7,9 @@ from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from corgi.wire import node_messages as n
 from corgi.wire import queue_messages as q
+from corgi.wire import trace_messages as r
 from corgi.wire import transaction_messages as t
 from corgi.wire.spool_messages import Spool, SpoolReply
-from corgi.wire.trace_messages import FindTogether, FindTogetherReply
 
 REQUESTS: dict[int, type[m.WireMessage]] = {
     kind.TYPE: kind
@@ -22,7 +22,8 @@ REQUESTS: dict[int, type[m.WireMessage]] = {
         t.Atomic, t.Transact,
         q.Work, q.SettleMessages, q.StopWork, q.StillWorking, q.FindQueues,
         q.FindHotQueues,
-        d.PublishLater, d.CancelTimer, d.ListTimers, FindTogether, Spool,
+        d.PublishLater, d.CancelTimer, d.ListTimers, Spool,
+        r.FindTogether, r.FindMessages, r.TraceMessages, r.RecordTrace,
         n.ListNodes, n.InviteNode, n.JoinCluster, n.DrainNode, n.RemoveNode, n.SetReplicas, n.PauseMoves,
     )
 }  # fmt: skip
@@ -39,7 +40,8 @@ REPLIES: dict[int, type[m.WireMessage]] = {
         t.WatchReply, t.ListTransactionsReply, t.AtomicReply, t.TransactReply, t.CheckBack,
         q.WorkReply, q.SettleMessagesReply, q.StopWorkReply, q.StillWorkingReply, q.FindQueuesReply, q.Taken,
         q.WorkEnded, q.FindHotQueuesReply,
-        d.PublishLaterReply, d.CancelTimerReply, d.ListTimersReply, FindTogetherReply, SpoolReply,
+        d.PublishLaterReply, d.CancelTimerReply, d.ListTimersReply, SpoolReply,
+        r.FindTogetherReply, r.FindMessagesReply, r.TraceMessagesReply, r.RecordTraceReply,
         n.ListNodesReply, n.JoinClusterReply, n.NodesReply,
     )
 }  # fmt: skip

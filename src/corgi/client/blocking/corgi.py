@@ -43,7 +43,7 @@ from corgi.client.publish.atomic import AtomicReceipt
 from corgi.client.publish.publishing import Item, Key, LaterWords, PublishWords, Value
 from corgi.client.publish.receipts import Outcomes, PendingReceipt
 from corgi.client.timers import Timer as AsyncTimer
-from corgi.client.tracing import MessageTrace, TraceEvent, TracePlace
+from corgi.client.trace.search import MessageTrace, TraceEvent, TracePlace
 from corgi.client.typed import Topic as AsyncTopic
 from corgi.wire.messages import StatusReply
 

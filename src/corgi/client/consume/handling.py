@@ -23,8 +23,8 @@ from corgi.client.consume.delivered import AssignedUnit, Delivered, Finished, Re
 from corgi.client.consume.results import Results, placed
 from corgi.client.core.lanes import Lanes
 from corgi.client.messages import Message
-from corgi.client.passing import follow
 from corgi.client.shell import Shell
+from corgi.client.trace.context import follow
 
 logger = logging.getLogger("corgi.client")
 V = TypeVar("V")

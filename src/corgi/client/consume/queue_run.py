@@ -18,8 +18,8 @@ from corgi.client.consume.results import Results, placed
 from corgi.client.consume.run import RunStatistics
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
-from corgi.client.passing import follow
 from corgi.client.shell import Shell
+from corgi.client.trace.context import follow
 
 logger = logging.getLogger("corgi.client")
 ROOM_MIN = 32  # messages of one partition that are here at once

@@ -15,8 +15,8 @@ from corgi.client.consume.range_reader import begin, end_asking, read_range
 from corgi.client.fetching import Piece, Place
 from corgi.client.messages import Message
 from corgi.client.shell import Shell
-from corgi.client.sought import Sought
 from corgi.client.topics import Topics, route_of
+from corgi.client.trace.filters import MessageFilter
 
 ReplayFrom = Literal["earliest", "latest"] | int | datetime | Mapping[int, int]
 ReplayTo = ReplayFrom
@@ -38,7 +38,7 @@ async def replay(
     end: ReplayTo,
     partitions: Iterable[int] | None,
     committed: bool,
-    sought: Sought | None = None,
+    sought: MessageFilter | None = None,
 ) -> AsyncIterator[Message[bytes]]:
     """See ``Corgi.replay``."""
     async with aclosing(replay_pieces(shell, topics, topic, start, end, partitions, committed, sought)) as pieces:
@@ -55,7 +55,7 @@ async def replay_pieces(
     end: ReplayTo,
     partitions: Iterable[int] | None,
     committed: bool,
-    sought: Sought | None = None,
+    sought: MessageFilter | None = None,
 ) -> AsyncGenerator[list[Message[bytes]], None]:
     """The same, as it was fetched: each piece has messages of one partition."""
     name = topic_name(topic)

@@ -9,10 +9,10 @@ from corgi.base.errors import CorgiError
 from corgi.client.arguments import Headers, header_list, topic_name
 from corgi.client.consume.delivered import Delivered, Result, result_in
 from corgi.client.messages import Message
-from corgi.client.passing import passed_on
 from corgi.client.publish.publishing import Key, Value, as_bytes
 from corgi.client.shell import Shell
 from corgi.client.topics import route_of
+from corgi.client.trace.context import passed_on
 
 if TYPE_CHECKING:
     from corgi.client.core.routing import TopicRoute

@@ -34,11 +34,11 @@ from corgi.client.arguments import (
 )
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
-from corgi.client.passing import passed_on
 from corgi.client.publish.publishing import Key, Publisher, Value, as_bytes
 from corgi.client.publish.transactions import Identity, OwnProducers, Part, Place, TwoPhases
 from corgi.client.shell import Shell
 from corgi.client.topics import ask_for
+from corgi.client.trace.context import passed_on
 from corgi.wire import transaction_messages as t
 
 ATOMIC_BYTES_MAX = 16 * MIB  # kept by one block

@@ -24,11 +24,11 @@ from corgi.client.core.batch import Outcome
 from corgi.client.core.options import QUORUM
 from corgi.client.core.producer import Handle, Producer
 from corgi.client.messages import Message, Receipt
-from corgi.client.passing import passed_on, present_trace
 from corgi.client.publish.receipts import Outcomes, PendingReceipt, receipt_of
 from corgi.client.shell import Shell
 from corgi.client.timers import Timer, Timers
 from corgi.client.topics import route_of
+from corgi.client.trace.context import current_trace, passed_on
 
 Value = bytes | str | None
 Key = bytes | str | None
@@ -228,7 +228,7 @@ class Publisher:
             key if key is None or type(key) is bytes else as_bytes(key, "key"),
             value if type(value) is bytes else as_bytes(value, "value"),
             None
-            if headers is None and present_trace() is None
+            if headers is None and current_trace() is None
             else passed_on(None if headers is None else header_list(headers)),
             int(time() * 1000) if timestamp is None else milliseconds(timestamp),
             partition,

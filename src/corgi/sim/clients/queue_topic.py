@@ -16,7 +16,7 @@ from corgi.base.murmur2 import partition_of
 from corgi.client.consume.replaying import replay
 from corgi.client.publish.publishing import Publisher
 from corgi.client.topics import Topics, TopicSettings
-from corgi.client.tracing import Traces
+from corgi.client.trace.search import Traces
 from corgi.history.model import EXACTLY_ONCE, OK, UNKNOWN, Send, Violation
 from corgi.sim.checks.queue_hands import Hands
 from corgi.sim.checks.queues import QueueHistory, Term, check_queues, stored_in

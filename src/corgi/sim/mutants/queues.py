@@ -15,7 +15,7 @@ from corgi.broker.queues.leading import Leading
 from corgi.broker.queues.partition import GroupWork, Partition
 from corgi.broker.queues.queues import Queues
 from corgi.client.core.works import Attachment, Works
-from corgi.client.tracing import CLOCKS_MS, Traces
+from corgi.client.trace.search import CLOCKS_MS, Traces
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 from corgi.state import settled
 from corgi.state.settled import Settled, Settlement

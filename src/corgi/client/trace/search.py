@@ -21,8 +21,8 @@ from corgi.client.arguments import Duration, as_datetime, between, seconds, topi
 from corgi.client.consume.replaying import ReplayTo, replay
 from corgi.client.messages import Message
 from corgi.client.shell import Shell
-from corgi.client.sought import Sought
 from corgi.client.topics import Topics, ask_for, info_of, route_of
+from corgi.client.trace.filters import MessageFilter
 from corgi.state.cursors import SETTLEMENT, CheckpointKey, CheckpointRecord, look_at_checkpoint
 from corgi.state.settled import Settlement, read_settlement
 from corgi.wire.trace_messages import FindTogether, FindTogetherReply
@@ -154,7 +154,7 @@ class Traces:
         if header is not None:
             name, text = header
             header = name, text.encode() if isinstance(text, str) else text
-        sought = Sought(key, header) if key is not None or header is not None else None
+        sought = MessageFilter(key, header) if key is not None or header is not None else None
         newest: list[tuple[int, int, Message[bytes]]] = []  # time, number, message: a heap, as partitions come in turn
         number = 0
         async for message in replay(self._shell, self._topics, topic, start, end, partitions, False, sought):

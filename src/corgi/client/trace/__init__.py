@@ -1,0 +1,1 @@
+"""Message traces in the SDK: searches, failure reports and W3C trace context propagation."""

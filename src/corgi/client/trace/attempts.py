@@ -1,0 +1,113 @@
+"""Reports of failed attempts on topics without queues, for traces.
+
+Reporting is best effort and never delays a handler. Reports are dropped if the buffer is full, if the cluster is below
+feature level 3, or if it does not answer in time.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import TopicId
+from corgi.base.trace_records import DROPPED, FAILURES_MAX, RETRIED, FailedAttempt, error_text
+from corgi.client.core.asks import Ask
+from corgi.client.core.links import Answer
+from corgi.client.messages import Message
+from corgi.client.shell import Shell
+from corgi.client.topics import error_in
+from corgi.wire.messages import WireMessage
+from corgi.wire.trace_bounds import DURATION_MS_MAX, NAME_CHARACTERS_MAX
+from corgi.wire.trace_messages import RecordTrace
+
+BUFFERED_MAX = 10_000  # reports of one consumer
+CLOSE_TIMEOUT_S = 1.0
+UNSUPPORTED_PAUSE_S = 30.0  # how long to stay silent after a cluster refused reports as unsupported
+
+_Partition = tuple[TopicId, int, int]  # topic, partition, Paxos group
+
+
+class _Report(NamedTuple):
+    failed_at: float
+    offset: int
+    attempt: int
+    error: str
+    retry_in_s: float | None
+
+    def as_of(self, now: float) -> FailedAttempt:
+        outcome = DROPPED if self.retry_in_s is None else RETRIED
+        retry_ms = int(min((self.retry_in_s or 0) * 1000, DURATION_MS_MAX))
+        age_ms = int((now - self.failed_at) * 1000)
+        return FailedAttempt(self.offset, self.attempt, self.error, outcome, retry_ms, age_ms)
+
+
+class FailureReporter:
+    """Sends the failed attempts of one consumer in batches, with one request in flight per partition."""
+
+    def __init__(self, shell: Shell, group: str) -> None:
+        self.dropped = 0
+        self._shell = shell
+        self._group = group
+        self._queues: dict[_Partition, list[_Report]] = {}  # a partition is present while a request is due or in flight
+        self._buffered = 0
+        self._paused_until = 0.0
+        self._idle = asyncio.Event()
+
+    def failed(self, message: Message[Any], attempt: int, error: str, retry_in_s: float | None) -> None:
+        """Report that an attempt to handle ``message`` failed. ``retry_in_s`` is None if there will be no retry."""
+        now = self._shell.loop.time()
+        route = self._shell.core.routing.topics.get(message.topic)
+        known = route is not None and message.partition < route.partitions
+        if route is None or not known or self._buffered >= BUFFERED_MAX or now < self._paused_until:
+            self.dropped += 1
+            return
+        partition = route.topic, message.partition, int(route.groups[message.partition])
+        if partition not in self._queues:
+            self._queues[partition] = []
+            self._shell.before_end(partial(self._send, partition))
+        self._queues[partition].append(_Report(now, message.offset, attempt, error_text(error), retry_in_s))
+        self._buffered += 1
+
+    async def close(self) -> None:
+        """Wait briefly until the buffered reports are stored."""
+        if self._queues:
+            self._idle.clear()
+            with suppress(TimeoutError):
+                async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                    await self._idle.wait()
+
+    def _send(self, partition: _Partition) -> None:
+        queue, now = self._queues[partition], self._shell.loop.time()
+        failures = tuple([report.as_of(now) for report in queue[:FAILURES_MAX]])
+        del queue[:FAILURES_MAX]
+        self._buffered -= len(failures)
+        topic, number, paxos_group = partition
+        name = self._shell.process_name[:NAME_CHARACTERS_MAX]
+        request = RecordTrace(self._shell.token(), self._group, name, topic, number, failures)
+        answered = partial(self._answered, partition, len(failures))
+        self._shell.core.ask(request, answered, group=paxos_group, judge=retryable_error)
+
+    def _answered(self, partition: _Partition, count: int, _ask: Ask, answer: Answer, _payload: memoryview) -> None:
+        error = answer if isinstance(answer, CorgiError) else error_in(answer)
+        if error is not None:
+            queue = self._queues[partition]
+            self.dropped += count + len(queue)
+            self._buffered -= len(queue)
+            queue.clear()
+            if error.code == "unsupported-version":
+                self._paused_until = self._shell.loop.time() + UNSUPPORTED_PAUSE_S
+        if self._queues[partition]:
+            self._send(partition)
+            return
+        del self._queues[partition]
+        if not self._queues:
+            self._idle.set()
+
+
+def retryable_error(answer: WireMessage) -> CorgiError | None:
+    """Return the error in a reply if sending the request again may help."""
+    error = error_in(answer)
+    return error if error is not None and error.retryable else None
