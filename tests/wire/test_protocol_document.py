@@ -24,6 +24,7 @@ from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from corgi.wire import node_messages as n
 from corgi.wire import queue_messages as q
+from corgi.wire import trace_messages as r
 from corgi.wire import transaction_messages as t
 from corgi.wire.catalog import REPLIES, REQUESTS
 from corgi.wire.codec import Codec
@@ -36,6 +37,7 @@ _PARTS = (
     m.NodeInfo, m.GroupInfo, m.TopicInfo, m.GroupStatus,
     g.Assigned, g.CommitEntry, g.CursorInfo, g.GroupSummary, g.MemberInfo, g.SessionInfo, g.SettledInfo,
     t.Checkpoint, t.TransactionInfo, q.QueueInfo, d.TimerInfo, n.ClusterNode, n.GroupPlace, n.KnownNode,
+    r.TraceInfo, r.RecordInfo, r.EventInfo,
     n.ReplicaMove,
 )  # fmt: skip
 NESTED: dict[str, type[m.WireMessage]] = {part.__name__: part for part in _PARTS}

@@ -36,6 +36,11 @@ class DetailedCheckpoint(CheckpointRecord, frozen=True, array_like=True, gc=Fals
 _encode = msgspec.msgpack.Encoder().encode
 
 
+def with_detail(record: CheckpointRecord, detail: CommitDetail) -> DetailedCheckpoint:
+    """Return ``record`` with ``detail`` appended."""
+    return DetailedCheckpoint(*(*msgspec.structs.astuple(record), detail))
+
+
 def encode_note(key: CursorKey, note: TraceNote, timestamp_ms: int) -> bytes:
     """Return the batch to append to `__checkpoints` in the Paxos group of the partition."""
     return encode_batch([(_encode(CheckpointKey(TRACE_NOTE, *key)), _encode(note), (), timestamp_ms)])

@@ -10,6 +10,7 @@ from corgi.base.errors import CorgiError
 from corgi.wire import group_messages as g
 from corgi.wire.messages import WireMessage
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_place, check_range, check_text
+from corgi.wire.trace_bounds import check_commit_detail
 
 NAME_CHARS_MAX = 249
 METADATA_CHARS_MAX = 4096
@@ -74,6 +75,8 @@ def _commit(message: g.Commit) -> None:
             below = end
         if len(entry.metadata) > METADATA_CHARS_MAX:
             raise CorgiError("invalid-argument", f"metadata has at most {METADATA_CHARS_MAX} characters")
+        if entry.detail is not None:
+            check_commit_detail(entry.detail)
 
 
 def _cursors(message: g.Cursors) -> None:

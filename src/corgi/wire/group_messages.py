@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from corgi.base.ids import NodeId, Offset, TopicId
+from corgi.base.trace_records import CommitDetail
 from corgi.wire.messages import WireMessage
 
 Ranges = tuple[tuple[int, int], ...]  # from, to before: what is done above a checkpoint
@@ -75,6 +76,7 @@ class CommitEntry(WireMessage, frozen=True, array_like=True, gc=False):
     ranges: Ranges = ()
     metadata: str = ""
     reset: bool = False
+    detail: CommitDetail | None = None  # for traces
 
 
 class Commit(WireMessage, frozen=True, array_like=True, gc=False):

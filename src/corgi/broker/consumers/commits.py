@@ -10,6 +10,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import cast
 
+from corgi.base import levels
 from corgi.base.batch import check_batch
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, OK, CorgiError
@@ -25,6 +26,7 @@ from corgi.broker.service.validation import check_writable
 from corgi.state.commands import CursorGuard, guard_cursor_at
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
+from corgi.state.trace_notes import with_detail
 from corgi.wire.group_messages import Commit, CommitEntry, CommitReply
 
 NO_OFFSET = Offset(-1)
@@ -90,7 +92,7 @@ class Commits(Service):
             except CorgiError as error:
                 answer.refuse(place, error.kind.number, error.message)
                 continue
-            append = (CHECKPOINTS, int(group), self._batch(message, entry))
+            append = (CHECKPOINTS, int(group), self._batch(message, entry, group))
             if entry.version == ANY_VERSION:
                 places, appends = plain.setdefault(group, ([], []))
                 places.append(place)
@@ -107,7 +109,7 @@ class Commits(Service):
                 raise CorgiError("invalid-argument", "a checkpoint beside results names the version that it replaces")
             if self._router.to_write(entry.topic, entry.partition).group != group:
                 raise _scattered(entry.topic, entry.partition, group)
-            appends.append((CHECKPOINTS, int(group), self._batch(message, entry)))
+            appends.append((CHECKPOINTS, int(group), self._batch(message, entry, group)))
         guards = [_guard(message, entry) for entry in message.entries]
         body = encode_data(appends, guards)
         if len(body) > COMMAND_BYTES_MAX:
@@ -158,11 +160,13 @@ class Commits(Service):
         answer.waiting += 1
         self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=patience_s)
 
-    def _batch(self, message: Commit, entry: CommitEntry) -> bytes:
+    def _batch(self, message: Commit, entry: CommitEntry, group: GroupId) -> bytes:
         key = CursorKey(message.group, entry.topic, entry.partition, entry.slice)
         record = CheckpointRecord(
             entry.owner_epoch, message.member, entry.offset, entry.ranges, entry.metadata, entry.reset
         )
+        if entry.detail is not None and self._host.groups[group].level >= levels.TRACE_NOTES:
+            record = with_detail(record, entry.detail)
         return encode_checkpoint(key, record, self._host.wall_ms())
 
 

@@ -9,7 +9,8 @@ from __future__ import annotations
 from corgi.base.ids import Offset, TopicId
 from corgi.base.limits import KIB
 from corgi.base.records import RecordFields, encode_batch
-from corgi.client.consume.delivered import AssignedUnit, Finished, InFlightCommit, Result
+from corgi.base.trace_records import HANDLED_RANGES_MAX, CommitDetail
+from corgi.client.consume.delivered import AssignedUnit, Checkpoint, Finished, InFlightCommit, Result
 from corgi.client.publish.transactions import Part, Place
 from corgi.wire.group_messages import CommitEntry
 
@@ -28,6 +29,8 @@ def prepare(unit: AssignedUnit, group: int) -> InFlightCommit | None:
     if checkpoint == unit.committed and not taken and not unit.reset and not unit.handed:
         return None
     offset, ranges = checkpoint
+    parts = load.parts()
+    two_phase = any(part.group != group for part in parts)
     entry = CommitEntry(
         unit.topic_id,
         unit.partition,
@@ -38,11 +41,28 @@ def prepare(unit: AssignedUnit, group: int) -> InFlightCommit | None:
         ranges,
         unit.metadata,
         unit.reset,
+        _detail(unit, checkpoint, taken),
     )
     handed, unit.handed = unit.handed, []
     unit.reset = False
-    parts = load.parts()
-    return InFlightCommit(entry, parts, any(part.group != group for part in parts), handed)
+    return InFlightCommit(entry, parts, two_phase, handed)
+
+
+def _detail(unit: AssignedUnit, checkpoint: Checkpoint, taken: list[Finished]) -> CommitDetail | None:
+    """Describe for traces which messages the commit settles, and which result each of them produced."""
+    handled = unit.progress.take_handled(checkpoint)
+    if len(handled) > HANDLED_RANGES_MAX:
+        return None
+    sources: dict[Place, list[int]] = {}
+    for finished in taken:
+        for result in finished.results:
+            sources.setdefault((result.topic, result.partition), []).append(finished.offset)
+    return CommitDetail(
+        handled,
+        unit.progress.slices,
+        tuple([(*place, tuple(offsets)) for place, offsets in sources.items()]),
+        tuple([finished.failure for finished in taken if finished.failure is not None]),
+    )
 
 
 class _Load:

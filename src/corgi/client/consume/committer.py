@@ -20,6 +20,7 @@ from corgi.client.consume.delivered import AssignedUnit, InFlightCommit, UnitSta
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.links import Answer
 from corgi.client.shell import Shell
+from corgi.client.trace.attempts import report_commit
 from corgi.wire.group_messages import Commit, CommitReply
 
 ENTRIES_MAX = 500
@@ -175,6 +176,8 @@ class Committer:
     async def _carry_out(self, group: int, unit: AssignedUnit, commit: InFlightCommit) -> None:
         try:
             outcome = await self._transactions.store(self._group, self._member(), group, commit)
+            if outcome is None:
+                report_commit(self._shell, self._group, self._member(), group, commit.entry)
             self._conclude(unit, commit, outcome)
         except Exception as fault:  # noqa: BLE001 - a fault of the client itself, which nobody awaits
             self._shell.fail(fault)

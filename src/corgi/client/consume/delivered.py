@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, Self, Type
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.records import RecordFields
+from corgi.base.trace_records import FailedAttempt
 from corgi.client.core.lanes import Lanes
 from corgi.client.core.progress import Progress, Range
 from corgi.client.messages import Message
@@ -44,6 +45,7 @@ class Finished(NamedTuple):
 
     offset: int
     results: tuple[Result, ...]
+    failure: FailedAttempt | None = None  # for traces: it was moved to the dead-letter or retry topic
 
 
 class InFlightCommit(NamedTuple):

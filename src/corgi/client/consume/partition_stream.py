@@ -128,6 +128,7 @@ class PartitionStream:
             if records:
                 unit.not_before_ms = -1
         offsets = [record.offset for record in records]
+        progress.slices = self._slices
         wanted = progress.hand_out(offsets, position)
         if len(wanted) < len(offsets):
             chosen = set(wanted)

@@ -12,6 +12,8 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Iterable, Sequence
 
+from corgi.base.offset_ranges import committed, difference, union
+
 RANGES_MAX = 1_000  # in one checkpoint
 Range = tuple[int, int]  # from, to before
 
@@ -19,7 +21,7 @@ Range = tuple[int, int]  # from, to before
 class Progress:
     """``position``: records below it have been looked at. ``open``: handed out and not done, by offset."""
 
-    __slots__ = ("_count", "_restored", "open", "position")
+    __slots__ = ("_accounted", "_count", "_restored", "open", "position", "slices")
 
     def __init__(self, offset: int, ranges: Iterable[Range] = ()) -> None:
         """Go on from a checkpoint: ``ranges`` above ``offset``, sorted and apart, are done."""
@@ -27,9 +29,15 @@ class Progress:
         self.open: dict[int, int] = {}  # -> how many records had been looked at before it
         self._count = 0
         self._restored = deque(ranges)
+        self.slices = 0  # of the partition, once a record was read
+        # Offsets that no later commit may report as handled: never handed out here, or reported already.
+        self._accounted = list(committed(offset, tuple(self._restored)))
 
     def hand_out(self, offsets: Sequence[int], position: int) -> Sequence[int]:
         """Records are there, ascending and not below ``position``, which moves on; returns those not done before."""
+        first = offsets[0] if offsets else position
+        if first > self.position:  # deleted by retention, before the start time, or in other slices
+            self._accounted.append((self.position, first))
         self.position = max(self.position, position)
         if not self._restored:
             count = self._count
@@ -51,6 +59,12 @@ class Progress:
     def done(self, offset: int) -> bool:
         """A record is finished; False if it is not open: never handed out, or done already."""
         return self.open.pop(offset, None) is not None
+
+    def take_handled(self, checkpoint: tuple[int, tuple[Range, ...]]) -> tuple[Range, ...]:
+        """Return the ranges of ``checkpoint`` that were handed out here and that no earlier call returned."""
+        covered, accounted = committed(*checkpoint), union(self._accounted, ())
+        self._accounted = list(union(accounted, covered))
+        return difference(covered, accounted)
 
     def without(self, offsets: Iterable[int]) -> Progress:
         """As if these had not been done. Nothing may be open. If that takes more than RANGES_MAX ranges, the lowest of

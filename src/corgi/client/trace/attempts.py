@@ -13,17 +13,19 @@ from typing import Any, NamedTuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.base.trace_records import DROPPED, FAILURES_MAX, RETRIED, FailedAttempt, error_text
+from corgi.base.trace_records import DEAD, DROPPED, FAILURES_MAX, MOVED, RETRIED, FailedAttempt, error_text
 from corgi.client.core.asks import Ask
 from corgi.client.core.links import Answer
 from corgi.client.messages import Message
 from corgi.client.shell import Shell
 from corgi.client.topics import error_in
+from corgi.wire.group_messages import CommitEntry
 from corgi.wire.messages import WireMessage
 from corgi.wire.trace_bounds import DURATION_MS_MAX, NAME_CHARACTERS_MAX
 from corgi.wire.trace_messages import RecordTrace
 
 BUFFERED_MAX = 10_000  # reports of one consumer
+COMMITTED_ERROR_CHARACTERS_MAX = 200  # a commit may carry a thousand failures; the copy has the longer text
 CLOSE_TIMEOUT_S = 1.0
 UNSUPPORTED_PAUSE_S = 30.0  # how long to stay silent after a cluster refused reports as unsupported
 
@@ -105,6 +107,21 @@ class FailureReporter:
         del self._queues[partition]
         if not self._queues:
             self._idle.set()
+
+
+def final_failure(offset: int, attempt: int, error: str, retry_in_s: float | None) -> FailedAttempt:
+    """Describe an attempt that moved its message to the retry topic, or (``retry_in_s`` None) dead-lettered it."""
+    text = error_text(error[:COMMITTED_ERROR_CHARACTERS_MAX])
+    if retry_in_s is None:
+        return FailedAttempt(offset, attempt, text, DEAD)
+    return FailedAttempt(offset, attempt, text, MOVED, int(min(retry_in_s * 1000, DURATION_MS_MAX)))
+
+
+def report_commit(shell: Shell, group: str, member: str, paxos_group: int, entry: CommitEntry) -> None:
+    """Report the detail of a commit that a transaction made, since a transaction leaves no checkpoint record."""
+    if entry.detail is not None:
+        request = RecordTrace(shell.token(), group, member, entry.topic, entry.partition, (), entry.detail, entry.slice)
+        shell.core.ask(request, lambda *_: None, group=paxos_group, judge=retryable_error)
 
 
 def retryable_error(answer: WireMessage) -> CorgiError | None:
