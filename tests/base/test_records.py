@@ -291,5 +291,6 @@ def test_the_codec_comes_without_the_client_and_leaves_it_usable() -> None:
         "from aiokafka.record.default_records import DefaultRecordBatch\n"
         "[record] = DefaultRecordBatch(ours.encode_batch([(None, b'v', (), 5)]))\n"
         "assert record.value == b'v'\n"
+        "assert ours.CorruptRecordError is aiokafka.errors.CorruptRecordException\n"
     )
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)

@@ -1,23 +1,27 @@
 """aiokafka's compiled codec of record batches, without the client around it.
 
-``import aiokafka`` loads a whole Kafka client: 12 MB and 0.1 s more than its compiled codec alone
-(measured, CPython 3.11), which every idle node would carry. So the codec is imported while empty packages
-stand in for its parents, and these are taken away again: a program that uses aiokafka itself imports the
-real ones as ever.
+``import aiokafka`` loads a whole Kafka client, which costs 12 MB and 0.1 s more than the codec alone (CPython 3.11).
+So the codec is imported under empty placeholders for its parent packages, which are then removed. A program that
+uses aiokafka itself imports the real packages as usual.
 """
 
 from __future__ import annotations
 
 import importlib
+import importlib.machinery
 import importlib.util
 import sys
 import types
 from collections.abc import Iterator
-from typing import Protocol
+from typing import TYPE_CHECKING, Protocol, cast
 
 from corgi.base.command import Buffer
 
+if TYPE_CHECKING:
+    from importlib.abc import Loader
+
 _NAME = "aiokafka.record._crecords.default_records"
+_ERRORS = "aiokafka.errors"
 
 
 class DecodedRecord(Protocol):
@@ -74,6 +78,28 @@ class _Codec(Protocol):
     ) -> Encoder: ...
 
 
+class _SharedErrors:
+    """Import hook that gives a later ``import aiokafka`` the errors module that the codec already uses.
+
+    A compiled module is initialised once per process. Without this hook the codec would go on raising the classes of
+    the first import, which ``except aiokafka.errors.KafkaError`` does not catch.
+    """
+
+    def __init__(self, errors: types.ModuleType) -> None:
+        self._errors = errors
+
+    def find_spec(self, name: str, _path: object, _target: object = None, /) -> importlib.machinery.ModuleSpec | None:
+        if name != _ERRORS:
+            return None
+        return importlib.machinery.ModuleSpec(name, cast("Loader", self), origin=self._errors.__file__)
+
+    def create_module(self, _spec: object) -> types.ModuleType:
+        return self._errors
+
+    def exec_module(self, _module: types.ModuleType) -> None:
+        """Do nothing: the module has been executed already."""
+
+
 def _load() -> _Codec:
     if "aiokafka" not in sys.modules:
         spec = importlib.util.find_spec("aiokafka")
@@ -94,6 +120,8 @@ def _load_between_stand_ins(folder: str) -> _Codec:
     try:
         return importlib.import_module(_NAME)
     finally:
+        if _ERRORS in sys.modules:
+            sys.meta_path.insert(0, _SharedErrors(sys.modules[_ERRORS]))
         for name in [name for name in sys.modules if name.partition(".")[0] == "aiokafka"]:
             del sys.modules[name]
 
