@@ -112,7 +112,7 @@ class Services:
         )
         self.leading = Leading(node, self.router, self.delivering)
         lookup = Lookup(node.steps, node.values.read)
-        letters = DeadLetters(node, self.router, lookup, self.administration.create)
+        letters = DeadLetters(node, node.values.read, self.administration)
         self.limits = Limits(node, self.router, self.leading, letters, node.timekeeper.settled_ms)
         self.hot_queues = HotQueues(node, self.leading, lookup)
         self.queues = Queues(node, self.router, self.leading)

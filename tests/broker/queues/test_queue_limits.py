@@ -186,13 +186,13 @@ def test_what_goes_can_go_to_the_dead_letters() -> None:
     assert world.expired() == 5
 
 
-def test_messages_go_although_their_dead_letters_cannot_be_kept() -> None:
+def test_a_dead_letter_topic_with_a_small_limit_still_gets_the_expired_message() -> None:
     world = World(queue_messages_max="1", queue_dead_letters="true")
     world.ask(CreateTopic("inbox.dead.app", 1, {"max_batch_bytes": "100"}, "", -1, 5000))
     world.publish(b"done", b"a", b"a")
     world.done(0)
     world.run(2.0)
-    assert (world.left(), world.dead(), world.expired()) == ([2], [], 1)
+    assert (world.left(), len(world.dead()), world.expired()) == ([2], 1, 1)
 
 
 def test_only_topics_with_queues_have_them() -> None:

@@ -3,140 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Any
 
 import pytest
+from tests.broker.queues.share_world import GROUP, TOPIC, Client, Member, World
 
 from corgi.base.errors import BY_NUMBER, CorgiError
-from corgi.base.ids import GroupId, TopicId
-from corgi.base.records import decode_batch, encode_batch
+from corgi.base.ids import TopicId
 from corgi.broker.queues.share_sessions import (
     ACCEPT,
     GAP,
     REJECT,
     RELEASE,
     RENEW,
-    Answers,
     AskedPart,
     SharePart,
     ShareRequest,
 )
-from corgi.state.settled import Settled, SettledKey
-from corgi.wire.messages import CreateTopic, Produce
-from memory_cluster import Cluster
-
-TOPIC = TopicId(16)
-GROUP = GroupId(0)
-
-
-class Client:
-    """A connection that keeps what it is told."""
-
-    def __init__(self) -> None:
-        self.closed = False
-        self.told: list[Any] = []
-
-    def reply(self, _correlation: int, response: Any, _payload: Any = ()) -> None:
-        self.told.append(response)
-
-    def push(self, message: Any, payload: Any) -> None: ...
-
-    def buffered(self) -> int:
-        return 0
-
-
-class Member:
-    """Asks the leader, and keeps what it has in hand with the number of the try."""
-
-    def __init__(self, world: World, name: str) -> None:
-        self.world = world
-        self.name = name
-        self.client = Client()
-        self.epoch = 0
-        self.has: dict[int, int] = {}
-        self.answered: list[Sequence[SharePart]] = []
-
-    def ask(
-        self, kinds: dict[int, int] | None = None, *, fetch: bool = True, epoch: int = -2, wait_s: float = 0.0
-    ) -> str:
-        """Answer for messages, and take others; what was wrong with the answers."""
-        request = self.request(kinds, fetch=fetch, epoch=epoch, wait_s=wait_s)
-        self.answered.clear()
-        node = self.world.nodes[self.world.leader()]
-        node.services.shares.exchange(self.client, request, self.answered.append)  # type: ignore[arg-type]
-        self.epoch += 1
-        self.world.run(0.05)
-        return self.taken() if self.answered else "nothing yet"
-
-    def request(
-        self, kinds: dict[int, int] | None = None, *, fetch: bool = True, epoch: int = -2, wait_s: float = 0.3
-    ) -> ShareRequest:
-        answers = [Answers(offset, offset, [kind]) for offset, kind in (kinds or {}).items()]
-        for offset, kind in (kinds or {}).items():
-            if kind != RENEW:
-                self.has.pop(offset, None)
-        return ShareRequest(
-            "app", self.name, self.epoch if epoch == -2 else epoch, [AskedPart(TOPIC, 0, answers)], (), fetch, 10,
-            1 << 20, wait_s,
-        )  # fmt: skip
-
-    def taken(self) -> str:
-        [parts] = self.answered
-        for part in parts:
-            offsets = [
-                (one.first + i, one.deliveries) for one in part.acquired for i in range(one.last - one.first + 1)
-            ]
-            assert [offset for offset, _ in offsets] == sorted(offset for offset, _ in offsets)
-            sent = b"".join(map(bytes, part.buffers))
-            assert [offset for offset, _ in offsets] == offsets_in(sent)
-            self.has.update(offsets)
-            if part.judged or part.error:
-                return BY_NUMBER[part.judged or part.error].code
-        return ""
-
-
-def offsets_in(batches: bytes) -> list[int]:
-    found: list[int] = []
-    while batches:
-        length = 12 + int.from_bytes(batches[8:12])
-        found += [record.offset for record in decode_batch(batches[:length])]
-        batches = batches[length:]
-    return found
-
-
-class World(Cluster):
-    def __init__(self, **config: str) -> None:
-        super().__init__(nodes=3, groups=1, rise_after_s=0.5)
-        self.run(2.0)
-        self.client = Client()
-        self.ask(CreateTopic("inbox", 1, config, "", -1, 5000))
-
-    def ask(self, message: Any, payload: bytes = b"") -> None:
-        self.client.told.clear()
-        self.nodes[self.leader()].client_request(self.client, 1, message, memoryview(payload))
-        self.run(0.1)
-        assert [one.error for one in self.client.told if hasattr(one, "error")] in ([], [0])
-
-    def publish(self, *keys: bytes | None) -> None:
-        batch = encode_batch([(key, b"v", (), self.clock.wall_ms()) for key in keys])
-        self.ask(Produce(2, 5000, ((TOPIC, 0, len(batch)),)), batch)
-
-    def read_keys(self) -> None:
-        """The leader reads them when the first member comes."""
-        first = Member(self, "first")
-        first.ask(fetch=False)
-        first.ask(fetch=False, epoch=-1)
-
-    def left(self) -> list[int]:
-        """What the group has not done, as every node says."""
-        self.run(0.3)
-        told = set()
-        for node in self.nodes.values():
-            machine = node.groups[GROUP].machine
-            settled = machine.settled.find(SettledKey("app", TOPIC, 0)) or Settled()
-            told.add(tuple(settled.open_in(0, machine.partitions[TOPIC, 0].end)))
-        (left,) = told
-        return list(left)
 
 
 @pytest.fixture

@@ -1,51 +1,153 @@
-"""Messages on their way to the dead letters of a consumer group, when no consumer can write them there.
+"""Dead letters that the broker writes: for share groups, and for messages that expire from a queue.
 
-Their copies are appended by the command that settles them: whole, or not at all when somebody was done with one first.
+If the dead-letter partition is in the source's Paxos group, one command stores the copies and settles the messages, so
+each is dead-lettered exactly once. The broker creates the topic that way. If it is in another Paxos group (an operator
+created it, or the source was recreated), the copies are stored first, and a failure in between repeats them.
+
+Invariant: a stored message is never settled here unless its dead letter is stored.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
+from collections import deque
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import Protocol
+from itertools import groupby
+from typing import NamedTuple, Protocol
 
 from corgi.base import dead_letters as d
+from corgi.base import levels
+from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, encode_data
-from corgi.base.errors import BY_CODE, BY_NUMBER, TOPIC_EXISTS, CorgiError
-from corgi.base.ids import CHECKPOINTS, Offset, TopicId
-from corgi.base.limits import MIB
-from corgi.base.records import BatchBuilder, Header
-from corgi.broker.queues.lookup import Found, Lookup
+from corgi.base.errors import BY_NUMBER, OK, RECORD_TOO_LARGE, TOPIC_EXISTS, UNSETTLED, CorgiError
+from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
+from corgi.base.limits import BATCH_BYTES_MAX, MIB
+from corgi.base.records import RecordFields, iter_batch
 from corgi.broker.queues.partition import Partition
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.router import PartitionRoute, PartitionRouter
+from corgi.delivery.ports import ReadValue
 from corgi.state.commands import guard_producer_at
-from corgi.state.index import PartitionLog
-from corgi.state.settings import in_memory
+from corgi.state.index import Entry, PartitionLog
+from corgi.state.outcomes import Outcome
+from corgi.state.settings import batch_bytes_max, has_queues, in_memory
 from corgi.state.settled import SettledKey, Settlement, Try, encode_settlement, ranges_of
-from corgi.wire.messages import CreateTopic, TopicInfo
+from corgi.state.topics import Topic
+from corgi.wire.messages import AlterTopic, CreateTopic, TopicInfo
 
 EXPIRED = b"expired: its queue was beyond queue_messages_max or queue_age_ms"
-TOGETHER_MAX = 100  # messages in one command
-BYTES_MAX = MIB  # … as far as one can tell before they are read
+COMMAND_LETTERS_MAX = 100
+COMMAND_BYTES = MIB  # a command is closed once its letters reach this size
 SUBMIT_S = 5.0
-CREATE_MS = 5_000
-_NOT_YET = BY_CODE["unsettled"].number
+TOPIC_CHANGE_MS = 5_000
+
+_ATOMIC = [guard_producer_at(0, 0)]
+_Append = tuple[TopicId, int, Buffer]
+_TopicChanged = Callable[[int, str, TopicInfo | None], None]
 
 
-class Create(Protocol):
-    def __call__(self, message: CreateTopic, done: Callable[[int, str, TopicInfo | None], None]) -> None: ...
+class TopicAdministration(Protocol):
+    def create(self, message: CreateTopic, done: _TopicChanged) -> None: ...
+
+    def alter(self, message: AlterTopic, done: _TopicChanged) -> None: ...
+
+
+class _Letter(NamedTuple):
+    """``fields`` is None if the message has been deleted: it is settled without a copy."""
+
+    offset: Offset
+    fields: RecordFields | None = None
+    stored: d.StoredRecord | None = None
+
+
+class _Job:
+    """One call of ``bury``. Offsets move from ``unread`` to ``letters``, and from there into commands."""
+
+    def __init__(
+        self,
+        part: Partition,
+        group: str,
+        offsets: Iterable[Offset],
+        tries: Mapping[int, Try],
+        done: Callable[[int], None],
+        reason: str,
+    ) -> None:
+        self.part = part
+        self.key = SettledKey(group, part.log.topic, part.log.partition)
+        self.tries = tries
+        self.done = done
+        self.reason = reason
+        self.unread = deque(sorted(offsets))
+        self.letters: deque[_Letter] = deque()
+        self.letter_bytes = 0
+
+    def add(self, letter: _Letter) -> None:
+        self.letters.append(letter)
+        self.letter_bytes += _size(letter)
+
+    def take_command(self) -> list[_Letter]:
+        """Remove and return the letters of the next command."""
+        taken: list[_Letter] = []
+        size = 0
+        while self.letters and len(taken) < COMMAND_LETTERS_MAX and size < COMMAND_BYTES:
+            taken.append(self.letters.popleft())
+            size += _size(taken[-1])
+        self.letter_bytes -= size
+        return taken
+
+
+class DeadLetterTopics:
+    """Creates dead-letter topics, and changes those that cannot take a letter."""
+
+    def __init__(self, host: ServiceHost, administration: TopicAdministration) -> None:
+        self._host = host
+        self._administration = administration
+        self._changing: set[str] = set()
+
+    def ready(self, source: Topic, group: str, partition: int) -> Topic | None:
+        """Return the dead-letter topic, or None while it is being created or given more partitions."""
+        name = d.dead_topic(source.name, group)
+        topic = self._host.meta.topics.get(name)
+        if topic is None:
+            config = {"max_batch_bytes": str(BATCH_BYTES_MAX)}
+            if in_memory(source.config):
+                config["durability"] = "memory"
+            self._request(CreateTopic(name, source.partitions, config, source.name, timeout_ms=TOPIC_CHANGE_MS))
+            return None
+        if topic.partitions <= partition and not has_queues(topic.config):
+            self._request(AlterTopic(name, source.partitions, timeout_ms=TOPIC_CHANGE_MS))
+            return None
+        return topic
+
+    def accepts(self, topic: Topic, batch_bytes: int) -> bool:
+        """Return whether the topic takes a batch of this size. If not, start raising its limit."""
+        if batch_bytes <= batch_bytes_max(topic.config):
+            return True
+        config: dict[str, str | None] = {"max_batch_bytes": str(d.limit_for(batch_bytes))}
+        self._request(AlterTopic(topic.name, config=config, timeout_ms=TOPIC_CHANGE_MS))
+        return False
+
+    def _request(self, message: CreateTopic | AlterTopic) -> None:
+        def decided(error: int, text: str, _topic: TopicInfo | None) -> None:
+            self._changing.discard(message.name)
+            if error and error != TOPIC_EXISTS and not BY_NUMBER[error].retryable:
+                self._host.note("dead-letters-refused", GroupId(0), f"{message.name}: {text}")
+
+        if message.name in self._changing:
+            return
+        self._changing.add(message.name)
+        if isinstance(message, CreateTopic):
+            self._administration.create(message, decided)
+        else:
+            self._administration.alter(message, decided)
 
 
 class DeadLetters:
-    """Of all partitions that this node leads."""
+    """Writes the dead letters of all partitions that this node leads."""
 
-    def __init__(self, host: ServiceHost, router: PartitionRouter, lookup: Lookup, create: Create) -> None:
+    def __init__(self, host: ServiceHost, read: ReadValue, administration: TopicAdministration) -> None:
         self._host = host
-        self._router = router
-        self._lookup = lookup
-        self._create = create
-        self._made: dict[str, int | None] = {}  # topics that are being made (None), or why they were not
+        self._read = read
+        self._topics = DeadLetterTopics(host, administration)
 
     def bury(
         self,
@@ -56,93 +158,166 @@ class DeadLetters:
         done: Callable[[int], None],
         why: bytes = EXPIRED,
     ) -> None:
-        """Settle these, and have their copies stored; ``done`` is told the number of an error."""
+        """Store dead letters for these messages and settle them, in as many commands as it takes.
 
-        def found(records: Found) -> None:
-            try:
-                name = self._router.topics.by_id[part.log.topic].name
-                place, topic = self._place(part, name, d.dead_topic(name, group))
-            except (CorgiError, KeyError) as error:
-                done(error.kind.number if isinstance(error, CorgiError) else _NOT_YET)
-                return
-            appends: list[tuple[TopicId, int, Buffer]] = [
-                (topic, part.log.partition, batch)
-                for batch in _copies(part, name, records, tries, place.bytes_max, why)
-            ]
-            key = SettledKey(group, part.log.topic, part.log.partition)
-            text = why.decode()
-            reasons = tuple([(offset, text) for offset in offsets])
-            told = encode_settlement(key, Settlement(ranges_of(offsets), once=True, why=reasons), self._host.wall_ms())
-            body = encode_data([*appends, (CHECKPOINTS, int(part.group), told)], [guard_producer_at(0, 0)])
-            self._host.submit(
-                part.group, CommandKind.DATA, body, lambda outcome: done(outcome.error), timeout_s=SUBMIT_S
-            )
+        ``done`` receives 0, or the number of an error. After an error some of the messages may be settled. Call again
+        with the same offsets: settled messages are skipped. "unsettled" means that the dead-letter topic is not ready
+        yet, or that a message cannot be read at the moment.
+        """
+        self._continue(_Job(part, group, offsets, tries, done, why.decode()))
 
-        self._lookup.find(part.group, part.log, offsets, found)
+    def _continue(self, job: _Job) -> None:
+        self._host.steps.run(self._next_command(job))
 
-    def _place(self, part: Partition, name: str, dead: str) -> tuple[PartitionRoute, TopicId]:
-        """Raises CorgiError: "unsettled" when the topic is about to be made."""
-        topic = self._router.topics.get(dead)
-        if topic is None:
-            if dead not in self._made:
-                self._made[dead] = None
-                beside = self._router.topics.by_name[name]
-                config = {"durability": "memory"} if in_memory(beside.config) else {}
-                wanted = CreateTopic(dead, beside.partitions, config, name, timeout_ms=CREATE_MS)
-                self._create(wanted, partial(self._decided, dead))
-            refused = self._made.get(dead)
-            if refused:
-                del self._made[dead]
-                raise CorgiError(BY_NUMBER[refused].code, f"{dead} cannot be made")
-            raise CorgiError("unsettled", f"{dead} is about to be made")
-        place = self._router.to_write(topic.topic, part.log.partition)
-        if place.group != part.group:
-            raise CorgiError("invalid-argument", f"{dead} lies in other Paxos groups than {name}")
-        return place, topic.topic
+    def _next_command(self, job: _Job) -> Iterator[None]:
+        """Read source batches, one per step, until there is enough for a command; then submit it."""
+        log = job.part.log
+        source = self._host.meta.topics.by_id.get(log.topic)
+        topic = None if source is None else self._topics.ready(source, job.key.group, log.partition)
+        if source is None or topic is None:
+            job.done(UNSETTLED)
+            return
+        while job.unread and len(job.letters) < COMMAND_LETTERS_MAX and job.letter_bytes < COMMAND_BYTES:
+            entry = _entry_of(log, job.unread[0])
+            if self._is_settled(job, job.unread[0]):
+                job.unread.popleft()
+            elif entry is None:
+                job.add(_Letter(job.unread.popleft()))
+            else:
+                value = self._read(job.part.group, entry.slot, partial(self._arrived, job, source, entry))
+                if value is None or not _add_letters(job, source, entry, value):
+                    return
+                yield
+        self._write(job, topic, [one for one in job.take_command() if not self._is_settled(job, one.offset)])
 
-    def _decided(self, dead: str, error: int, _text: str, _topic: TopicInfo | None) -> None:
-        if error and not BY_NUMBER[error].retryable and error != TOPIC_EXISTS:
-            self._made[dead] = error
+    def _arrived(self, job: _Job, source: Topic, entry: Entry, value: Buffer | CorgiError) -> None:
+        if _add_letters(job, source, entry, value):
+            self._continue(job)
+
+    def _is_settled(self, job: _Job, offset: Offset) -> bool:
+        group = self._host.groups[job.part.group]
+        settled = group.machine.settled.find(job.key) if group.held else None
+        return settled is not None and settled.has(offset)
+
+    def _write(self, job: _Job, topic: Topic, letters: Sequence[_Letter]) -> None:
+        if not letters:
+            self._written(job)
+            return
+        appends = self._encode(job, topic, letters)
+        if not self._topics.accepts(topic, max([len(batch) for _, _, batch in appends], default=0)):
+            job.done(UNSETTLED)
+            return
+        by_group: dict[GroupId, list[_Append]] = {}
+        for append in appends:
+            by_group.setdefault(topic.group_of(append[1]), []).append(append)
+        offsets = [one.offset for one in letters]
+        settlement = Settlement(ranges_of(offsets), once=True, why=tuple([(offset, job.reason) for offset in offsets]))
+        home = job.part.group
+        record = (CHECKPOINTS, int(home), encode_settlement(job.key, settlement, self._host.wall_ms()))
+        last = home, [*by_group.pop(home, []), record]
+        self._submit(job, deque([*by_group.items(), last]))
+
+    def _encode(self, job: _Job, topic: Topic, letters: Sequence[_Letter]) -> list[_Append]:
+        bytes_max = d.LETTER_BYTES_MAX if self._host.meta.level >= levels.LARGE_DEAD_LETTERS else BATCH_BYTES_MAX
+        routed = [
+            (*d.route_letter(one.fields, job.key.partition, topic.partitions, topic.config), one.stored)
+            for one in letters
+            if one.fields is not None
+        ]
+        appends: list[_Append] = []
+        for (partition, small), run in groupby(routed, lambda one: (one[0], d.fits(one[1], bytes_max))):
+            if small:
+                batches = d.encode_letters([fields for _, fields, _ in run], bytes_max)
+            else:
+                batches = [d.encode_letter(fields, bytes_max, stored) for _, fields, stored in run]
+            appends += [(topic.topic, partition, batch) for batch in batches]
+        return appends
+
+    def _submit(self, job: _Job, commands: deque[tuple[GroupId, list[_Append]]]) -> None:
+        """Submit the commands one after the other. The last one holds the settlement."""
+
+        def applied(outcome: Outcome) -> None:
+            if outcome.error:  # too large: the partition has not applied the topic's new limit yet
+                job.done(UNSETTLED if outcome.error == RECORD_TOO_LARGE else outcome.error)
+            elif commands:
+                self._submit(job, commands)
+            else:
+                self._written(job)
+
+        group, appends = commands.popleft()
+        self._host.submit(group, CommandKind.DATA, encode_data(appends, _ATOMIC), applied, timeout_s=SUBMIT_S)
+
+    def _written(self, job: _Job) -> None:
+        if job.unread or job.letters:
+            self._continue(job)
         else:
-            self._made.pop(dead, None)
+            job.done(OK)
 
 
 def portion(log: PartitionLog, offsets: Collection[Offset]) -> int:
-    """How many of these, the first ones, go in one command."""
+    """Estimate how many of the first ``offsets`` fit into one command."""
     count = size = 0
     for offset in offsets:
-        if count == TOGETHER_MAX or size > BYTES_MAX:
+        if count == COMMAND_LETTERS_MAX or size > COMMAND_BYTES:
             break
-        i = log.find(offset)
-        if i < log.count:
-            entry = log.entry(i)
+        entry = _entry_of(log, offset)
+        if entry is not None:
             size += entry.length // entry.records
         count += 1
     return count
 
 
-def _copies(
-    part: Partition, name: str, records: Found, tries: Mapping[int, Try], bytes_max: int, why: bytes
-) -> list[Buffer]:
-    """Batches of the messages with their story. One that the topic cannot take is left out."""
-    batches: list[Buffer] = []
-    builder = BatchBuilder(bytes_max)
-    for offset, record in sorted(records.items()):
-        headers: list[Header] = [one for one in record.headers if one[0] not in d.OWN]
-        headers += [
-            (d.TOPIC, name.encode()),
-            (d.PARTITION, b"%d" % part.log.partition),
-            (d.OFFSET, b"%d" % offset),
-            (d.ATTEMPT, b"%d" % (tries[offset].attempts if offset in tries else 0)),
-            (d.ERROR, why),
-        ]
-        fields = record.key, record.value, headers, record.timestamp
-        if not builder.append(*fields):
-            batches.append(builder.build())
-            builder = BatchBuilder(bytes_max)
-            builder.append(*fields)
-        if builder.size > bytes_max:
-            builder = BatchBuilder(bytes_max)
-    if builder.count:
-        batches.append(builder.build())
-    return batches
+def _size(letter: _Letter) -> int:
+    return 0 if letter.fields is None else d.size_of(letter.fields)
+
+
+def _entry_of(log: PartitionLog, offset: Offset) -> Entry | None:
+    """Return the stored batch that covers ``offset``, if there is one."""
+    i = log.find(offset)
+    if offset < log.start or i >= log.count or log.entry(i).base_offset > offset:
+        return None
+    return log.entry(i)
+
+
+def _add_letters(job: _Job, source: Topic, entry: Entry, value: Buffer | CorgiError) -> bool:
+    """Turn the job's next offsets in this batch into letters. End the job and return False if it is unreadable."""
+    if isinstance(value, CorgiError):
+        job.done(UNSETTLED)
+        return False
+    wanted: list[Offset] = []
+    while job.unread and job.unread[0] < entry.base_offset + entry.records:
+        wanted.append(job.unread.popleft())
+    batch = memoryview(value)[entry.at : entry.at + entry.length]
+    found = _decode(batch, entry.base_offset, wanted)
+    for offset in wanted:
+        if offset not in found:  # compaction has removed it from the batch
+            job.add(_Letter(offset))
+            continue
+        position, fields = found[offset]
+        tried = job.tries.get(offset)
+        origin = d.Origin(source.name, job.key.partition, offset)
+        letter = d.letter(fields, origin, 0 if tried is None else tried.attempts, job.reason)
+        job.add(_Letter(offset, letter, d.StoredRecord(batch, position)))
+    return True
+
+
+def _decode(batch: memoryview, base_offset: Offset, wanted: Sequence[Offset]) -> dict[int, tuple[int, RecordFields]]:
+    """Return the position and fields of the wanted records, by offset.
+
+    Plain topics store batches without decoding them, so a producer's records may be malformed. The first letter then
+    carries the whole batch, and the others only refer to their message.
+    """
+    header = parse_header(batch)
+    sparse = header.record_count <= header.last_offset_delta  # compacted; otherwise the position decides, as in a fetch
+    offsets = set(wanted)
+    try:
+        return {
+            offset: (position, (record.key, record.value, record.headers, record.timestamp))
+            for position, record in enumerate(iter_batch(batch, checked=True))
+            if (offset := base_offset + (record.offset - header.base_offset if sparse else position)) in offsets
+        }
+    except CorgiError:
+        first = wanted[0] - base_offset
+        found: dict[int, tuple[int, RecordFields]] = dict.fromkeys(wanted, (0, (None, None, [(d.OMITTED, b"0")], 0)))
+        found[wanted[0]] = first, (None, bytes(batch), [(d.WRAPPED, b"%d" % first)], 0)
+        return found

@@ -1,0 +1,143 @@
+"""Dead letters that the broker writes: any payload, any group name, any history of the dead-letter topic."""
+
+from __future__ import annotations
+
+import random
+from typing import Any
+
+import pytest
+from tests.broker.queues.share_world import Member, World
+
+from corgi.base import dead_letters as d
+from corgi.base.batch import HEADER_BYTES
+from corgi.base.errors import CorgiError
+from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, MIB
+from corgi.base.records import Record, encode_batch, sign
+from corgi.broker.queues.share_sessions import REJECT
+from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic
+
+DEAD = "inbox.dead.app"
+
+
+def reject_all(world: World, group: str = "app") -> list[Record]:
+    """Fetch and reject every message; return the dead letters."""
+    member = Member(world, "one", group)
+    member.records_max, member.bytes_max = 1_000, 32 * MIB
+    member.ask(wait_s=1.0)
+    world.run(0.3)
+    member.taken()
+    assert member.has
+    member.ask(dict.fromkeys(member.has, REJECT), fetch=False)
+    world.run(1.0)
+    assert member.taken() == ""
+    assert world.left(group) == []
+    member.ask(fetch=False, epoch=-1)
+    return world.stored(d.dead_topic("inbox", group))
+
+
+def publish(world: World, value: bytes, codec: str = "none") -> None:
+    world.publish_batch(encode_batch([(b"k", value, [("mine", b"1")], 5)], codec=codec))
+
+
+@pytest.mark.parametrize("limit", [BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX])
+def test_a_message_at_the_limit_of_its_topic_is_stored_whole(limit: int) -> None:
+    world = World(queues="true", max_batch_bytes=str(limit))
+    value = random.Random(1).randbytes(limit - 100)
+    publish(world, value)
+    [letter] = reject_all(world)
+    assert (letter.key, letter.value, letter.timestamp) == (b"k", value, 5)
+    assert dict(letter.headers) == {
+        "mine": b"1", d.TOPIC: b"inbox", d.PARTITION: b"0", d.OFFSET: b"0", d.ATTEMPT: b"1", d.ERROR: b"rejected",
+    }  # fmt: skip
+
+
+def test_a_compressed_message_beyond_every_limit_is_stored_whole() -> None:
+    world = World(queues="true")
+    publish(world, b"x" * 12 * MIB, "zstd")
+    assert [letter.value for letter in reject_all(world)] == [b"x" * 12 * MIB]
+
+
+def test_more_letters_than_one_command_takes() -> None:
+    world = World(queues="true")
+    world.publish_batch(encode_batch([(b"%d" % i, bytes(120_000), (), 5) for i in range(300)], codec="zstd"))
+    assert [letter.key for letter in reject_all(world)] == [b"%d" % i for i in range(300)]
+
+
+@pytest.mark.parametrize("group", ["billing: eu/\N{DOG}", "g" * 249], ids=["odd", "long"])
+def test_any_group_name(group: str) -> None:
+    world = World(queues="true")
+    publish(world, b"v")
+    assert [letter.value for letter in reject_all(world, group)] == [b"v"]
+
+
+@pytest.mark.parametrize(
+    ("partitions", "config", "anchor"),
+    [(1, {}, 0), (1, {"max_batch_bytes": "100"}, 0), (1, {}, 1), (3, {"queues": "true"}, 1)],
+    ids=["default limit", "tiny limit", "other Paxos group", "queues"],
+)
+def test_a_dead_letter_topic_that_exists_already(partitions: int, config: dict[str, str], anchor: int) -> None:
+    world = World(groups=2, queues="true", max_batch_bytes="4000000")
+    world.ask(CreateTopic(DEAD, partitions, config, "", anchor, 5000))
+    value = random.Random(1).randbytes(2_000_000)
+    publish(world, value)
+    assert [letter.value for letter in reject_all(world)] == [value]
+
+
+def test_limits_that_are_lowered_later_and_a_deleted_dead_letter_topic() -> None:
+    world = World(queues="true")
+    publish(world, b"first")
+    reject_all(world)
+    publish(world, bytes(5_000))
+    for name in ("inbox", DEAD):
+        world.ask(AlterTopic(name, config={"max_batch_bytes": "200"}))
+    assert [letter.value for letter in reject_all(world)] == [b"first", bytes(5_000)]
+    world.ask(DeleteTopic(DEAD))
+    publish(world, b"third")
+    assert [letter.value for letter in reject_all(world)] == [b"third"]
+
+
+def test_the_dead_letter_topic_grows_with_its_source() -> None:
+    world = World()
+    world.ask(CreateTopic(DEAD, 1, {}, "inbox", -1, 5000))
+    world.ask(AlterTopic("inbox", 3))
+    services = world.nodes[world.leader()].services
+    topics, source = services.shares._letters._topics, services.router.topics.by_name["inbox"]
+    assert topics.ready(source, "app", 2) is None
+    world.run(0.3)
+    grown = topics.ready(source, "app", 2)
+    assert grown is not None
+    assert grown.partitions == 3
+
+
+def test_a_message_that_cannot_be_read_is_not_settled_without_its_copy(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World(queues="true")
+    publish(world, b"v")
+    world.read_keys()
+    member = Member(world, "one")
+    member.ask()
+
+    def damaged(*_: Any) -> CorgiError:
+        return CorgiError("log-damaged")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(world.nodes[world.leader()].services.shares._letters, "_read", damaged)
+        member.ask({0: REJECT}, fetch=False)
+        assert world.left() == world.left() == [0]
+    assert world.left() == []
+    assert [letter.value for letter in world.stored(DEAD)] == [b"v"]
+
+
+def test_a_batch_whose_records_are_malformed_is_kept_as_it_is() -> None:
+    world = World()
+    world.read_keys()
+    batch = bytearray(encode_batch([(b"k", b"value", (), 5)]))
+    batch[HEADER_BYTES] = 0x7E  # the record claims to be longer than the batch
+    sign(batch)
+    world.publish_batch(bytes(batch))
+    member = Member(world, "one")
+    shares = world.nodes[world.leader()].services.shares
+    for request in (member.request(epoch=0), member.request({0: REJECT}, fetch=False, epoch=1)):
+        shares.exchange(member.client, request, member.answered.append)  # type: ignore[arg-type]
+        world.run(0.5)
+    assert world.left() == []
+    assert [letter.value for letter in world.stored(DEAD)] == [batch]
