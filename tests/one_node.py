@@ -192,7 +192,7 @@ class OneNode:
         self.replica_sets = SimpleNamespace(change=lambda *change: self.set_changes.append(change))
         self.repairs = SimpleNamespace(wanted=0, lost=[], lost_ranges=list)
         self.room = SimpleNamespace(is_full=lambda _: False, full=False)
-        self.levels = FeatureLevels(self)  # type: ignore[arg-type]
+        self.levels = FeatureLevels(self, self, None)  # type: ignore[arg-type]
         self.detector = Detector(self.options.node, self.options.members, SUSPICION_S, self)
         self.random = random.Random(1)
         self.steps = Steps(self.later)

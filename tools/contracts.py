@@ -1,10 +1,11 @@
-"""The import contract for pure packages, checked by import-linter together with the layers.
+"""Custom contracts for import-linter: pure packages, and no import cycles between modules.
 
-A pure package computes: it is given the time, the bytes and the chance it needs. The contract follows each
-of its imports, also through other packages of ours, to anything on the forbidden list. A listed package that
-does not exist is no error, so the list can name the whole architecture from the first day.
+A pure package does no I/O: time, bytes and randomness are passed in. The contract follows each of its imports,
+including those through our other packages, to anything on the forbidden list. A listed package need not exist.
 """
 
+from graphlib import CycleError, TopologicalSorter
+from itertools import pairwise
 from typing import cast
 
 from grimp import ImportGraph
@@ -26,15 +27,52 @@ class PureContract(Contract):
         chains = [chain for package in packages for chain in _chains_out(graph, package, forbidden)]
         # A package that imports an offender is not listed again for it.
         firsts = {chain[0] for chain in chains}
-        told = [chain for chain in chains if not firsts.intersection(chain[1:])]
-        output.verbose_print(verbose, f"{len(told)} chains lead out of {len(packages)} packages.")
-        return ContractCheck(kept=not told, metadata={"chains": told})
+        reported = [chain for chain in chains if not firsts.intersection(chain[1:])]
+        output.verbose_print(verbose, f"{len(reported)} chains lead out of {len(packages)} packages.")
+        return ContractCheck(kept=not reported, metadata={"chains": reported})
 
     def render_broken_contract(self, check: ContractCheck) -> None:
         """Print each chain on a line of its own."""
         for chain in cast("list[tuple[str, ...]]", check.metadata["chains"]):
             output.print_error(" -> ".join(chain), bold=False)
         output.new_line()
+
+
+class AcyclicContract(Contract):
+    """No module of `packages` imports itself through other modules. Local and type-only imports count."""
+
+    type_name = "acyclic"
+
+    packages = fields.SetField(subfield=fields.StringField())
+
+    def check(self, graph: ImportGraph, verbose: bool) -> ContractCheck:
+        """Collect cycles that have no import in common."""
+        packages = cast("set[str]", self.packages)
+        modules = {module for module in graph.modules if any(_is_within(module, root) for root in packages)}
+        cycles = find_cycles({module: graph.find_modules_directly_imported_by(module) & modules for module in modules})
+        return ContractCheck(kept=not cycles, metadata={"cycles": cycles})
+
+    def render_broken_contract(self, check: ContractCheck) -> None:
+        """Print each cycle on a line of its own."""
+        for cycle in cast("list[list[str]]", check.metadata["cycles"]):
+            output.print_error(" -> ".join(cycle), bold=False)
+        output.new_line()
+
+
+def find_cycles(imports: dict[str, set[str]]) -> list[list[str]]:
+    """Return cycles that share no edge, each from a module back to itself. ``imports`` maps importer to imported."""
+    remaining = {module: sorted(imports[module]) for module in sorted(imports)}
+    cycles = []
+    while True:
+        try:
+            TopologicalSorter(remaining).prepare()
+        except CycleError as error:
+            cycle = error.args[1][::-1]
+            cycles.append(cycle)
+            for importer, imported in pairwise(cycle):
+                remaining[importer].remove(imported)
+        else:
+            return cycles
 
 
 def _chains_out(graph: ImportGraph, package: str, forbidden: list[str]) -> list[tuple[str, ...]]:

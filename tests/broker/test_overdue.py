@@ -4,14 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.broker.consumers.classic.groups import ClassicGroups
-from corgi.broker.node import Node
 from corgi.broker.storage.scrub import Scrubber
 from memory_cluster import Cluster, TestClock
 
@@ -52,11 +51,10 @@ def test_a_node_does_not_wake_up_for_its_scrubber_while_that_waits_for_the_disk(
         segments=lambda: [1, 2], segment=2, segment_bytes=2**20, read_disk=lambda _at, _length, done: reads.append(done)
     )
     options = SimpleNamespace(scrub_bytes_s=2**20, scrub_pause_s=10.0, cluster=b"c" * 16, node=ONE)
-    stub: Any = SimpleNamespace(
-        clock=clock, wal=wal, options=options, repairs=SimpleNamespace(hopeful=0), count=lambda *_: None,
-        note=lambda *_: None, identity=SimpleNamespace(reaffirm=lambda: None),
-    )  # fmt: skip
-    scrubber = Scrubber(cast(Node, stub))
+    ctx: Any = SimpleNamespace(clock=clock, wal=wal, options=options, count=lambda *_: None, note=lambda *_: None)
+    repairs: Any = SimpleNamespace(hopeful=0)
+    identity: Any = SimpleNamespace(reaffirm=lambda: None)
+    scrubber = Scrubber(ctx, repairs, identity)
     clock.time = scrubber.next_deadline()
     scrubber.advance(clock.time)
     assert len(reads) == 1

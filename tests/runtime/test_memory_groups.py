@@ -338,4 +338,4 @@ async def test_what_a_group_that_stands_still_holds_of_the_log_is_told(tmp_path:
             await until(lambda: min(snapshots.first_segment(group.id) for group in driver.node.groups) > 4)
             assert snapshots.held_in_doubt() == 0
     async with alone(tmp_path, kernel="another life", accept="memory") as (driver, _):
-        await until(lambda: driver.node.snapshots.held_in_doubt() == 0)
+        await until(lambda: driver.node.status().counters["memory_log_bytes_held"] == 0)

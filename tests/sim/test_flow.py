@@ -17,9 +17,8 @@ from corgi.base import limits
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.records import encode_batch
-from corgi.broker import node as broker_node
 from corgi.broker.recovery import catch_up
-from corgi.broker.replication import proposals
+from corgi.broker.replication import paxos_host, proposals
 from corgi.paxos import acceptor, followers
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.network import NetworkOptions
@@ -141,7 +140,7 @@ def scaled(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(followers, "SLOW_BYTES_S", followers.SLOW_BYTES_S / 100)
     monkeypatch.setattr(proposals, "SLOW_BYTES_S", proposals.SLOW_BYTES_S / 100)
     monkeypatch.setattr(catch_up, "ANSWER_BYTES", catch_up.ANSWER_BYTES // 100)
-    monkeypatch.setattr(broker_node, "UNWRITTEN_BYTES_MAX", broker_node.UNWRITTEN_BYTES_MAX // 100)
+    monkeypatch.setattr(paxos_host, "UNWRITTEN_BYTES_MAX", paxos_host.UNWRITTEN_BYTES_MAX // 100)
 
 
 def test_large_messages_run_at_the_speed_of_the_disks_and_small_ones_pass_them() -> None:

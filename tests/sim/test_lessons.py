@@ -16,7 +16,9 @@ from corgi.broker.election.failure_detector import Detector
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.broker.recovery.identity import Identity
+from corgi.broker.recovery.known_sets import KnownSets
 from corgi.broker.recovery.node_records import NodeRecord
+from corgi.broker.recovery.peer_disks import PeerMarks
 from corgi.broker.recovery.unsynced_votes import A_HOLE
 from corgi.broker.recovery.witness import Witness
 from corgi.log.record import NO_GROUP
@@ -231,8 +233,14 @@ class LoneNode:
         return lambda *_, **__: None
 
 
+def identity_of(ctx: Any) -> Identity:
+    """Build an Identity on a stub context, for a node that has no snapshots."""
+    stub: Any = LoneNode()
+    return Identity(ctx, stub, stub.snapshots, KnownSets(ctx), stub.holdings, PeerMarks(ctx), stub, stub, stub)
+
+
 def test_the_last_record_about_itself_tells_a_node_whether_it_is_in_doubt() -> None:
-    identity = Identity(LoneNode())  # type: ignore[arg-type]
+    identity = identity_of(LoneNode())
     for doubt in (True, False):
         body = msgspec.msgpack.encode(NodeRecord(0, bytes(16), recovering=doubt))
         identity.recover(LogRecord(RecordKind.NODE, NO_GROUP, Ballot(0), Slot(0), Slot(0), body))
@@ -246,7 +254,7 @@ def test_a_node_that_asks_again_tells_what_its_disk_held_at_the_start() -> None:
     sent: list[Recall] = []
     node.network = SimpleNamespace(send=lambda _peer, message: sent.append(message))  # type: ignore[attr-defined]
     node.durable_to = 100  # type: ignore[attr-defined]
-    identity = Identity(node)  # type: ignore[arg-type]
+    identity = identity_of(node)
     identity.start()
     identity.peer_connected(LEADER)
     node.durable_to = 500  # type: ignore[attr-defined]
@@ -278,7 +286,7 @@ def test_a_leader_in_doubt_has_recovered_by_its_own_ballot(doubtful: tuple[NodeI
         "machine": SimpleNamespace(replica_set=ReplicaSet()),
     }
     node.groups = (SimpleNamespace(id=GroupId(0), replica=replica, absent=False, **first),)
-    identity = Identity(node)  # type: ignore[arg-type]
+    identity = identity_of(node)
     identity.state = "voting"
     identity.unsynced_votes.doubt("the computer lost its power")
     assert identity.recovers(GroupId(0))
@@ -306,7 +314,7 @@ BEGUN, REPEATED, ENDED, HOLE, NAMED = "begun", "repeated", "ended", "hole", "nam
 )
 def test_a_recovery_makes_up_for_holes_before_its_beginning(log: list[str], doubted: bool) -> None:
     """A group votes as soon as it has recovered: its votes lay in a hole before the end of the whole recovery."""
-    identity = Identity(LoneNode())  # type: ignore[arg-type]
+    identity = identity_of(LoneNode())
     for what in log:
         if what is HOLE:
             identity.recover_hole(Hole(1, 4096, 8192, "nothing can be read"))
@@ -357,7 +365,7 @@ def test_a_lazy_hole_puts_memory_groups_in_doubt_until_they_have_recovered(
     log: list[str], doubted: bool, settled: bool, lazy: bool
 ) -> None:
     """They alone; and a power loss, which the log does not tell, is settled only by a recovery of its own name."""
-    identity = Identity(MemoryNode())  # type: ignore[arg-type]
+    identity = identity_of(MemoryNode())
     for what in log:
         if what is HOLE:
             identity.recover_hole(Hole(1, 4096, 8192, "nothing can be read", lazy=lazy))
@@ -392,13 +400,15 @@ def test_a_node_that_restarted_still_objects_to_an_old_disk_of_a_peer() -> None:
         incarnations: ClassVar[dict[NodeId, bytes]] = {}
 
     def life() -> Identity:
-        identity = Identity(Node())  # type: ignore[arg-type]
+        identity = identity_of(Node())
         for record in appended:
             identity.recover(record)
         return identity
 
     def asked(identity: Identity, durable_to: int) -> bool:
-        Witness(identity._node, identity).on_recall(LEADER, Recall(b"disk", ((G, OLD, Slot(1)),), durable_to))
+        Witness(identity._ctx, Node.holdings, identity).on_recall(
+            LEADER, Recall(b"disk", ((G, OLD, Slot(1)),), durable_to)
+        )
         return answers[-1].trusted
 
     first = life()
@@ -451,7 +461,7 @@ def test_two_lives_that_go_on_above_the_same_one_do_not_take_the_same_number() -
     lives = [lone_node(100, chance) for chance in (1, 2)]
     for node in lives:
         node.start()
-        node.chosen(G, Slot(1), of_earlier_life(900))
+        node.groups[G].replica.host.chosen(G, Slot(1), of_earlier_life(900))
     first, second = (origin_boot(node.origin) for node in lives)
     assert first != second
     assert min(first, second) > 900

@@ -6,21 +6,20 @@ once, and none that an ``advance`` has not had the chance to clear.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Callable
 
 from corgi.base.ids import GroupId
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
+from corgi.broker.context import NodeContext
 
 
 class Overdue:
     """Looks at deadlines that lie before the node's last ``advance``."""
 
-    __slots__ = ("_deadline", "_node", "_seen_at")
+    __slots__ = ("_ctx", "_deadline", "_owner_of", "_seen_at")
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, ctx: NodeContext, owner_of: Callable[[float], str]) -> None:
+        self._ctx = ctx
+        self._owner_of = owner_of
         self._deadline = float("-inf")
         self._seen_at = 0.0  # when the node had advanced last as this deadline was first seen
 
@@ -30,6 +29,6 @@ class Overdue:
             self._deadline, self._seen_at = deadline, advanced_at
         elif advanced_at > self._seen_at:
             self._seen_at = float("inf")
-            self._node.count("overdue_deadlines")
-            owner = self._node.requests.owner_of(deadline)
-            self._node.note("overdue-deadline", GroupId(0), f"of {owner}, {advanced_at - deadline:.3f} s ago")
+            self._ctx.count("overdue_deadlines")
+            owner = self._owner_of(deadline)
+            self._ctx.note("overdue-deadline", GroupId(0), f"of {owner}, {advanced_at - deadline:.3f} s ago")

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
+from corgi.base.command import Buffer
+from corgi.base.ids import NodeId
 from corgi.broker.consumers import questions as consumers
 from corgi.broker.consumers.classic.commits import ClassicCommits
 from corgi.broker.consumers.classic.groups import ClassicGroups
@@ -16,8 +18,12 @@ from corgi.broker.consumers.share_offsets import ShareOffsets
 from corgi.broker.consumers.terms import Terms
 from corgi.broker.delays.release import Release
 from corgi.broker.delays.requests import TIMER, TIMERS, DelayRequests
+from corgi.broker.election.failure_detector import Detector
 from corgi.broker.election.liveness import LivenessChecks
+from corgi.broker.election.timekeeper import Timekeeper
+from corgi.broker.membership.feature_levels import FeatureLevels
 from corgi.broker.membership.moves import Movers
+from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.broker.membership.requests import Membership
 from corgi.broker.messages.fetch import Fetches
 from corgi.broker.messages.produce import Produces
@@ -36,12 +42,15 @@ from corgi.broker.queues.shares import Shares
 from corgi.broker.service.answers import Answers, Kind
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.delivering import Delivering
+from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.new_producers import LOG_TIME, NewProducers
 from corgi.broker.service.producer_names import PRODUCER_NAME, NameNotes
 from corgi.broker.service.questions import Questions
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.spool.spools import Spools
+from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.values import Values
 from corgi.broker.topics.administration import OPENED, Administration
 from corgi.broker.topics.compaction import Compaction
 from corgi.broker.topics.deletions import Deletions
@@ -51,10 +60,8 @@ from corgi.broker.topics.requests import TopicRequests
 from corgi.broker.topics.retention import Retention
 from corgi.broker.transactions import questions as transactions
 from corgi.broker.transactions.requests import TransactionRequests
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
-
+from corgi.paxos.messages import PeerMessage
+from corgi.wire.messages import StatusReply
 
 # What nodes ask each other.
 KINDS: tuple[Kind[Any, Any], ...] = (
@@ -69,10 +76,30 @@ KINDS: tuple[Kind[Any, Any], ...] = (
 )
 
 
+class NodeParts(ServiceHost, Protocol):
+    """The parts of a node that ``Services`` passes to individual services."""
+
+    detector: Detector
+    timekeeper: Timekeeper
+    room: Room
+    values: Values
+    levels: FeatureLevels
+    replica_sets: ReplicaSets
+    incarnations: dict[NodeId, bytes]
+
+    def send(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None: ...
+
+    def linked(self, peer: NodeId) -> bool: ...
+
+    def beat_soon(self, apart_s: float = 0.0) -> None: ...
+
+    def status(self) -> StatusReply: ...
+
+
 class Services:
     """By name, for each other and for the protocols; ``registered`` are all."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: NodeParts) -> None:
         self.router = PartitionRouter(node)
         self.barriers = Barriers(node)
         self.answers = Answers(node, node.send, KINDS)

@@ -2,16 +2,39 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import Protocol
 
+from corgi.base.ids import NodeId
+from corgi.broker.membership.feature_levels import FeatureLevels
+from corgi.broker.options import NodeOptions
+from corgi.broker.recovery.identity import Identity
+from corgi.broker.replication.group import Group
+from corgi.broker.services import Services
+from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.repair import Repairs
+from corgi.broker.storage.snapshots import Snapshotting
+from corgi.state.catalog import Catalog
 from corgi.wire.messages import GroupStatus, StatusReply
 
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
-    from corgi.broker.replication.group import Group
+
+class StatusSource(Protocol):
+    """The parts of a node that its status is read from."""
+
+    options: NodeOptions
+    groups: list[Group]
+    meta: Catalog
+    counters: dict[str, float]
+    room: Room
+    levels: FeatureLevels
+    repairs: Repairs
+    snapshots: Snapshotting
+    identity: Identity
+    services: Services
+
+    def peer_status(self) -> list[tuple[NodeId, bool, float, float]]: ...
 
 
-def status_reply(node: Node, uptime_s: float, counters: dict[str, float]) -> StatusReply:
+def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]) -> StatusReply:
     """What the node knows of itself; ``counters`` are those of its requests and join the node's own."""
     options = node.options
     groups = tuple([group_status(group) for group in node.groups])
@@ -43,7 +66,7 @@ def status_reply(node: Node, uptime_s: float, counters: dict[str, float]) -> Sta
     )
 
 
-def placement_gauges(node: Node) -> dict[str, float]:
+def placement_gauges(node: StatusSource) -> dict[str, float]:
     """How many groups lie here and are on their way here, and how many of those that it leads miss a replica."""
     view, movers = node.meta.nodes.view, node.services.movers
     others = [group for group in node.groups if not group.held]
@@ -59,7 +82,7 @@ def placement_gauges(node: Node) -> dict[str, float]:
     }
 
 
-def memory_gauges(node: Node) -> dict[str, float]:
+def memory_gauges(node: StatusSource) -> dict[str, float]:
     """Of memory groups, if there are any: whether they are in doubt, how many topics that concerns, and how many bytes
     of the log are held for nothing else."""
     options, topics = node.options, node.meta.topics
@@ -68,7 +91,7 @@ def memory_gauges(node: Node) -> dict[str, float]:
     return {
         "memory_groups": float(options.memory_groups),
         "memory_groups_in_doubt": float(sum(node.groups[g].held and node.identity.recovers(g) for g in options.memory)),
-        "memory_log_bytes_held": float(node.snapshots.held_in_doubt()),
+        "memory_log_bytes_held": float(node.snapshots.held_in_doubt(node.identity.recovers)),
         "memory_topics": float(sum(options.is_memory(topic.first) for topic in topics.by_id.values())),
     }
 

@@ -11,8 +11,8 @@ than that of the present link; (2) it waits, and that link is pinged; (3) if the
 (4) an answer proves that both run, so the one that waits is refused, and stops.
 
 Nothing is kept for a node that is not connected. What waits on a link is bounded by those who send: they go on when
-they are answered (``paxos.followers``, ``broker.replication.outgoing``). A node that stops reading for seconds loses its
-links.
+they are answered (``paxos.followers``, ``broker.replication.outgoing``). A node that reads nothing for seconds loses
+its links.
 """
 
 from __future__ import annotations

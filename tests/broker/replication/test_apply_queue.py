@@ -21,7 +21,7 @@ class Host:
         self.options = SimpleNamespace(apply_per_turn=ROOM)
         self.groups = [SimpleNamespace(machine=SimpleNamespace(applied=0, work=4)) for _ in range(2)]
         self.done: list[tuple[int, int]] = []
-        self.applying = Applying(self)  # type: ignore[arg-type]
+        self.applying = Applying(self, self)  # type: ignore[arg-type]
         self.applying.flush()
 
     def apply(self, group: int, slot: int, value: Any) -> None:

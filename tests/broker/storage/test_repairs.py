@@ -65,7 +65,7 @@ def test_a_snapshot_is_offered_only_to_who_has_nothing_that_is_missing_here() ->
 
     def offered(peer: NodeId) -> bool:
         cluster.log.clear()
-        node.snapshots.installs.offer(peer, G, freed)
+        node.installs.offer(peer, G, freed)
         cluster.run(0.0)
         return any(isinstance(message, SnapshotOffer) for _, _, message in cluster.log)
 

@@ -18,6 +18,7 @@ from corgi.base.limits import CLOCK_SKEW_MS_MAX, HEARTBEAT_S
 from corgi.base.ports import Clock
 from corgi.paxos.messages import Gossip, Heartbeat, Lead
 from corgi.paxos.quorum import Members
+from corgi.paxos.replica import Replica
 
 NEVER = float("-inf")
 GAP_DECAY = 0.98  # per heartbeat: half forgotten after 35 of them, about a second
@@ -346,6 +347,13 @@ class Detector:
             return -1
         age_ms = lead.quorum_age_ms + int(since_beat * 1000)
         return age_ms if self.fresh(age_ms) else -1
+
+    def leader_age_of(self, replica: Replica) -> int:
+        """Return ``leader_age_ms`` for the leader that ``replica`` follows."""
+        leads, heard_at = replica.tenure is not None, replica.leader_heard_at
+        return self.leader_age_ms(
+            replica.group, replica.ballot, self_leads=leads, heard_at=heard_at, members=replica.members
+        )
 
     def fresh(self, age_ms: int) -> bool:
         """Whether a leader that had its last majority so long ago counts as alive; -1 is no leader."""

@@ -8,56 +8,73 @@ Invariant: until `__meta` records nodes nobody is distant, and a node to which n
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from corgi.base.gossip import Kind, Packet, Status
 from corgi.base.ids import GroupId, NodeId
+from corgi.broker.context import NodeContext
+from corgi.broker.election.failure_detector import Detector
+from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.membership.roster import Roster
+from corgi.broker.recovery.identity import Identity
+from corgi.broker.recovery.peer_disks import PeerMarks
+from corgi.broker.storage.disk_space import Room
 from corgi.gossip.membership import Membership
 from corgi.paxos.messages import Gossip
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
 
 
 class Gossiping:
     """Joins ``gossip.membership`` with the links and the detector."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._membership = Membership(node.options.node, node.random, self._send, self._changed)
+    def __init__(
+        self,
+        ctx: NodeContext,
+        detector: Detector,
+        room: Room,
+        peer_marks: PeerMarks,
+        holdings: Holdings,
+        identity: Identity,
+        roster: Roster,
+    ) -> None:
+        self._ctx = ctx
+        self._detector = detector
+        self._room = room
+        self._peer_marks = peer_marks
+        self._holdings = holdings
+        self._identity = identity
+        self._roster = roster
+        self._membership = Membership(ctx.options.node, ctx.random, self._send, self._changed)
         self._seen: tuple[object, object] = (None, None)  # members and neighbours
         self._told_full = False
 
     def advance(self, now: float) -> None:
         """Do what is due, before each heartbeat."""
-        node = self._node
-        if not node.roster.records:
+        ctx = self._ctx
+        if not self._roster.records:
             return
-        members, neighbours = node.options.members, node.holdings.neighbours
+        members, neighbours = ctx.options.members, self._holdings.neighbours
         if (members, neighbours) != self._seen:
             self._seen = members, neighbours
-            self._divide(frozenset(members) - {node.options.node}, neighbours)
-        if node.room.full != self._told_full:
-            self._told_full = node.room.full
-            for peer in node.detector.distant:
+            self._divide(frozenset(members) - {ctx.options.node}, neighbours)
+        if self._room.full != self._told_full:
+            self._told_full = self._room.full
+            for peer in self._detector.distant:
                 self._tell_of_disk(peer)
-        self._membership.advance(now, node.detector.distant)
+        self._membership.advance(now, self._detector.distant)
 
     def peer_connected(self, peer: NodeId) -> None:
         self._membership.reached(peer)
-        if self._told_full and peer in self._node.detector.distant:
+        if self._told_full and peer in self._detector.distant:
             self._tell_of_disk(peer)
 
     def received(self, sender: NodeId, message: Gossip) -> None:
-        node = self._node
-        if sender in node.detector.distant:
-            node.detector.told(sender, message)
-            node.identity.peer_marks.beaten(sender, message.durable_to)
-        self._membership.received(sender, message.packet, node.clock.now())
+        ctx = self._ctx
+        if sender in self._detector.distant:
+            self._detector.told(sender, message)
+            self._peer_marks.beaten(sender, message.durable_to)
+        self._membership.received(sender, message.packet, ctx.clock.now())
 
     def _divide(self, others: frozenset[NodeId], neighbours: frozenset[NodeId]) -> None:
         """Of a neighbour that becomes distant the heartbeats knew best."""
-        detector = self._node.detector
+        detector = self._detector
         self._membership.consist_of(others)
         for peer in others - neighbours - detector.distant:
             if detector.linked(peer):
@@ -66,18 +83,18 @@ class Gossiping:
 
     def _tell_of_disk(self, peer: NodeId) -> None:
         """On the data link: the other one may not be up yet."""
-        self._node.network.send(peer, self._message(Packet(Kind.NEWS, self._membership.incarnation)))
+        self._ctx.network.send(peer, self._message(Packet(Kind.NEWS, self._membership.incarnation)))
 
     def _send(self, peer: NodeId, packet: Packet) -> None:
-        self._node.network.beat(peer, self._message(packet))
+        self._ctx.network.beat(peer, self._message(packet))
 
     def _message(self, packet: Packet) -> Gossip:
-        node = self._node
-        return Gossip(packet, node.clock.wall_ms(), node.durable_to if node.identity.voting else 0, node.room.full)
+        ctx = self._ctx
+        return Gossip(packet, ctx.clock.wall_ms(), ctx.durable_to if self._identity.voting else 0, self._room.full)
 
     def _changed(self, peer: NodeId, status: Status) -> None:
-        view = self._node.detector.peers.get(peer)
+        view = self._detector.peers.get(peer)
         if view is not None:
             view.dead = status == Status.DEAD
             if view.dead and view.connected:
-                self._node.note("peer-dead", GroupId(0), f"node {peer}, by gossip")
+                self._ctx.note("peer-dead", GroupId(0), f"node {peer}, by gossip")

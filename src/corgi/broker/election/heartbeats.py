@@ -6,15 +6,20 @@ what is told is so at the moment in which it leaves.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from collections.abc import Sized
 
 from corgi.base.ids import NodeId, Slot, ballot_node
-from corgi.base.limits import BUSY_HEARTBEAT_S, HEARTBEAT_S
+from corgi.base.limits import BUSY_HEARTBEAT_S, ECHO_APART_S, HEARTBEAT_S
+from corgi.broker.context import NodeContext
+from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.leadership import Leadership
+from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.recovery.backfill import Backfill
+from corgi.broker.recovery.identity import Identity
+from corgi.broker.recovery.peer_disks import PeerMarks
+from corgi.broker.replication.group import Group
+from corgi.broker.storage.disk_space import Room
 from corgi.paxos.messages import Heartbeat, HeartbeatReply, Lead
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
-    from corgi.broker.replication.group import Group
 
 QUICK_NEIGHBOURS_MAX = 2  # to more of them, the quicker heartbeats of a busy node cost as much as a light load does
 
@@ -22,52 +27,98 @@ QUICK_NEIGHBOURS_MAX = 2  # to more of them, the quicker heartbeats of a busy no
 class Beats:
     """``at``: when the next one leaves."""
 
-    __slots__ = ("_node", "at")
-
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self.at = node.clock.now()
+    def __init__(
+        self,
+        ctx: NodeContext,
+        detector: Detector,
+        room: Room,
+        peer_marks: PeerMarks,
+        holdings: Holdings,
+        identity: Identity,
+        backfill: Backfill,
+        leadership: Leadership,
+        liveness: Sized,
+    ) -> None:
+        self._ctx = ctx
+        self._detector = detector
+        self._room = room
+        self._peer_marks = peer_marks
+        self._holdings = holdings
+        self._identity = identity
+        self._backfill = backfill
+        self._leadership = leadership
+        self._liveness = liveness
+        self.at = ctx.clock.now()
 
     def soon(self, apart_s: float) -> None:
         """Let the next one leave now, or when the last one was sent so long ago."""
-        self.at = min(self.at, max(self._node.detector.beat_sent_at + apart_s, self._node.clock.now()))
+        self.at = min(self.at, max(self._detector.beat_sent_at + apart_s, self._ctx.clock.now()))
+        self._ctx.wake_at(self.at)
 
     def send(self, now: float) -> None:
         """One to every connected peer that is watched, or that watches this node."""
-        node = self._node
-        detector = node.detector
+        ctx = self._ctx
+        detector = self._detector
         ages_ms: dict[tuple[NodeId, ...], int] = {}
-        here = node.holdings.here
+        here = self._holdings.here
         leads = tuple([self._lead(group, ages_ms) for group in here])
         number = detector.next_beat()
         disk_age_ms = int(detector.own_disk_age_s * 1000)
-        leadership = node.leadership
+        leadership = self._leadership
         unfit, barred = not leadership.fit, leadership.barred
-        wall_ms = node.clock.wall_ms()
-        durable_to = node.durable_to if node.identity.voting else 0
-        node.room.look()
+        wall_ms = ctx.clock.wall_ms()
+        durable_to = ctx.durable_to if self._identity.voting else 0
+        self._room.look()
         memory = (not leadership.memory_fit, leadership.memory_barred)
-        asks = len(node.services.liveness) > 0
-        lacking = tuple(node.backfill.lacking())
-        facts = (disk_age_ms, leads, unfit, durable_to, node.room.full, barred, asks, *memory, lacking)
+        asks = len(self._liveness) > 0
+        lacking = tuple(self._backfill.lacking())
+        facts = (disk_age_ms, leads, unfit, durable_to, self._room.full, barred, asks, *memory, lacking)
         for peer, view in detector.beating().items():
             if view.connected:
                 kind = Heartbeat if view.watched else HeartbeatReply
-                node.network.beat(peer, kind(number, view.number, wall_ms, *facts))
-        many = node.announcements.spread and len(node.holdings.neighbours) > QUICK_NEIGHBOURS_MAX
+                ctx.network.beat(peer, kind(number, view.number, wall_ms, *facts))
+        many = ctx.spread and len(self._holdings.neighbours) > QUICK_NEIGHBOURS_MAX
         busy = not many and any(group.busy for group in here)
-        self.at = now + min(BUSY_HEARTBEAT_S if busy else HEARTBEAT_S, node.options.suspicion_s / 5)
+        self.at = now + min(BUSY_HEARTBEAT_S if busy else HEARTBEAT_S, ctx.options.suspicion_s / 5)
+
+    def received(self, peer: NodeId, message: Heartbeat) -> bool:
+        """Whether the turn has to be ended by ``flush``, and the next deadline be asked for: mostly nothing is new."""
+        if peer not in self._detector.peers:
+            return False
+        news = message.asks or not self._detector.linked(peer)
+        self._detector.beat(peer, message)
+        if self._peer_marks.beaten(peer, message.durable_to):
+            news = True
+        if message.asks:
+            self.soon(ECHO_APART_S)
+        for lead in message.leads:
+            if not 0 <= lead.group < len(self._ctx.groups):
+                continue
+            group = self._ctx.groups[lead.group]
+            if group.proposals.queued:  # a leader that was out of touch may serve again
+                news = True
+            replica = group.replica
+            if group.absent or (lead.learner and replica.acceptor.lazy):  # which may know what members have given up
+                continue
+            if replica.heard_of(peer, lead.ballot, lead.prefix, lives=self._detector.fresh(lead.quorum_age_ms)):
+                news = True
+            if lead.quorum_age_ms < 0 and replica.leader == peer:
+                news = True
+                replica.leader_denies(peer, lead.ballot)
+        return news
 
     def _lead(self, group: Group, ages_ms: dict[tuple[NodeId, ...], int]) -> Lead:
         """What this node knows of who leads a group; ``ages_ms`` keeps how long ago it had a majority of each set."""
         replica = group.replica
-        prefix = replica.learner.prefix if self._node.identity.unsynced_votes.tells(group.id) else Slot(0)
+        prefix = replica.learner.prefix if self._identity.unsynced_votes.tells(group.id) else Slot(0)
         ballot = replica.view.ballot
         if replica.proposer.candidate is not None and replica.proposer.renewing:
             return Lead(group.id, ballot, Slot(0), 0)  # it goes on leading, and tells nothing chosen in the old ballot
-        if replica.proposer.tenure is not None and ballot_node(ballot) == self._node.options.node:
+        if replica.proposer.tenure is not None and ballot_node(ballot) == self._ctx.options.node:
             own_age_ms = ages_ms.get(replica.members.nodes)
             if own_age_ms is None:
-                own_age_ms = ages_ms[replica.members.nodes] = self._node.detector.quorum_age_ms(replica.members)
+                own_age_ms = ages_ms[replica.members.nodes] = self._detector.quorum_age_ms(replica.members)
             return Lead(group.id, ballot, prefix, own_age_ms)
-        return Lead(group.id, ballot, prefix, self._node.leader_age_ms(group) if ballot else -1, not group.held)
+        return Lead(
+            group.id, ballot, prefix, self._detector.leader_age_of(group.replica) if ballot else -1, not group.held
+        )

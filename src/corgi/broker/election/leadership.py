@@ -9,15 +9,15 @@ given anything.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from corgi.base.ids import GroupId, NodeId
+from corgi.broker.context import META_GROUP, NodeContext
+from corgi.broker.election.failure_detector import Detector
+from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.membership.roster import Roster
+from corgi.broker.recovery.identity import Identity
+from corgi.broker.replication.group import Group
+from corgi.broker.storage.disk_space import Room
 
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
-    from corgi.broker.replication.group import Group
-
-META_GROUP = GroupId(0)
 SKEW_PATIENCE_S = 1.0
 STOP_PATIENCE_S = 3.0
 LACK_PATIENCE_S = 1.0  # for a full disk that does not take what is decided about topics
@@ -32,8 +32,15 @@ HOME_LAG_SLOTS = 256  # beats tell prefixes that are a few milliseconds old
 class Leadership:
     """Looks at every heartbeat at what this node leads."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(
+        self, ctx: NodeContext, detector: Detector, room: Room, holdings: Holdings, identity: Identity, roster: Roster
+    ) -> None:
+        self._ctx = ctx
+        self._detector = detector
+        self._room = room
+        self._holdings = holdings
+        self._identity = identity
+        self._roster = roster
         self._skewed_since: float | None = None
         self._lacking_since: float | None = None  # what is decided about topics
         self._stop_until = 0.0
@@ -44,60 +51,60 @@ class Leadership:
     def barred(self) -> bool:
         """Something else than its clock forbids this node to lead. One whose disk is full leads only when too few
         others could, and not if it cannot even take what is decided about topics: to make room somebody has to know."""
-        node = self._node
-        has_room = not node.room.full or (
-            bool(node.room.restricted) and node.room.any and not self._lacks(node.clock.now())
+        ctx = self._ctx
+        has_room = not self._room.full or (
+            bool(self._room.restricted) and self._room.any and not self._lacks(ctx.clock.now())
         )
-        return node.stopping or not has_room or not node.identity.voting
+        return ctx.stopping or not has_room or not self._identity.voting
 
     @property
     def fit(self) -> bool:
         """This node may lead groups of which it lacks nothing."""
-        return not self.barred and self._node.detector.clock_trusted()
+        return not self.barred and self._detector.clock_trusted()
 
     @property
     def memory_barred(self) -> bool:
         """As ``barred``, of memory groups: also while they are in doubt."""
-        return self.barred or self._node.identity.unsynced_votes.bars
+        return self.barred or self._identity.unsynced_votes.bars
 
     @property
     def memory_fit(self) -> bool:
         """As ``fit``, of memory groups: also if those whose clocks are better may lead none."""
-        return not self.memory_barred and self._node.detector.clock_trusted(memory=True)
+        return not self.memory_barred and self._detector.clock_trusted(memory=True)
 
     def fit_for(self, group: GroupId) -> bool:
         """As ``fit`` or ``memory_fit``; whether this one group is in doubt its replica knows."""
-        return not self.barred and self._node.detector.clock_trusted(memory=self._is_memory(group))
+        return not self.barred and self._detector.clock_trusted(memory=self._is_memory(group))
 
     def heirs_of(self, group: Group) -> list[NodeId]:
         """As ``Host.heirs``. Who has just come back has yet to catch up, and comes last."""
-        peers, since = self._node.detector.peers, self._node.clock.now() - CATCH_UP_S
+        peers, since = self._detector.peers, self._ctx.clock.now() - CATCH_UP_S
         able = self._heirs(memory=self._is_memory(group.id), to_full=True)
         heirs = [node for node in group.replica.replicas if node in able]
         return sorted(heirs, key=lambda node: peers[node].connected_at > since)
 
     def _is_memory(self, group: GroupId) -> bool:
-        return self._node.options.is_memory(group)
+        return self._ctx.options.is_memory(group)
 
     def stop(self) -> None:
         """From now on lead nothing; give up waiting for heirs after STOP_PATIENCE_S."""
-        self._stop_until = self._node.clock.now() + STOP_PATIENCE_S
+        self._stop_until = self._ctx.clock.now() + STOP_PATIENCE_S
 
     def check(self, now: float) -> None:
         """A leader with a wrong clock, a full disk, or one that stops gives its groups away, else those it keeps for
         another go home."""
-        node = self._node
-        if node.detector.clock_trusted():
+        ctx = self._ctx
+        if self._detector.clock_trusted():
             self._skewed_since = None
         elif self._skewed_since is None:
             self._skewed_since = now
         skewed = self._skewed_since is not None and now - self._skewed_since > SKEW_PATIENCE_S
-        if node.room.full and self._behind():
+        if self._room.full and self._behind():
             self._lacking_since = now if self._lacking_since is None else self._lacking_since
         else:
             self._lacking_since = None
-        if node.stopping or node.room.full or skewed:
-            self._give_away(now, to_full=node.stopping or skewed or self._lacks(now))
+        if ctx.stopping or self._room.full or skewed:
+            self._give_away(now, to_full=ctx.stopping or skewed or self._lacks(now))
         elif now >= self._home_at:
             self._go_home(now)
 
@@ -106,17 +113,19 @@ class Leadership:
 
     def _behind(self) -> bool:
         """Others know more of the group that holds the topics."""
-        node = self._node
-        if not node.groups[META_GROUP].held:
+        ctx = self._ctx
+        if not ctx.groups[META_GROUP].held:
             return False
-        leads = [view.leads.get(META_GROUP) for peer, view in node.detector.peers.items() if node.detector.linked(peer)]
-        return any(lead is not None and lead.prefix > node.groups[META_GROUP].replica.prefix for lead in leads)
+        leads = [
+            view.leads.get(META_GROUP) for peer, view in self._detector.peers.items() if self._detector.linked(peer)
+        ]
+        return any(lead is not None and lead.prefix > ctx.groups[META_GROUP].replica.prefix for lead in leads)
 
     def _give_away(self, now: float, *, to_full: bool) -> None:
         """``to_full``: rather to a node whose disk is full as well than to nobody."""
-        node = self._node
-        led = [group for group in node.groups if group.replica.proposer.tenure is not None]
-        if not (node.stopping or node.room.full):  # only its clock is wrong
+        ctx = self._ctx
+        led = [group for group in ctx.groups if group.replica.proposer.tenure is not None]
+        if not (ctx.stopping or self._room.full):  # only its clock is wrong
             led = [group for group in led if not self.fit_for(group.id)]
         heirs = {memory: self._heirs(memory=memory, to_full=to_full) for memory in (False, True)}
         going = False
@@ -125,33 +134,32 @@ class Leadership:
             if able:
                 group.replica.handover(able[group.id % len(able)])
                 going = True
-        if node.stopping:
-            idle = not any(len(group.proposals) for group in node.groups)
-            node.stopped = (idle and not going) or now > self._stop_until
+        if ctx.stopping:
+            idle = not any(len(group.proposals) for group in ctx.groups)
+            ctx.stopped = (idle and not going) or now > self._stop_until
 
     def _heirs(self, *, memory: bool, to_full: bool) -> list[NodeId]:
         """Who may be given groups, or memory groups."""
-        detector = self._node.detector
+        detector = self._detector
         heirs = detector.heirs(memory=memory)
         return [heir for heir in heirs if not detector.peers[heir].full] or (heirs if to_full else [])
 
     def _go_home(self, now: float) -> None:
         """Hand over the first group that another node should lead and can."""
-        node = self._node
-        for group in node.holdings.here:
+        for group in self._holdings.here:
             replica = group.replica
-            home = node.roster.home(group)
-            if home == self._node.options.node or not (replica.leading and replica.proposing):
+            home = self._roster.home(group)
+            if home == self._ctx.options.node or not (replica.leading and replica.proposing):
                 continue
             if now >= self._home_again.get(group.id, 0.0) and self._ready(home, group, now):
                 self._home_at = now + HOME_PAUSE_S
                 self._home_again[group.id] = now + HOME_RETRY_S
-                self._node.count("sent_home")
+                self._ctx.count("sent_home")
                 replica.handover(home)
                 return
 
     def _ready(self, home: NodeId, group: Group, now: float) -> bool:
-        detector = self._node.detector
+        detector = self._detector
         view = detector.peers.get(home)
         if view is None:
             return False

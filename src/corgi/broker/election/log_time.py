@@ -10,18 +10,16 @@ Invariant: at most one LOG_TIME per group is in flight from here.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
+from corgi.broker.context import NodeContext
+from corgi.broker.election.timekeeper import Timekeeper
+from corgi.broker.replication.group import Group
+from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.producer_ids import EPOCH_MS
 from corgi.state.commands import encode_log_time
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
-    from corgi.broker.replication.group import Group
 
 LOOK_S = 1.0
 SUBMIT_TIMEOUT_S = 5.0
@@ -30,8 +28,10 @@ SUBMIT_TIMEOUT_S = 5.0
 class LogTimes:
     """Looks at the groups that this node leads."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, ctx: NodeContext, timekeeper: Timekeeper, submitter: Submitter) -> None:
+        self._ctx = ctx
+        self._timekeeper = timekeeper
+        self._submitter = submitter
         self._ahead_since: dict[GroupId, float] = {}
         self._look_at = 0.0
 
@@ -39,23 +39,23 @@ class LogTimes:
         if now < self._look_at:
             return
         self._look_at = now + LOOK_S
-        self._node.timekeeper.look()
-        now_ms = self._node.timekeeper.latest_ms()
-        for group in self._node.groups:
+        self._timekeeper.look()
+        now_ms = self._timekeeper.latest_ms()
+        for group in self._ctx.groups:
             ahead_ms = group.machine.log_time_ms - now_ms
             if ahead_ms <= CLOCK_STEP_MS or now_ms < EPOCH_MS or not group.replica.leading:
                 self._ahead_since.pop(group.id, None)
             elif group.id not in self._ahead_since:
                 self._ahead_since[group.id] = now
-                self._node.note("log-time-ahead", group.id, f"by {ahead_ms // 1000} s")
+                self._ctx.note("log-time-ahead", group.id, f"by {ahead_ms // 1000} s")
             elif now - self._ahead_since[group.id] >= CLOCK_HOLD_S and group.machine.level >= levels.LOG_TIME:
                 self._set_back(group, now_ms)
 
     def _set_back(self, group: Group, now_ms: int) -> None:
         del self._ahead_since[group.id]  # if it comes to nothing, it has to hold anew
         was_ms = group.machine.log_time_ms
-        self._node.note("log-time-set-back", group.id, f"by {(was_ms - now_ms) // 1000} s")
-        self._node.submit(
+        self._ctx.note("log-time-set-back", group.id, f"by {(was_ms - now_ms) // 1000} s")
+        self._submitter.submit(
             group.id,
             CommandKind.LOG_TIME,
             encode_log_time(was_ms, now_ms),

@@ -12,13 +12,10 @@ Nothing here knows what the time is used for.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from corgi.base.ids import GroupId
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_SKEW_MS_MAX, CLOCK_STEP_MS
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
+from corgi.broker.context import NodeContext
+from corgi.broker.election.failure_detector import Detector
 
 _HOLD_MS = int(CLOCK_HOLD_S * 1000)
 
@@ -29,8 +26,9 @@ class Timekeeper:
     Wall clocks are compared by what they showed at the zero of this node's monotonic clock, which never steps.
     """
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, ctx: NodeContext, detector: Detector) -> None:
+        self._ctx = ctx
+        self._detector = detector
         self._stamps = Steady()
         self._deletions: Steady | None = None
         self._followed = True
@@ -48,7 +46,7 @@ class Timekeeper:
         """
         now_ms = self._monotonic_ms()
         if self._deletions is None:
-            groups = [group.machine for group in self._node.groups]
+            groups = [group.machine for group in self._ctx.groups]
             if not any(machine.log_time_ms for machine in groups):
                 return self.now_ms()  # there is nothing yet that could be old
             self._deletions = Steady(max(machine.timeline.held_ms() for machine in groups) - now_ms)
@@ -64,29 +62,29 @@ class Timekeeper:
 
     def look(self) -> None:
         """Time has passed: see whether a step holds, and tell when this node's clock is no longer followed."""
-        ahead_ms = self._node.clock.wall_ms() - self.now_ms()
+        ahead_ms = self._ctx.clock.wall_ms() - self.now_ms()
         self.settled_ms()
         followed = abs(ahead_ms) <= CLOCK_SKEW_MS_MAX
         if followed != self._followed:
             self._followed = followed
             where = f"it is {abs(ahead_ms) / 1000:.0f} s {'ahead' if ahead_ms > 0 else 'behind'}"
-            self._node.note("clock-right" if followed else "clock-wrong", GroupId(0), "" if followed else where)
+            self._ctx.note("clock-right" if followed else "clock-wrong", GroupId(0), "" if followed else where)
 
     def _catch_up(self, from_ms: int, to_ms: int) -> None:
         """A step ahead counts from now on. What was decided while it had yet to hold was dated as if there had been
         none, and is not as old as that makes it: as when a closed laptop is opened, and ten minutes are over."""
-        for group in self._node.groups:
+        for group in self._ctx.groups:
             machine = group.machine
             if machine.log_time_ms >= from_ms:
                 machine.timeline.correct(from_ms, machine.applied, to_ms)
 
     def _bounded(self, now_ms: int) -> int:
-        own = self._node.clock.wall_ms() - now_ms
-        median = self._node.detector.median_clock_ms(own)
+        own = self._ctx.clock.wall_ms() - now_ms
+        median = self._detector.median_clock_ms(own)
         return own if abs(own - median) <= CLOCK_SKEW_MS_MAX else median
 
     def _monotonic_ms(self) -> int:
-        return int(self._node.clock.now() * 1000)
+        return int(self._ctx.clock.now() * 1000)
 
 
 class Steady:

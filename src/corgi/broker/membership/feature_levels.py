@@ -13,18 +13,17 @@ Invariant: the record of a level is proposed only when no member can go back to 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING
 
 from corgi.base import levels
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.levels import Level
+from corgi.broker.context import NodeContext
+from corgi.broker.membership.roster import Roster
+from corgi.broker.replication.submitter import Submitter
 from corgi.paxos.messages import FeatureLevel
 from corgi.state.commands import encode_feature_level
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
 
 LOOK_S = 1.0
 SUBMIT_TIMEOUT_S = 5.0
@@ -34,13 +33,15 @@ TELL_AGAIN_S = 4.0
 class FeatureLevels:
     """One node's part in it. ``noted`` is the level in its folder, ``gone`` who is not waited for."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, ctx: NodeContext, submitter: Submitter, roster: Roster) -> None:
+        self._ctx = ctx
+        self._submitter = submitter
+        self._roster = roster
         self._knows: dict[NodeId, Level] = {}  # connected peers, and up to which level
         self._noted: dict[NodeId, Level] = {}  # the last word of each peer
-        self._wanted = self.noted = node.options.level
-        self._wanted_gone = self.gone = frozenset(node.options.gone)
-        self._complete_since = node.clock.now()  # all members know the newest level
+        self._wanted = self.noted = ctx.options.level
+        self._wanted_gone = self.gone = frozenset(ctx.options.gone)
+        self._complete_since = ctx.clock.now()  # all members know the newest level
         self._look_at = 0.0
         self._tell_at = 0.0
         self._proposed: set[GroupId] = set()
@@ -59,7 +60,7 @@ class FeatureLevels:
         if not levels.FIRST <= message.level <= levels.NEWEST:
             raise CorgiError("malformed-frame", f"feature level {message.level} is not known here")
         if message.founders:
-            self._node.roster.began_with(message.founders)
+            self._roster.began_with(message.founders)
         self._noted[sender] = Level(message.level)
         self._look_at = 0.0  # perhaps all have
         self._want(Level(message.level), message.gone)
@@ -74,17 +75,17 @@ class FeatureLevels:
         elif self.noted < levels.NEWEST:
             if self.awaited(self.gone):
                 self._complete_since = now
-            elif now - self._complete_since >= self._node.options.rise_after_s:
+            elif now - self._complete_since >= self._ctx.options.rise_after_s:
                 self._want(levels.NEWEST, ())
         elif self._all_have_noted():
             self._propose()
-        if now >= self._tell_at and any(group.level < self.noted for group in self._node.groups):
+        if now >= self._tell_at and any(group.level < self.noted for group in self._ctx.groups):
             self._tell_all()  # somebody may not have heard it
 
     def _all_have_noted(self) -> bool:
         """As each has told, or as the record in the first group proves: who joins later has the level."""
         told = (self._noted.get(peer, levels.FIRST) for peer in self._peers(self.gone))
-        return self._node.meta.level >= self.noted or all(level >= self.noted for level in told)
+        return self._ctx.meta.level >= self.noted or all(level >= self.noted for level in told)
 
     def awaited(self, gone: Iterable[NodeId]) -> list[NodeId]:
         """Members that are not seen to know the newest level, without those that are ``gone``."""
@@ -108,17 +109,17 @@ class FeatureLevels:
         itself, if nobody leaves (-1: not before all members know the level)."""
         rises_in_s = -1.0
         if self.noted < levels.NEWEST and not self.awaited(self.gone):
-            waited_s = self._node.clock.now() - self._complete_since
-            rises_in_s = max(0.0, self._node.options.rise_after_s - waited_s)
+            waited_s = self._ctx.clock.now() - self._complete_since
+            rises_in_s = max(0.0, self._ctx.options.rise_after_s - waited_s)
         return {
-            "feature_level": float(min(group.level for group in self._node.groups)),
+            "feature_level": float(min(group.level for group in self._ctx.groups)),
             "feature_level_noted": float(self.noted),
             "feature_level_known": float(levels.NEWEST),
             "feature_level_rises_in_s": round(rises_in_s, 1),
         }
 
     def _peers(self, gone: Iterable[NodeId]) -> list[NodeId]:
-        options = self._node.options
+        options = self._ctx.options
         return [peer for peer in options.members if peer != options.node and peer not in gone]
 
     def _want(self, level: Level, gone: Iterable[NodeId]) -> None:
@@ -135,28 +136,28 @@ class FeatureLevels:
         try:
             self.note(self._wanted, self._wanted_gone)
         except CorgiError as error:  # the next look tries again
-            self._node.note("feature-level-not-noted", GroupId(0), error.message)
+            self._ctx.note("feature-level-not-noted", GroupId(0), error.message)
             return
         self.noted, self.gone = self._wanted, self._wanted_gone
-        self._node.note("feature-level-noted", GroupId(0), str(self.noted))
+        self._ctx.note("feature-level-noted", GroupId(0), str(self.noted))
         self._tell_all()
 
     def _tell_all(self) -> None:
-        self._tell_at = self._node.clock.now() + TELL_AGAIN_S
+        self._tell_at = self._ctx.clock.now() + TELL_AGAIN_S
         for peer in self._knows:
             self._tell(peer)
 
     def _tell(self, peer: NodeId) -> None:
-        options = self._node.options
+        options = self._ctx.options
         if self._knows[peer] > levels.FIRST:  # the first one's release does not know the message
-            self._node.network.send(peer, FeatureLevel(self.noted, tuple(sorted(self.gone)), options.first_replicas))
+            self._ctx.network.send(peer, FeatureLevel(self.noted, tuple(sorted(self.gone)), options.first_replicas))
 
     def _propose(self) -> None:
         """Put the record into the logs of the groups that this node leads."""
-        for group in self._node.groups:
+        for group in self._ctx.groups:
             if group.machine.level < self.noted and group.replica.leading and group.id not in self._proposed:
                 self._proposed.add(group.id)
-                self._node.submit(
+                self._submitter.submit(
                     group.id,
                     CommandKind.FEATURE_LEVEL,
                     encode_feature_level(self.noted),

@@ -9,20 +9,19 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Offset, Position, Slot
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.broker.membership.roster import META_GROUP
+from corgi.broker.context import META_GROUP, NodeContext
+from corgi.broker.election.failure_detector import Detector
+from corgi.broker.membership.roster import Roster
+from corgi.broker.replication.applier import Applier
 from corgi.paxos.messages import AskMeta, MetaUpdate
 from corgi.state.catalog import Update
 from corgi.state.nodes import View
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
 
 OF_NODES = GroupId(0xFFFE)  # in a NODE record: it holds the nodes of `__meta`
 ASK_AGAIN_S = 0.1
@@ -33,33 +32,36 @@ _encode = msgspec.msgpack.Encoder().encode
 class MetaSync:
     """Keeps ``Node.meta`` up to date, and that of others."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._written = node.meta.nodes.view
+    def __init__(self, ctx: NodeContext, detector: Detector, applier: Applier, roster: Roster) -> None:
+        self._ctx = ctx
+        self._detector = detector
+        self._applier = applier
+        self._roster = roster
+        self._written = ctx.meta.nodes.view
         self._writing: deque[Callable[[Position], None] | None] = deque()
         self._ask_at = 0.0
 
     def applied(self) -> None:
         """The state of group 0 has changed here."""
-        node, before = self._node, self._node.meta.end
-        node.meta.follow()
-        if node.meta.end == before:
+        ctx, before = self._ctx, self._ctx.meta.end
+        ctx.meta.follow()
+        if ctx.meta.end == before:
             return
         self._changed()
-        replica = node.groups[META_GROUP].replica
-        others = [peer for peer in node.detector.peers if peer not in replica.members.bit]
+        replica = ctx.groups[META_GROUP].replica
+        others = [peer for peer in self._detector.peers if peer not in replica.members.bit]
         if replica.tenure is not None and others:
             self._send(others, before)
 
     def heard_of(self, peer: NodeId, end: Offset) -> None:
         """The peer knows the partition up to there."""
-        node, group = self._node, self._node.groups[META_GROUP]
-        if end > node.meta.end and not (group.held and group.replica.route()) and node.clock.now() >= self._ask_at:
-            self._ask_at = node.clock.now() + ASK_AGAIN_S
-            node.network.send(peer, AskMeta(node.meta.end))
+        ctx, group = self._ctx, self._ctx.groups[META_GROUP]
+        if end > ctx.meta.end and not (group.held and group.replica.route()) and ctx.clock.now() >= self._ask_at:
+            self._ask_at = ctx.clock.now() + ASK_AGAIN_S
+            ctx.network.send(peer, AskMeta(ctx.meta.end))
 
     def on_ask(self, sender: NodeId, message: AskMeta) -> None:
-        if self._node.meta.end > message.end:
+        if self._ctx.meta.end > message.end:
             self._send([sender], message.end)
 
     def on_update(self, sender: NodeId, payload: memoryview) -> None:
@@ -69,38 +71,38 @@ class MetaSync:
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
             raise CorgiError("malformed-frame", f"a change of __meta does not decode: {error}") from None
         self._ask_at = 0.0
-        if self._node.meta.take(update):
+        if self._ctx.meta.take(update):
             self._changed()
-            self._node.meta_changed()
+            self._applier.meta_changed()
         else:
             self.heard_of(sender, update.end)
 
     def _send(self, peers: list[NodeId], since: Offset) -> None:
-        if self._node.meta.whole:
-            payload = _encode(self._node.meta.since(since))
+        if self._ctx.meta.whole:
+            payload = _encode(self._ctx.meta.since(since))
             for peer in peers:
-                self._node.network.send(peer, MetaUpdate(), payload)
+                self._ctx.network.send(peer, MetaUpdate(), payload)
 
     def _changed(self) -> None:
-        view = self._node.meta.nodes.view
+        view = self._ctx.meta.nodes.view
         if view is not self._written and view.nodes:
             self.write_down()
-            self._node.roster.look_at_groups()
+            self._roster.look_at_groups()
 
     # -- the log ----------------------------------------------------------------------------------------------------
 
     def write_down(self, done: Callable[[Position], None] | None = None) -> None:
         """Append the nodes to the log; ``done`` is told where, when they and all before them are durable."""
-        self._written = self._node.meta.nodes.view
+        self._written = self._ctx.meta.nodes.view
         self._writing.append(done)
-        self._node.wal.append(self._record(Slot(1)))
+        self._ctx.wal.append(self._record(Slot(1)))
 
     def records(self) -> list[LogRecord]:
         """What the start of a segment has to tell."""
-        return [self._record(Slot(0))] if self._node.meta.nodes.view.nodes else []
+        return [self._record(Slot(0))] if self._ctx.meta.nodes.view.nodes else []
 
     def _record(self, appended: Slot) -> LogRecord:
-        meta = self._node.meta
+        meta = self._ctx.meta
         body = _encode((meta.nodes_end, meta.nodes.view))
         return LogRecord(RecordKind.NODE, OF_NODES, Ballot(0), appended, Slot(0), body)
 
@@ -114,5 +116,5 @@ class MetaSync:
             end, view = msgspec.msgpack.decode(record.payload, type=tuple[Offset, View])
         except (msgspec.DecodeError, ValueError) as error:
             raise CorgiError("log-damaged", f"the nodes, at {record.position}, make no sense: {error}") from None
-        self._node.meta.take_nodes(view, end)
-        self._node.roster.look_at_groups()
+        self._ctx.meta.take_nodes(view, end)
+        self._roster.look_at_groups()

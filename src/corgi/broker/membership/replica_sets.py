@@ -11,17 +11,16 @@ Invariant: a set is replaced only by whoever knows it as the group's last one (`
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_command, encode_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.replica_sets import REPLICAS_MAX, encode_change
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
-    from corgi.broker.replication.group import Group
+from corgi.broker.context import NodeContext
+from corgi.broker.election.failure_detector import Detector
+from corgi.broker.recovery.backfill import Backfill
+from corgi.broker.replication.group import Group
 
 LAG_SLOTS = 256  # so far behind may be who is taken in: heartbeats tell what was so some milliseconds ago
 
@@ -29,15 +28,17 @@ LAG_SLOTS = 256  # so far behind may be who is taken in: heartbeats tell what wa
 class ReplicaSets:
     """Proposes changes in the groups that this node leads."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, ctx: NodeContext, detector: Detector, backfill: Backfill) -> None:
+        self._ctx = ctx
+        self._detector = detector
+        self._backfill = backfill
 
     def change(self, number: GroupId, nodes: Sequence[NodeId]) -> None:
         """Have ``nodes`` vote in the group, of which the first prefers to lead it. What became of it the state tells.
 
         Raises CorgiError "invalid-argument", and "not-leader", "no-quorum" or "overloaded" if it cannot be done now.
         """
-        node, group = self._node, self._node.groups[number]
+        ctx, group = self._ctx, self._ctx.groups[number]
         replica, state = group.replica, group.machine
         if not replica.leading:
             raise CorgiError("not-leader", f"this node does not lead group {number}")
@@ -47,14 +48,14 @@ class ReplicaSets:
         body = encode_change(state.replica_set, replica.members.nodes, nodes)
         proposals = group.proposals
         counter, settled = proposals.foreign_id(), proposals.settled_mark()
-        command = encode_command(CommandKind.RECONFIGURE, node.origin, counter, settled, body)
-        if not replica.change_set(encode_value(node.wall_ms(), [command])):
+        command = encode_command(CommandKind.RECONFIGURE, ctx.origin, counter, settled, body)
+        if not replica.change_set(encode_value(ctx.wall_ms(), [command])):
             raise CorgiError("overloaded", f"group {number} is about to have another leader or replica set")
-        node.count("set_changes")
+        ctx.count("set_changes")
 
     def _check(self, group: Group, nodes: Sequence[NodeId]) -> None:
         present = set(group.replica.members.nodes)
-        known = {self._node.options.node, *self._node.detector.peers}
+        known = {self._ctx.options.node, *self._detector.peers}
         if len(set(nodes)) != len(nodes) or len(present ^ set(nodes)) != 1 or not 1 <= len(nodes) <= REPLICAS_MAX:
             raise CorgiError("invalid-argument", f"from {sorted(present)} a step goes to one node more or less")
         if not known.issuperset(nodes):
@@ -73,7 +74,7 @@ class ReplicaSets:
 
     def _abstains(self, node: NodeId) -> bool:
         """It recovers, is stopping, or has yet to tell."""
-        view = self._node.detector.peers.get(node)
+        view = self._detector.peers.get(node)
         return view is not None and (not view.beaten or (view.barred and not view.full))
 
     def is_whole(self, group: Group) -> bool:
@@ -83,24 +84,24 @@ class ReplicaSets:
         return len(whole) >= members.majority
 
     def _knows(self, group: Group, node: NodeId) -> bool:
-        view = self._node.detector.peers.get(node)
+        view = self._detector.peers.get(node)
         return view is None or view.leads[group.id].prefix >= group.machine.replica_set.slot
 
     def _is_there(self, node: NodeId) -> bool:
-        return node == self._node.options.node or self._node.linked(node)
+        return node == self._ctx.options.node or self._detector.linked(node)
 
     def _lacks(self, group: Group, node: NodeId) -> bool:
         """Values that the group holds are on their way to the node."""
-        if node == self._node.options.node:
-            return group.id in self._node.backfill.lacking()
-        view = self._node.detector.peers[node]
+        if node == self._ctx.options.node:
+            return group.id in self._backfill.lacking()
+        view = self._detector.peers[node]
         return group.id in view.lacking or group.id not in view.leads
 
     def _check_newcomer(self, group: Group, node: NodeId) -> None:
-        view = self._node.detector.peers[node]
+        view = self._detector.peers[node]
         lead = view.leads.get(group.id)
         if lead is not None and group.replica.acceptor.lazy and lead.ballot != group.replica.ballot:
             lead = None  # it may have to begin anew
         behind = lead is None or not lead.learner or lead.prefix + LAG_SLOTS < group.replica.prefix
-        if behind or view.barred or self._lacks(group, node) or not self._node.linked(node):
+        if behind or view.barred or self._lacks(group, node) or not self._detector.linked(node):
             raise CorgiError("overloaded", f"node {node} has yet to catch up with group {group.id}")

@@ -10,26 +10,43 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import NODES_MAX
+from corgi.broker.context import META_GROUP, NodeContext
+from corgi.broker.election.failure_detector import Detector
+from corgi.broker.membership.announcements import Announcements
+from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.recovery.peer_disks import PeerMarks
+from corgi.broker.replication.group import Group
+from corgi.broker.storage.repair import Repairs
 from corgi.state.nodes import NodeRecord, Place, View
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
-    from corgi.broker.replication.group import Group
-
-META_GROUP = GroupId(0)
 
 
 class Roster:
     """``met`` and ``gone`` are called for nodes that join and that were removed: the driver looks after links."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._seen = node.meta.nodes.view
+    def __init__(
+        self,
+        ctx: NodeContext,
+        detector: Detector,
+        peer_marks: PeerMarks,
+        repairs: Repairs,
+        holdings: Holdings,
+        announcements: Announcements,
+        add_groups: Callable[[int], None],
+        peer_lost: Callable[[NodeId], None],
+    ) -> None:
+        self._ctx = ctx
+        self._detector = detector
+        self._peer_marks = peer_marks
+        self._repairs = repairs
+        self._holdings = holdings
+        self._announcements = announcements
+        self._add_groups = add_groups
+        self._peer_lost = peer_lost
+        self._seen = ctx.meta.nodes.view
         self.met: Callable[[NodeId, tuple[str, int]], None] = lambda *_: None
         self.gone: Callable[[NodeId], None] = lambda _: None
         self.note_founders: Callable[[tuple[NodeId, ...]], None] = lambda _: None  # durable when it returns
@@ -54,58 +71,58 @@ class Roster:
     def began_with(self, founders: tuple[NodeId, ...]) -> None:
         """A peer tells on whom the groups lay at first. A node that replaces a lost disk has only its configuration,
         where others may stand by now."""
-        options = self._node.options
+        options = self._ctx.options
         if options.founders:
             return
         self.note_founders(founders)
-        self._node.options = replace(options, founders=founders)
+        self._ctx.options = replace(options, founders=founders)
         if founders != options.members:
-            for group in self._node.groups[: options.first_groups]:
+            for group in self._ctx.groups[: options.first_groups]:
                 group.founders = founders
                 group.look_at_set()
 
     def look_at_groups(self) -> None:
         """Further groups are there as soon as `__meta` tells of them, before any topic lies in them."""
-        node = self._node
-        further = node.meta.nodes.view.further
-        node.add_groups(node.options.first_groups + len(further))
-        for group, founders in zip(node.groups[node.options.first_groups :], further, strict=False):
+        ctx = self._ctx
+        further = ctx.meta.nodes.view.further
+        self._add_groups(ctx.options.first_groups + len(further))
+        for group, founders in zip(ctx.groups[ctx.options.first_groups :], further, strict=False):
             if not group.founders:
                 group.founders = tuple(map(NodeId, founders.nodes))
                 group.look_at_set()
-                if node.started:
-                    node.holdings.added(group)
+                if ctx.started:
+                    self._holdings.added(group)
 
     def knocked(self, peer: NodeId, address: tuple[str, int]) -> None:
         """A node asks to be dialled. One that joined after all that `__meta` tells here becomes a peer, to learn the
         rest from; a member it is by its record alone. Raises CorgiError "invalid-configuration" for a removed one."""
-        peers = self._node.detector.peers
+        peers = self._detector.peers
         if peer in peers:
             return
         if peer <= self._seen.highest or len(peers) >= 2 * NODES_MAX:
-            what = f"node {peer} is not a member that node {self._node.options.node} knows"
+            what = f"node {peer} is not a member that node {self._ctx.options.node} knows"
             raise CorgiError("invalid-configuration", what)
         self._meet(peer, address)
 
     def look(self) -> None:
         """Something was applied in the group that holds `__meta`."""
-        view = self._node.meta.nodes.view
+        view = self._ctx.meta.nodes.view
         if view is self._seen:
             return
         before, self._seen = self._seen, view
         changed = (view.nodes, view.highest) != (before.nodes, before.highest)
-        if view.nodes and changed and view.highest >= self._node.options.node:  # not before it joined
+        if view.nodes and changed and view.highest >= self._ctx.options.node:  # not before it joined
             self._compare(view)
         if view.nodes:
-            self._node.announcements.spread = True
-        if self._node.started:
-            self._node.announcements.look()
-            self._node.holdings.look_at_neighbours()
+            self._ctx.spread = True
+        if self._ctx.started:
+            self._announcements.look()
+            self._holdings.look_at_neighbours()
 
     def _compare(self, view: View) -> None:
-        options = self._node.options
+        options = self._ctx.options
         members = tuple(sorted(view.nodes))
-        self._node.options = replace(
+        self._ctx.options = replace(
             options,
             members=members,
             founders=options.first_replicas,
@@ -115,24 +132,24 @@ class Roster:
         for node in members:
             if node not in options.members and node != options.node:
                 self._meet(node, (view.nodes[node].host, view.nodes[node].port))
-        for node in list(self._node.detector.peers):
+        for node in list(self._detector.peers):
             if node not in view.nodes and node <= view.highest:
                 self._forget(node)
 
     def _meet(self, peer: NodeId, address: tuple[str, int]) -> None:
-        node = self._node
-        node.detector.meet(peer)
-        node.identity.peer_marks.meet(peer)
-        node.repairs.meet(peer)
-        node.note("node-joined", META_GROUP, f"node {peer} at {address[0]}:{address[1]}")
+        ctx = self._ctx
+        self._detector.meet(peer)
+        self._peer_marks.meet(peer)
+        self._repairs.meet(peer)
+        ctx.note("node-joined", META_GROUP, f"node {peer} at {address[0]}:{address[1]}")
         self.met(peer, address)
 
     def _forget(self, peer: NodeId) -> None:
-        node = self._node
+        ctx = self._ctx
         self.gone(peer)
-        if node.detector.peers[peer].connected:
-            node.peer_lost(peer)
-        node.detector.forget(peer)
-        node.identity.peer_marks.forget(peer)
-        node.repairs.forget(peer)
-        node.note("node-removed", META_GROUP, f"node {peer}")
+        if self._detector.peers[peer].connected:
+            self._peer_lost(peer)
+        self._detector.forget(peer)
+        self._peer_marks.forget(peer)
+        self._repairs.forget(peer)
+        ctx.note("node-removed", META_GROUP, f"node {peer}")

@@ -10,14 +10,16 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterator, Sequence
-from typing import TYPE_CHECKING
 
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MOVED_VALUE_BYTES, UNWRITTEN_BYTES_MAX
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
-    from corgi.broker.replication.group import Group
+from corgi.broker.context import NodeContext
+from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.replication.group import Group
+from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.repair import Repairs
+from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.values import Values
 
 VALUES_MAX = 1024  # on their way from peers
 STEP_S = 0.020  # between two steps of a move, at least
@@ -27,18 +29,31 @@ BURST_S = 0.050  # of the bandwidth, what may be made up for at once
 class Backfill:
     """``unasked``: groups in which values are missing that nobody was asked for yet. ``due``: when a move goes on."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(
+        self,
+        ctx: NodeContext,
+        room: Room,
+        values: Values,
+        snapshots: Snapshotting,
+        repairs: Repairs,
+        holdings: Holdings,
+    ) -> None:
+        self._ctx = ctx
+        self._room = room
+        self._values = values
+        self._snapshots = snapshots
+        self._repairs = repairs
+        self._holdings = holdings
         self.unasked: set[GroupId] = set()
         self.due = math.inf
         self._searches: dict[GroupId, Iterator[Slot]] = {}
         self._credit_bytes = 0.0  # that may be asked for now, of groups that move here
-        self._credit_at = node.clock.now()
+        self._credit_at = ctx.clock.now()
 
     def counted(self) -> None:
         """It is known which values live, and so which of them are missing."""
-        if self._node.snapshots.possible:
-            self.unasked |= {group.id for group in self._node.groups if group.slots.missing}
+        if self._snapshots.possible:
+            self.unasked |= {group.id for group in self._ctx.groups if group.slots.missing}
 
     def forget(self, group: GroupId) -> None:
         """Nothing more is to be asked for in this group."""
@@ -47,20 +62,20 @@ class Backfill:
 
     def lacking(self) -> Sequence[GroupId]:
         """Groups of which this node does not hold all values that others may hold."""
-        node = self._node
-        if node.snapshots.possible and node.values.counting:
-            return [group.id for group in node.groups]
-        unfit = node.holdings.unfit() if node.announcements.spread else ()
-        if not self.unasked and not node.repairs.wanted:
+        ctx = self._ctx
+        if self._snapshots.possible and self._values.counting:
+            return [group.id for group in ctx.groups]
+        unfit = self._holdings.unfit() if ctx.spread else ()
+        if not self.unasked and not self._repairs.wanted:
             return unfit
-        return sorted(self.unasked.union(node.repairs.hopeful_groups, unfit))
+        return sorted(self.unasked.union(self._repairs.hopeful_groups, unfit))
 
     def advance(self, now: float) -> None:
         """Ask for the next values: from time to time, and when it is ``due``."""
-        per_s = self._node.options.move_bytes_per_s
+        per_s = self._ctx.options.move_bytes_per_s
         self._credit_bytes = min(self._credit_bytes + (now - self._credit_at) * per_s, per_s * BURST_S)
         self._credit_at, self.due = now, math.inf
-        for group in self._node.holdings.here:
+        for group in self._holdings.here:
             if not group.slots.missing or self._ask(group):
                 self.forget(group.id)
                 continue
@@ -70,10 +85,10 @@ class Backfill:
 
     def _ask(self, group: Group) -> bool:
         """Have some of the missing values fetched; True if that is all of them."""
-        node, values = self._node, self._node.values
-        if values.unwritten_bytes > UNWRITTEN_BYTES_MAX or not node.room.for_copies():
+        ctx, values = self._ctx, self._values
+        if values.unwritten_bytes > UNWRITTEN_BYTES_MAX or not self._room.for_copies():
             return False
-        for _ in range(VALUES_MAX - node.repairs.hopeful):
+        for _ in range(VALUES_MAX - self._repairs.hopeful):
             if self._credit_bytes <= 0 and not group.held:
                 break
             slot = self._next(group)
@@ -81,13 +96,13 @@ class Backfill:
                 return True
             if not group.held:
                 self._credit_bytes -= group.slots.length(slot) + MOVED_VALUE_BYTES
-                node.count("moved_bytes", group.slots.length(slot))
+                ctx.count("moved_bytes", group.slots.length(slot))
             values.absent(group.id, slot)
         return False
 
     def _next(self, group: Group) -> Slot | None:
         """A slot to ask for: the search goes on where it was, and then once more from the beginning."""
-        values = self._node.values
+        values = self._values
         for search in (self._searches.pop(group.id, iter(())), group.slots.without_position()):
             for slot in search:
                 if slot not in values.faulty[group.id] and not values.on_its_way(group.id, slot):

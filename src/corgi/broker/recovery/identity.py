@@ -19,9 +19,8 @@ disk holds, no later disk of that node has voted, and it need not wait.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable
 from enum import StrEnum
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -29,17 +28,19 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError, check
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import Hole, LogRecord, RecordKind
-from corgi.base.replica_sets import ReplicaSet
-from corgi.broker.membership.roster import META_GROUP
+from corgi.broker.context import META_GROUP, NodeContext
+from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.recovery.known_sets import KnownSets
 from corgi.broker.recovery.node_records import NodeRecord, log_record
 from corgi.broker.recovery.peer_disks import PeerMarks
+from corgi.broker.recovery.replay import Replay
 from corgi.broker.recovery.unsynced_votes import MemoryDoubt
+from corgi.broker.replication.applier import Applier
+from corgi.broker.replication.submitter import Submitter
+from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.values import Values
 from corgi.paxos.messages import Recall, Rejoin, Rejoined, Remembered
-from corgi.paxos.quorum import NOBODY, Members
 from corgi.state.outcomes import Outcome
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
 
 REJOIN_RETRY_S = 0.5
 STANDOFF_S = 5.0  # for which peers that know another disk of this node have not found out whether theirs is the old one
@@ -67,18 +68,32 @@ NEXT = {
 class Identity:
     """Whether this node may vote; what it tells others about theirs is in ``witness``."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        options = node.options
+    def __init__(
+        self,
+        ctx: NodeContext,
+        submitter: Submitter,
+        snapshots: Snapshotting,
+        known_sets: KnownSets,
+        holdings: Holdings,
+        peer_marks: PeerMarks,
+        values: Values,
+        replay: Replay,
+        applier: Applier,
+    ) -> None:
+        self._ctx = ctx
+        self._submitter = submitter
+        self._snapshots = snapshots
+        self._known_sets = known_sets
+        self._holdings = holdings
+        options = ctx.options
         self.state = Standing.ASKING
         self.recovered: Callable[[], None] | None = None  # called once when a recovery is complete and durable
-        self.unsynced_votes = MemoryDoubt(self, node)
-        self.peer_marks = PeerMarks(node)
+        self.unsynced_votes = MemoryDoubt(self, ctx, values, applier, snapshots, known_sets, holdings, replay)
+        self.peer_marks = peer_marks
         self._trusted_by: set[NodeId] = set()
         self._latest_by: set[NodeId] = set()  # those of them that know of no later vote
         self._unsure: set[NodeId] = set()  # peers that know another disk of this node, or have an old one themselves
         self._patience_until = self._standoff_until = float("inf")
-        self._sets: dict[int, ReplicaSet] = {}  # the last that anybody asked knows
         self._holds: dict[NodeId, set[int]] = {}  # the groups of those who were asked
         self._confirming = self._confirmed = False  # that this node knows of all groups in which it may have voted
         self._told: dict[NodeId, tuple[Ballot, ...]] = {}  # what peers had promised since this process began
@@ -95,7 +110,7 @@ class Identity:
     @property
     def _alone(self) -> bool:
         """Within the scan the options tell only what the configuration lists."""
-        return len(self._node.options.members) == 1 and len(self._node.meta.nodes.view.nodes) <= 1
+        return len(self._ctx.options.members) == 1 and len(self._ctx.meta.nodes.view.nodes) <= 1
 
     @property
     def voting(self) -> bool:
@@ -112,7 +127,7 @@ class Identity:
     def start(self) -> None:
         self.unsynced_votes.start()
         self._found = self._recall_of()
-        if self._doubted and self._alone and self._node.options.accept_lost_votes:
+        if self._doubted and self._alone and self._ctx.options.accept_lost_votes:
             self._accept(self._doubted)
         elif self._doubted:
             self._doubt(self._doubted)
@@ -149,9 +164,9 @@ class Identity:
         self._hole_behind = True
         self.unsynced_votes.recover_hole(hole)
         where = f"segment {hole.segment:016x} at offset {hole.start}"
-        self._node.count("log_holes")
-        self._node.note("log-hole", GroupId(0), f"{where}: {hole.what}")
-        for group in self._node.groups:
+        self._ctx.count("log_holes")
+        self._ctx.note("log-hole", GroupId(0), f"{where}: {hole.what}")
+        for group in self._ctx.groups:
             group.replica.learner.recover_hole(alone=self._alone)
         self._doubted = f"the log is damaged in {where}: {hole.what}"
 
@@ -162,7 +177,7 @@ class Identity:
             self._recall(peer)
 
     def _recall(self, peer: NodeId) -> None:
-        self._node.network.send(peer, self._found)
+        self._ctx.network.send(peer, self._found)
 
     def _recall_of(self) -> Recall:
         """What the disk held at the start. Not what it holds later: what a node is told of chosen values while it asks
@@ -173,28 +188,30 @@ class Identity:
                 group.replica.acceptor.promised_durable,
                 max(group.replica.acceptor.highest, group.replica.prefix),
             )
-            for group in self._node.holdings.here
+            for group in self._holdings.here
             if group.id not in self._nonces  # of those in doubt nothing is claimed
         )
-        voted = tuple([group.replica.acceptor.highest_ballot for group in self._node.groups])
-        return Recall(self._node.options.incarnation, marks, self._node.durable_to, voted)
+        voted = tuple([group.replica.acceptor.highest_ballot for group in self._ctx.groups])
+        return Recall(self._ctx.options.incarnation, marks, self._ctx.durable_to, voted)
 
     def on_remembered(self, sender: NodeId, message: Remembered) -> None:
-        if len(message.promised) >= self._node.options.first_groups:
+        if len(message.promised) >= self._ctx.options.first_groups:
             self._told.setdefault(sender, message.promised)
-        self._holds[sender] = set(range(max(len(message.sets), self._node.options.first_groups))) - set(message.absent)
-        self._learn_sets(message.sets)
+        self._holds[sender] = set(range(max(len(message.sets), self._ctx.options.first_groups))) - set(message.absent)
+        self._known_sets.learn(message.sets)
         self._heard_all()
         self._finish_groups()
         if self.state != Standing.ASKING:
             return
-        if not message.trusted and not any(sender in self.members(group).bit for group in self._own_groups()):
+        if not message.trusted and not any(
+            sender in self._known_sets.members(group).bit for group in self._own_groups()
+        ):
             self._unsure.discard(sender)
             return  # it hears no heartbeats of this node, and may have missed a recovery
         if not message.sure:
             self._unsure.add(sender)
             self._trusted_by.discard(sender)
-            self._standoff_until = min(self._standoff_until, self._node.clock.now() + STANDOFF_S)
+            self._standoff_until = min(self._standoff_until, self._ctx.clock.now() + STANDOFF_S)
             return
         self._unsure.discard(sender)
         if not message.trusted:
@@ -207,42 +224,31 @@ class Identity:
         if len(self._trusted_by) == len(self.peer_marks.of):
             self._trust()
         elif self._patience_until == float("inf"):
-            self._patience_until = self._node.clock.now() + RECALL_PATIENCE_S
+            self._patience_until = self._ctx.clock.now() + RECALL_PATIENCE_S
 
     def _heard_all(self) -> None:
         """What the lost disk had promised is known, as far as anybody knows it."""
-        options = self._node.options
-        members = [self.members(group) for group in options.memory if group in self._nonces]
+        options = self._ctx.options
+        members = [self._known_sets.members(group) for group in options.memory if group in self._nonces]
         needed = {peer for one in members if options.node in one.bit for peer in one.others(options.node)}
         if self.state != Standing.ASKING and needed <= self._told.keys():
             self.unsynced_votes.asked(self._nonces, self._told.values())
 
-    def _learn_sets(self, told: Sequence[ReplicaSet]) -> None:
-        """An old disk names a replica set of old; so does who has heard of no later one."""
-        for group, one in enumerate(told):
-            self._sets[group] = max(self._sets.get(group, one), one)
-
-    def members(self, number: int) -> Members:
-        """Who votes in the group, as far as anybody knows who was asked or has announced it."""
-        told = self._sets.get(number, ReplicaSet())
-        if number >= len(self._node.groups):
-            return Members(told.nodes or (NOBODY,))
-        group = self._node.groups[number]
-        newest = max(told, group.newest_set)
-        known = newest.slot == group.machine.replica_set.slot and group.founders
-        return group.replica.members if known or not newest.nodes else Members(newest.nodes)
-
     def _own_groups(self) -> list[int]:
         """Those in which this node may vote when its disk is trusted, also if it has yet to hear of them."""
-        node = self._node
-        unknown = [g for g, told in self._sets.items() if g >= len(node.groups) and node.options.node in told.nodes]
-        return [*(group.id for group in node.holdings.here), *unknown]
+        ctx = self._ctx
+        unknown = [
+            g
+            for g, told in self._known_sets.reported.items()
+            if g >= len(ctx.groups) and ctx.options.node in told.nodes
+        ]
+        return [*(group.id for group in self._holdings.here), *unknown]
 
     def _are_enough(self, peers: set[NodeId]) -> bool:
         """With this node they are a majority in each of its groups; only who holds a group counts there."""
         for group in self._own_groups():
-            nodes = self.members(group).nodes
-            known = {self._node.options.node, *(peer for peer in peers if group in self._holds[peer])}
+            nodes = self._known_sets.members(group).nodes
+            known = {self._ctx.options.node, *(peer for peer in peers if group in self._holds[peer])}
             if 2 * len(known.intersection(nodes)) <= len(nodes):
                 return False
         return True
@@ -253,7 +259,7 @@ class Identity:
         self.unsynced_votes.asked(self._nonces)
 
     def _set_voting(self, voting: bool) -> None:
-        for group in self._node.groups:
+        for group in self._ctx.groups:
             group.replica.acceptor.voting = voting and group.id not in self._nonces and not group.absent
 
     # -- recovering -----------------------------------------------------------------------------------------------
@@ -263,27 +269,27 @@ class Identity:
         self._become(Standing.RECOVERING)
         self._set_voting(False)
         self._doubted = reason
-        self._node.note("recovering", GroupId(0), reason)
-        self._node.count("recoveries")
+        self._ctx.note("recovering", GroupId(0), reason)
+        self._ctx.count("recoveries")
         self._targets.clear()
         if another:
             self.unsynced_votes.replaced()
         self.unsynced_votes.doubt(reason)
-        self.begin(self._node.options.durable, NodeRecord(0, self._node.options.incarnation, recovering=True))
+        self.begin(self._ctx.options.durable, NodeRecord(0, self._ctx.options.incarnation, recovering=True))
         self._heard_all()
 
     def begin(self, groups: Iterable[int], told: NodeRecord) -> None:
         """These groups recover; that is durable before anybody is asked: the peers forget when they are."""
         for number in groups:
             self._nonces[GroupId(number)] = self._nonce()
-            self._node.groups[number].replica.acceptor.voting = False
+            self._ctx.groups[number].replica.acceptor.voting = False
         self._begins(told)
 
     def added(self, number: GroupId) -> None:
         """A further group is known: a disk in doubt may have voted in it."""
         if self.state == Standing.RECOVERING:
             self._nonces[number] = self._nonce()
-        self._node.groups[number].replica.acceptor.voting = self.voting
+        self._ctx.groups[number].replica.acceptor.voting = self.voting
 
     def arrive(self, number: GroupId) -> None:
         """An absent group is to come: it recovers, since this node has forgotten whatever it voted for there."""
@@ -293,8 +299,8 @@ class Identity:
 
     def fresh_ballot(self, number: GroupId) -> tuple[Ballot, Slot] | None:
         """Of an absent group that may come now: the ballot, durably promised, and the slot of its epoch record."""
-        group, target = self._node.groups[number], self._targets.get(number)
-        if target is None or self._node.holdings.is_leaving(number) or not self._above_old_promises(number, target[0]):
+        group, target = self._ctx.groups[number], self._targets.get(number)
+        if target is None or self._snapshots.is_leaving(number) or not self._above_old_promises(number, target[0]):
             return None
         return target if group.replica.acceptor.promised_durable >= target[0] else None
 
@@ -319,31 +325,31 @@ class Identity:
         self._reaffirm_at = float("inf")
         if self.state != Standing.VOTING:
             return  # the recovery under way, or the peers, settle it
-        every = [group.replica.acceptor for group in self._node.groups]
+        every = [group.replica.acceptor for group in self._ctx.groups]
         acceptors = [acceptor for acceptor in every if acceptor.voting]  # others recover, which settles it
         if any(vote.value is None for acceptor in acceptors for vote in acceptor.votes.values()):
-            self._reaffirm_at = self._node.clock.now() + REAFFIRM_RETRY_S
-            self._node.wake_at(self._reaffirm_at)
+            self._reaffirm_at = self._ctx.clock.now() + REAFFIRM_RETRY_S
+            self._ctx.wake_at(self._reaffirm_at)
             return
         self._write_again()
 
     def _write_again(self) -> None:
         """Promises and open votes, as a recovery."""
-        self._node.count("reaffirmed")
-        incarnation = self._node.options.incarnation
+        self._ctx.count("reaffirmed")
+        incarnation = self._ctx.options.incarnation
         self._begins(NodeRecord(0, incarnation, recovering=True))
         memory = self.unsynced_votes.certain
         if memory:
             self._begins(NodeRecord(0, incarnation, recovering=True, memory=memory))
-        for group in self._node.groups:
+        for group in self._ctx.groups:
             if not group.replica.acceptor.voting:
                 continue  # its recovery under way settles it
             acceptor, prefix = group.replica.acceptor, group.replica.prefix
-            self._node.persist(LogRecord(RecordKind.PROMISE, group.id, acceptor.promised, Slot(0), prefix))
+            self._ctx.wal.append(LogRecord(RecordKind.PROMISE, group.id, acceptor.promised, Slot(0), prefix))
             for slot, vote in acceptor.votes.items():
                 if vote.value is not None:
                     record = LogRecord(RecordKind.ACCEPT, group.id, vote.ballot, slot, prefix, vote.value)
-                    self._node.persist(record)
+                    self._ctx.wal.append(record)
         self.persist(NodeRecord(0, incarnation))
         if memory:
             self.persist(NodeRecord(0, incarnation, memory=memory))
@@ -352,16 +358,16 @@ class Identity:
         """There is nobody to recover from, and the operator has this node vote all the same. That is written down, and
         told from now on; as is, for later restarts, that behind it nothing is in doubt."""
         self._doubted = ""
-        self._node.note("loss-accepted", GroupId(0), loss)
+        self._ctx.note("loss-accepted", GroupId(0), loss)
         self.remember_accepted(loss)
-        self.persist(NodeRecord(0, self._node.options.incarnation, accepted=loss))
+        self.persist(NodeRecord(0, self._ctx.options.incarnation, accepted=loss))
         self._trust()
         self._write_again()
 
     def remember_accepted(self, loss: str) -> None:
         if loss not in self.given_up and len(self.given_up) < ACCEPTED_MAX:
             self.given_up.append(loss)
-            self._node.count("losses_accepted")
+            self._ctx.count("losses_accepted")
 
     def tick(self, now: float) -> None:
         """Ask again for what is missing, and finish groups that have learned enough."""
@@ -381,18 +387,18 @@ class Identity:
             self.reaffirm()
 
     def _nonce(self) -> int:
-        return self._node.random.getrandbits(48) or 1
+        return self._ctx.random.getrandbits(48) or 1
 
     def _ask_rejoins(self) -> None:
         for peer in self.peer_marks.of:
             if peer not in self._told:
                 self._recall(peer)
         for group, nonce in self._nonces.items():
-            found = self._node.groups[group]
+            found = self._ctx.groups[group]
             if group not in self._targets and (found.wanted or not found.absent):
                 above = max(self._promised(group), found.replica.acceptor.promised if found.absent else Ballot(0))
                 for peer in self.peer_marks.of:
-                    self._node.network.send(peer, Rejoin(group, nonce, above, found.absent and self.voting))
+                    self._ctx.network.send(peer, Rejoin(group, nonce, above, found.absent and self.voting))
 
     def _promised(self, group: GroupId) -> Ballot:
         """The highest ballot that a peer had promised when this process asked."""
@@ -401,11 +407,11 @@ class Identity:
     def on_rejoined(self, sender: NodeId, message: Rejoined) -> None:
         if self.state == Standing.ASKING or message.nonce != self._nonces.get(message.group):
             return
-        absent = self._node.groups[message.group].absent
+        absent = self._ctx.groups[message.group].absent
         if not absent:
             self.unsynced_votes.give_up(message.group)
         self._targets[message.group] = (message.ballot, message.slot)
-        replica = self._node.groups[message.group].replica
+        replica = self._ctx.groups[message.group].replica
         if replica.prefix < message.slot and not absent:
             replica.learner.ask(sender, message.slot)
         self._finish_groups()
@@ -419,11 +425,11 @@ class Identity:
         itself before all, when asked by this process. If all the others made the majority for it, it is. Where this
         node does not vote, nobody counts what it has promised.
         """
-        found = self._node.groups[group]
+        found = self._ctx.groups[group]
         if found.absent and (found.announced is None or found.announced.ballot < ballot):
             return False  # who votes in that ballot is not known yet
-        members = self.members(group)
-        others = members.others(self._node.options.node)
+        members = self._known_sets.members(group)
+        others = members.others(self._ctx.options.node)
         if len(others) in (members.majority, len(members.nodes)):
             return True
         if any(peer not in self._told for peer in others):
@@ -439,11 +445,11 @@ class Identity:
             return
         self._look_at_own_ballots()
         for group_id, (ballot, slot) in list(self._targets.items()):
-            replica = self._node.groups[group_id].replica
+            replica = self._ctx.groups[group_id].replica
             acceptor = replica.acceptor
             if not self._above_old_promises(group_id, ballot):
                 continue
-            if group_id in self._node.holdings.absent:
+            if group_id in self._holdings.absent:
                 if acceptor.promised < ballot:
                     acceptor.promise(ballot, replica.prefix)
                 continue
@@ -457,36 +463,38 @@ class Identity:
 
     def _finish_node(self) -> None:
         """A doubt ends when no group is left that it concerns."""
-        options, own = self._node.options, self._node.options.incarnation
+        options, own = self._ctx.options, self._ctx.options.incarnation
         awaited = list(filter(self._is_awaited, list(self._nonces)))
         if self.state == Standing.RECOVERING and all(map(options.is_memory, awaited)) and self._knows_all_groups():
             self._become(Standing.VOTING)
-            self._node.note("recovered", GroupId(0), "")
+            self._ctx.note("recovered", GroupId(0), "")
             self.persist(NodeRecord(0, own, recovering=False))
         if not any(map(options.is_memory, awaited)):
             self.unsynced_votes.finish()
 
     def _is_awaited(self, number: GroupId) -> bool:
         """Whether a group in doubt has yet to recover. One that lies elsewhere does so if it ever comes."""
-        group = self._node.groups[number]
-        if not group.absent or self._node.holdings.is_leaving(number):
+        group = self._ctx.groups[number]
+        if not group.absent or self._snapshots.is_leaving(number):
             return True
         self.unsynced_votes.suspects.discard(number)
         heard = group.announced is not None or any(number in groups for groups in self._holds.values())
-        if not heard or self._node.options.node in self.members(number).bit:
+        if not heard or self._ctx.options.node in self._known_sets.members(number).bit:
             return True
-        if not group.wanted and not self._node.snapshots.busy:  # nor is it about to be installed
+        if not group.wanted and not self._snapshots.busy:  # nor is it about to be installed
             del self._nonces[number]
             self._targets.pop(number, None)
         return False
 
     def _knows_all_groups(self) -> bool:
         """Of a group that it hears of later, a founder takes for granted that it has never voted there."""
-        if self._confirmed or not self._node.announcements.spread:
+        if self._confirmed or not self._ctx.spread:
             return True
         if not self._confirming:
             self._confirming = True
-            self._node.submit(META_GROUP, CommandKind.BARRIER, b"", self._confirm, timeout_s=CONFIRM_S, makes_room=True)
+            self._submitter.submit(
+                META_GROUP, CommandKind.BARRIER, b"", self._confirm, timeout_s=CONFIRM_S, makes_room=True
+            )
         return False
 
     def _confirm(self, outcome: Outcome) -> None:
@@ -496,7 +504,7 @@ class Identity:
         """A ballot of this node, promised by all or by a majority besides it, leaves it nothing to learn from others:
         they follow it, and lead in no ballot of which they could tell."""
         for group, nonce in self._nonces.items():
-            tenure = self._node.groups[group].replica.tenure
+            tenure = self._ctx.groups[group].replica.tenure
             if tenure is not None and tenure.epoch_slot and tenure.doubt == nonce:
                 self._targets[group] = (tenure.ballot, tenure.epoch_slot)
 
@@ -522,7 +530,7 @@ class Identity:
         log that nobody has noticed yet, it would be taken for the end of the doubt that comes of it.
         """
         known = self.peer_marks.records()
-        own = self._node.options.incarnation
+        own = self._ctx.options.incarnation
         known += [NodeRecord(0, own, repeated=True, accepted=what) for what in self.given_up]
         if self._doubted:
             known.append(NodeRecord(0, own, recovering=True, repeated=True))
@@ -530,4 +538,4 @@ class Identity:
         return [log_record(told) for told in known]
 
     def persist(self, record: NodeRecord) -> None:
-        self._node.wal.append(log_record(record))
+        self._ctx.wal.append(log_record(record))

@@ -8,14 +8,10 @@ Invariant: nothing is remembered of a disk that another one has replaced.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from corgi.base.ids import Ballot, NodeId, Slot
+from corgi.broker.context import NodeContext
 from corgi.broker.recovery.node_records import NodeRecord, log_record
 from corgi.paxos.messages import Accepted, Promise, Recall
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
 
 MARK_S = 1.0  # how often at most the length of a peer's log is written down
 
@@ -51,16 +47,16 @@ class Memory:
 class PeerMarks:
     """Of all peers. ``of``: by peer."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        options = node.options
+    def __init__(self, ctx: NodeContext) -> None:
+        self._ctx = ctx
+        options = ctx.options
         self.of = {peer: Memory(options.all_groups) for peer in options.members if peer != options.node}
         self._found: dict[NodeId, Memory] = {}  # in the log, of nodes that are not known yet
 
     def meet(self, peer: NodeId) -> None:
         """It is a node of the cluster."""
         if peer not in self.of:
-            self.of[peer] = self._found.pop(peer, Memory(self._node.options.all_groups))
+            self.of[peer] = self._found.pop(peer, Memory(self._ctx.options.all_groups))
 
     def forget(self, peer: NodeId) -> None:
         """It was removed from the cluster."""
@@ -86,7 +82,7 @@ class PeerMarks:
     def recover(self, told: NodeRecord) -> None:
         """A record on a peer, of the disk scan."""
         peer = NodeId(told.peer)
-        memory = self.of.get(peer) or self._found.setdefault(peer, Memory(self._node.options.all_groups))
+        memory = self.of.get(peer) or self._found.setdefault(peer, Memory(self._ctx.options.all_groups))
         memory.incarnation = told.incarnation
         if told.durable_to >= 0:
             memory.durable_to = memory.marked_to = told.durable_to
@@ -107,13 +103,13 @@ class PeerMarks:
     def beaten(self, peer: NodeId, durable_to: int) -> bool:
         """A heartbeat tells how far the log of a peer that votes is durable. Whether something is written down."""
         memory = self.of[peer]
-        present = self._node.incarnations.get(peer, b"")
+        present = self._ctx.incarnations.get(peer, b"")
         taken = False
         if durable_to > 0 and memory.incarnation and present and present != memory.incarnation:
             self.take_disk(peer, present)  # this node was away, or had an old disk, when the peer's was replaced
             taken = True
         memory.durable_to = max(memory.durable_to, durable_to)
-        if memory.durable_to > memory.marked_to and memory.incarnation and self._node.clock.now() >= memory.mark_at:
+        if memory.durable_to > memory.marked_to and memory.incarnation and self._ctx.clock.now() >= memory.mark_at:
             self.mark(peer, memory)
             return True
         return taken
@@ -121,7 +117,7 @@ class PeerMarks:
     def mark(self, peer: NodeId, memory: Memory) -> None:
         """Write down how far its log is durable."""
         memory.marked_to = memory.durable_to
-        memory.mark_at = self._node.clock.now() + MARK_S
+        memory.mark_at = self._ctx.clock.now() + MARK_S
         self._persist(NodeRecord(peer, memory.incarnation, durable_to=memory.marked_to))
 
     def promised(self, sender: NodeId, message: Promise) -> None:
@@ -144,4 +140,4 @@ class PeerMarks:
         ]
 
     def _persist(self, told: NodeRecord) -> None:
-        self._node.wal.append(log_record(told))
+        self._ctx.wal.append(log_record(told))

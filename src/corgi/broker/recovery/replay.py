@@ -8,16 +8,14 @@ and does not lead the group. Invariant: slots are applied in order, each once.
 from __future__ import annotations
 
 from functools import partial
-from typing import TYPE_CHECKING
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MIB
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
-    from corgi.broker.replication.group import Group
+from corgi.broker.context import NodeContext
+from corgi.broker.replication.applier import Applier
+from corgi.broker.replication.group import Group
 
 AHEAD_VALUES = 32
 AHEAD_BYTES = 8 * MIB
@@ -28,17 +26,18 @@ RETRY_S = 0.5
 class Replay:
     """Which groups are behind what they know chosen, and what is on its way to them."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, ctx: NodeContext, applier: Applier) -> None:
+        self._ctx = ctx
+        self._applier = applier
         self._behind: dict[GroupId, dict[Slot, Buffer | None]] = {}  # values read ahead; None: asked for
         self._retry_at: dict[GroupId, float] = {}
 
     def start(self) -> None:
         """The scan is over."""
-        for group in self._node.groups:
+        for group in self._ctx.groups:
             if group.machine.applied < group.replica.prefix:
                 waits = f"slot {group.machine.applied + 1} of {group.replica.prefix}"
-                self._node.note("apply-waits", group.id, waits)
+                self._ctx.note("apply-waits", group.id, waits)
                 self._behind[group.id] = {}
                 self._go_on(group)
 
@@ -55,7 +54,7 @@ class Replay:
         """Try again what failed."""
         for group_id in list(self._behind):
             if now >= self._retry_at.get(group_id, 0.0):
-                self._go_on(self._node.groups[group_id])
+                self._go_on(self._ctx.groups[group_id])
 
     def _go_on(self, group: Group) -> None:
         """Apply what is here, ask for what is not."""
@@ -65,7 +64,7 @@ class Replay:
             if machine.applied == group.replica.prefix:
                 del self._behind[group.id]
                 self._retry_at.pop(group.id, None)
-                self._node.note("apply-caught-up", group.id, f"slot {machine.applied}")
+                self._ctx.note("apply-caught-up", group.id, f"slot {machine.applied}")
                 return
             slot = Slot(machine.applied + 1)
             self._read_ahead(group, ahead)
@@ -73,8 +72,8 @@ class Replay:
             if value is None:
                 return
             del ahead[slot]
-            self._node.apply(group.id, slot, value)
-        self._node.wake_at(self._node.clock.now())
+            self._applier.apply(group.id, slot, value)
+        self._ctx.wake_at(self._ctx.clock.now())
 
     def _read_ahead(self, group: Group, ahead: dict[Slot, Buffer | None]) -> None:
         applied = group.machine.applied
@@ -106,5 +105,5 @@ class Replay:
     def _failed(self, group: Group, ahead: dict[Slot, Buffer | None], slot: Slot) -> None:
         """Not now; another try may do."""
         ahead.pop(slot, None)
-        self._retry_at[group.id] = self._node.clock.now() + RETRY_S
-        self._node.wake_at(self._retry_at[group.id])
+        self._retry_at[group.id] = self._ctx.clock.now() + RETRY_S
+        self._ctx.wake_at(self._retry_at[group.id])

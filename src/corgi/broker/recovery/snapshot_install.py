@@ -14,24 +14,31 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterator
 from functools import partial
-from typing import TYPE_CHECKING
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot
 from corgi.base.limits import KIB
 from corgi.base.ports import Snapshots
-from corgi.broker.storage.values import Faulty
+from corgi.broker.context import NodeContext
+from corgi.broker.election.failure_detector import Detector
+from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.membership.meta_sync import MetaSync
+from corgi.broker.recovery.backfill import Backfill
+from corgi.broker.recovery.catch_up import CatchUp
+from corgi.broker.recovery.identity import Identity
+from corgi.broker.recovery.replay import Replay
+from corgi.broker.replication.applier import Applier
+from corgi.broker.replication.group import Group
+from corgi.broker.replication.submitter import Submitter
+from corgi.broker.storage.repair import Repairs
+from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.values import Faulty, Values
 from corgi.log.slots import Run
 from corgi.log.snapshot import HEADER_BYTES, HOLDING, SLOTS, SectionReader, decode_header, decode_run
 from corgi.paxos.messages import AskSnapshot, SnapshotOffer, SnapshotPart
 from corgi.state.machine import Machine
 from corgi.state.snapshot import Restorer
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
-    from corgi.broker.replication.group import Group
-    from corgi.broker.storage.snapshots import Snapshotting
 
 PART_BYTES = 256 * KIB
 PARTS_MAX = 4  # on their way at once
@@ -100,13 +107,43 @@ class _Fetch:
 class Installs:
     """Serves snapshots to peers and takes them from peers, one at a time."""
 
-    def __init__(self, node: Node, snapshots: Snapshotting, port: Snapshots | None) -> None:
-        self._node = node
+    def __init__(
+        self,
+        ctx: NodeContext,
+        detector: Detector,
+        submitter: Submitter,
+        values: Values,
+        applier: Applier,
+        snapshots: Snapshotting,
+        repairs: Repairs,
+        holdings: Holdings,
+        replay: Replay,
+        identity: Identity,
+        backfill: Backfill,
+        meta_sync: MetaSync,
+        catch_up: CatchUp,
+        port: Snapshots | None,
+    ) -> None:
+        self._ctx = ctx
+        self._detector = detector
+        self._submitter = submitter
+        self._values = values
+        self._applier = applier
         self._snapshots = snapshots
+        self._repairs = repairs
+        self._holdings = holdings
+        self._replay = replay
+        self._identity = identity
+        self._backfill = backfill
+        self._meta_sync = meta_sync
         self._port = port
         self._fetch: _Fetch | None = None
         self._offers: dict[GroupId, tuple[NodeId, SnapshotOffer]] = {}  # the last one of each other group
         self._serving: set[tuple[NodeId, GroupId, int]] = set()
+        catch_up.absent = self.offer
+        catch_up.newer = partial(self.offer, lean=True)
+        catch_up.nearer = self.offer_if_less
+        snapshots.on_reset = self.forget
 
     # -- serving ------------------------------------------------------------------------------------------------------
 
@@ -118,16 +155,12 @@ class Installs:
         would let that go. So it is asked first for all that is missing.
         """
         name = self._snapshots.durable[group]
-        values = self._node.values
+        values = self._values
         if name is None or slot > name.slot or (values.tellable(group, slot) and not lean):
             return False
-        if (
-            values.counting
-            or group in self._node.backfill.unasked
-            or self._node.repairs.hopes_for(peer, group, name.slot)
-        ):
+        if values.counting or group in self._backfill.unasked or self._repairs.hopes_for(peer, group, name.slot):
             return False
-        self._node.network.send(peer, SnapshotOffer(group, name.slot, self._snapshots.sizes[group]))
+        self._ctx.network.send(peer, SnapshotOffer(group, name.slot, self._snapshots.sizes[group]))
         return True
 
     def offer_if_less(self, peer: NodeId, group: GroupId, slot: Slot) -> bool:
@@ -135,17 +168,17 @@ class Installs:
         less than the values."""
         name = self._snapshots.durable[group]
         spared = 0 if name is None else name.slot - slot
-        if spared < self._node.options.far_slots or spared * SLOT_WORTH_BYTES < self._snapshots.sizes[group]:
+        if spared < self._ctx.options.far_slots or spared * SLOT_WORTH_BYTES < self._snapshots.sizes[group]:
             return False
         offered = self.offer(peer, group, slot, lean=True)
-        self._node.count("snapshots_preferred", int(offered))
+        self._ctx.count("snapshots_preferred", int(offered))
         return offered
 
     def offer_fresh(self, peer: NodeId, group: Group, slot: Slot) -> None:
         """The group is to come to ``peer``, by a snapshot that covers this slot. Until there is one it asks again."""
         name = self._snapshots.durable[group.id]
         if name is not None and name.slot >= slot:
-            self._node.network.send(peer, SnapshotOffer(group.id, name.slot, self._snapshots.sizes[group.id]))
+            self._ctx.network.send(peer, SnapshotOffer(group.id, name.slot, self._snapshots.sizes[group.id]))
         elif group.machine.applied >= slot:
             self._snapshots.demand(group.id)
 
@@ -153,19 +186,19 @@ class Installs:
         name = self._snapshots.durable[group.id]
         key = (sender, group.id, message.offset)
         if group.absent:  # it was offered before it went
-            self._node.network.send(sender, SnapshotPart(group.id, message.slot, message.offset))
+            self._ctx.network.send(sender, SnapshotPart(group.id, message.slot, message.offset))
             return
         if name is None or self._port is None or key in self._serving or len(self._serving) >= READS_MAX:
             return
         if name.slot != message.slot:  # a newer one has taken its place: begin again with that
-            self._node.network.send(sender, SnapshotOffer(group.id, name.slot, self._snapshots.sizes[group.id]))
+            self._ctx.network.send(sender, SnapshotOffer(group.id, name.slot, self._snapshots.sizes[group.id]))
             return
         self._serving.add(key)
 
         def read(found: bytes | CorgiError) -> None:
             self._serving.discard(key)
             if not isinstance(found, CorgiError):
-                self._node.network.send(sender, SnapshotPart(group.id, message.slot, message.offset), found)
+                self._ctx.network.send(sender, SnapshotPart(group.id, message.slot, message.offset), found)
 
         self._port.read(name, message.offset, PART_BYTES, read)
 
@@ -182,14 +215,14 @@ class Installs:
             return
         if fetch is not None and fetch.whole:
             return  # it is being written
-        self._fetch = _Fetch(sender, group, self._node.options.first_groups, message.slot, message.size)
-        self._node.note("snapshot-wanted", group.id, f"slot {message.slot} of node {sender}, {message.size} bytes")
+        self._fetch = _Fetch(sender, group, self._ctx.options.first_groups, message.slot, message.size)
+        self._ctx.note("snapshot-wanted", group.id, f"slot {message.slot} of node {sender}, {message.size} bytes")
         self._ask(self._fetch)
 
     def _is_of_use(self, group: Group, slot: Slot) -> bool:
         if not group.absent:
             return slot > group.machine.applied
-        fresh = self._node.identity.fresh_ballot(group.id)
+        fresh = self._identity.fresh_ballot(group.id)
         return fresh is not None and slot >= fresh[1]
 
     def peer_connected(self, peer: NodeId) -> None:
@@ -224,13 +257,13 @@ class Installs:
             except CorgiError:
                 self._give_up(fetch)
                 raise
-            self._node.count("snapshot_bytes_received", len(part))
+            self._ctx.count("snapshot_bytes_received", len(part))
             if whole:
                 self._keep(fetch)
                 return
             part = fetch.ahead.pop(fetch.offset, None)
         fetch.asks = 0
-        fetch.asked_at = self._node.clock.now()
+        fetch.asked_at = self._ctx.clock.now()
         self._ask_on(fetch)
 
     def tick(self, now: float) -> None:
@@ -239,7 +272,7 @@ class Installs:
         if fetch is not None and (fetch.whole or fetch.slot <= fetch.group.machine.applied):
             self._keep(fetch)
         elif fetch is not None and now >= fetch.asked_at + fetch.patience_s * (1 + fetch.asks):
-            if not self._node.linked(fetch.peer):
+            if not self._detector.linked(fetch.peer):
                 self._fetch = None
             elif fetch.asks >= ASKS_MAX:
                 self._give_up(fetch)
@@ -247,29 +280,29 @@ class Installs:
                 self._ask(fetch)
         if self._fetch is None and self._offers:
             group_id, (peer, offer) = self._offers.popitem()
-            if self._node.linked(peer):
-                self.on_offer(peer, offer, self._node.groups[group_id])
+            if self._detector.linked(peer):
+                self.on_offer(peer, offer, self._ctx.groups[group_id])
 
     def forget(self, group: Group) -> None:
         """The group begins from nothing: what is on its way was asked for before."""
         self._offers.pop(group.id, None)
-        self._node.backfill.forget(group.id)
+        self._backfill.forget(group.id)
         if self._fetch is not None and self._fetch.group is group:
             self._fetch = None
 
     def _give_up(self, fetch: _Fetch) -> None:
         """It cannot be had. Where values can be had, they are asked for, for a while."""
         self._fetch = None
-        fetch.group.replica.learner.no_snapshot_until = self._node.clock.now() + NO_SNAPSHOT_S
+        fetch.group.replica.learner.no_snapshot_until = self._ctx.clock.now() + NO_SNAPSHOT_S
 
     def _ask(self, fetch: _Fetch) -> None:
         """For the next part, which may be lost. Not for those behind it: on a slow link all are on their way, and would
         wait behind what is asked for again."""
         fetch.asks += 1
-        fetch.asked_at = self._node.clock.now()
+        fetch.asked_at = self._ctx.clock.now()
         if fetch.offset < fetch.asked_to:
             fetch.repeats += 1
-            self._node.network.send(fetch.peer, AskSnapshot(fetch.group.id, fetch.slot, fetch.offset))
+            self._ctx.network.send(fetch.peer, AskSnapshot(fetch.group.id, fetch.slot, fetch.offset))
         else:
             self._ask_on(fetch)
 
@@ -277,7 +310,7 @@ class Installs:
         """Ask for as many parts as may be on their way, in order; for one at least, also where it should end."""
         until = min(fetch.size, fetch.offset + PARTS_MAX * PART_BYTES)
         while fetch.asked_to < until or fetch.asked_to == fetch.offset:
-            self._node.network.send(fetch.peer, AskSnapshot(fetch.group.id, fetch.slot, fetch.asked_to))
+            self._ctx.network.send(fetch.peer, AskSnapshot(fetch.group.id, fetch.slot, fetch.asked_to))
             fetch.asked_to += PART_BYTES
 
     def _keep(self, fetch: _Fetch) -> None:
@@ -286,7 +319,7 @@ class Installs:
         if not self._is_of_use(group, fetch.slot):
             self._fetch = None  # the log got there first
         elif not self._snapshots.busy:
-            machine = Machine(group.id, self._node.options.first_groups)
+            machine = Machine(group.id, self._ctx.options.first_groups)
             fetch.restorer.adopt_into(machine)
             machine.take_appended()
             runs = self._places(fetch)
@@ -297,7 +330,7 @@ class Installs:
 
         What was learned and is not on disk yet has no place: another value, voted for before, lies where it seems to.
         """
-        group, table, values = fetch.group, fetch.group.slots, self._node.values
+        group, table, values = fetch.group, fetch.group.slots, self._values
         for run in fetch.runs:
             mine = Run(run.first, array("q", (-1,)) * len(run.positions), run.lengths[:])
             for i in range(min(len(mine.positions), group.machine.applied + 1 - run.first)):
@@ -319,7 +352,7 @@ class Installs:
 
     def _install(self, fetch: _Fetch) -> None:
         """The snapshot is durable: from now on this is the group's state."""
-        node, group, slot = self._node, fetch.group, fetch.slot
+        ctx, group, slot = self._ctx, fetch.group, fetch.slot
         self._fetch = None
         if slot <= group.machine.applied:
             return  # the log got there first, and the snapshot is as good as one of its own
@@ -328,20 +361,20 @@ class Installs:
             group.slots.load(run)
         fetch.restorer.adopt_into(group.machine)
         index = [part for log in group.machine.partitions.values() for part in log.held()]
-        node.values.begin_from(group.id, slot, index, votes, known=replica.prefix)
+        self._values.begin_from(group.id, slot, index, votes, known=replica.prefix)
         lost = Ballot(0) if replica.proposer.tenure is None else replica.proposer.tenure.ballot
         replica.learner.begin_from(slot)
         if group.absent:
-            node.holdings.arrived(group)
+            self._holdings.arrived(group)
         group.look_at_set()
-        node.replay.overtaken(group)
-        node.meta_sync.applied()
-        node.outgoing.state_replaced(group)
-        node.state_replaced(group)
+        self._replay.overtaken(group)
+        self._meta_sync.applied()
+        self._submitter.settle_from_snapshot(group)
+        self._applier.state_replaced(group)
         replica.learned(lost)
         for voted in votes:
-            if voted in node.values.faulty[group.id]:
-                node.repairs.want(group.id, voted)
-        node.backfill.unasked.add(group.id)
-        node.count("snapshot_installs")
-        node.note("snapshot-installed", group.id, f"slot {slot}, {group.slots.missing} values to come")
+            if voted in self._values.faulty[group.id]:
+                self._repairs.want(group.id, voted)
+        self._backfill.unasked.add(group.id)
+        ctx.count("snapshot_installs")
+        ctx.note("snapshot-installed", group.id, f"slot {slot}, {group.slots.missing} values to come")

@@ -17,28 +17,60 @@ Invariant: whether a doubt is settled is told by the log behind what caused it, 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import TYPE_CHECKING
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from typing import Protocol
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Slot
 from corgi.base.ports import Hole
+from corgi.broker.context import NodeContext
+from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.recovery.known_sets import KnownSets
 from corgi.broker.recovery.node_records import NodeRecord
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
-    from corgi.broker.recovery.identity import Identity
+from corgi.broker.recovery.replay import Replay
+from corgi.broker.replication.applier import Applier
+from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.values import Values
 
 A_HOLE = "-"  # the name of a loss that the log tells; one of power has the name that the folder gave it
+
+
+class Recovery(Protocol):
+    """The part of ``identity.Identity`` that runs the recovery of memory groups."""
+
+    @property
+    def state(self) -> str: ...
+
+    def begin(self, groups: Iterable[int], told: NodeRecord, /) -> None: ...
+
+    def persist(self, record: NodeRecord) -> None: ...
+
+    def remember_accepted(self, loss: str) -> None: ...
 
 
 class MemoryDoubt:
     """Whether the memory groups are in doubt, and why."""
 
-    def __init__(self, identity: Identity, node: Node) -> None:
-        options = node.options
+    def __init__(
+        self,
+        identity: Recovery,
+        ctx: NodeContext,
+        values: Values,
+        applier: Applier,
+        snapshots: Snapshotting,
+        known_sets: KnownSets,
+        holdings: Holdings,
+        replay: Replay,
+    ) -> None:
+        options = ctx.options
         self._identity = identity
-        self._node = node
+        self._ctx = ctx
+        self._values = values
+        self._applier = applier
+        self._snapshots = snapshots
+        self._known_sets = known_sets
+        self._holdings = holdings
+        self._replay = replay
         self._groups = options.memory
         self._lost = options.memory_lost
         self._settled = False  # the log tells that the groups have recovered from that
@@ -53,7 +85,7 @@ class MemoryDoubt:
 
     def recover(self, told: NodeRecord, position: int) -> None:
         """A record on the memory groups, of the disk scan. Raises CorgiError "log-damaged"."""
-        void_before = self._node.snapshots.void_before
+        void_before = self._snapshots.void_before
         if told.cut:
             for group, slot in told.cut:
                 if position >= void_before[group]:
@@ -80,9 +112,9 @@ class MemoryDoubt:
         self._hole_behind = True
         where = f"segment {hole.segment:016x} at offset {hole.start}"
         if hole.lazy:
-            self._node.count("lazy_holes")
+            self._ctx.count("lazy_holes")
             for group in self._groups:
-                self._node.groups[group].replica.learner.recover_hole()
+                self._ctx.groups[group].replica.learner.recover_hole()
         self.reason = f"the log is damaged in {where}: {hole.what}"
 
     @property
@@ -94,7 +126,7 @@ class MemoryDoubt:
     def bars(self) -> bool:
         """They recover, and this node cannot lead them all: it does not even take part as one that may have forgotten
         votes."""
-        groups = (self._node.groups[group] for group in self._groups)
+        groups = (self._ctx.groups[group] for group in self._groups)
         return self._active and not all(group.absent or group.replica.acceptor.answers for group in groups)
 
     @property
@@ -106,7 +138,7 @@ class MemoryDoubt:
         """What is known here of the group may be told to others: in a memory group, a disk that comes back may know
         what was given up without it."""
         fit = self._identity.state != "asking" and group not in self.suspects
-        return fit or group not in self._groups or group in self._node.holdings.absent
+        return fit or group not in self._groups or group in self._holdings.absent
 
     # -- recovering -----------------------------------------------------------------------------------------------
 
@@ -118,7 +150,7 @@ class MemoryDoubt:
             self.recovered()
         if not self.reason:
             return
-        if self._groups and self._node.options.accept_lost_memory:
+        if self._groups and self._ctx.options.accept_lost_memory:
             self._accept()
         self.doubt(self.reason)
 
@@ -128,10 +160,10 @@ class MemoryDoubt:
             return
         self._active = True
         self.reason = reason
-        if self._node.options.accept_lost_memory and not self._accepted:
+        if self._ctx.options.accept_lost_memory and not self._accepted:
             self._tell_accepted()
-        self._node.note("memory-in-doubt", self._groups[0], reason)
-        self._node.count("memory_recoveries")
+        self._ctx.note("memory-in-doubt", self._groups[0], reason)
+        self._ctx.count("memory_recoveries")
         self._identity.begin(self._groups, self._begun())
 
     def replaced(self) -> None:
@@ -148,17 +180,17 @@ class MemoryDoubt:
         if number not in self.suspects:
             return
         self.suspects.discard(number)
-        node = self._node
-        group = node.groups[number]
-        void = tuple([(number, slot) for slot in node.snapshots.begin_from_nothing(group)])
-        node.replay.overtaken(group)
-        node.state_replaced(group)
-        node.count("memory_emptied")
-        node.note("memory-emptied", number, "a peer knows another disk of this node")
-        self._identity.persist(NodeRecord(0, node.options.incarnation, memory=A_HOLE, emptied=void))
+        ctx = self._ctx
+        group = ctx.groups[number]
+        void = tuple([(number, slot) for slot in self._snapshots.begin_from_nothing(group)])
+        self._replay.overtaken(group)
+        self._applier.state_replaced(group)
+        ctx.count("memory_emptied")
+        ctx.note("memory-emptied", number, "a peer knows another disk of this node")
+        self._identity.persist(NodeRecord(0, ctx.options.incarnation, memory=A_HOLE, emptied=void))
 
     def _begun(self, *, repeated: bool = False) -> NodeRecord:
-        own, name = self._node.options.incarnation, self._lost or A_HOLE
+        own, name = self._ctx.options.incarnation, self._lost or A_HOLE
         another = bool(self.suspects)
         return NodeRecord(0, own, recovering=True, repeated=repeated, memory=name, another=another)
 
@@ -171,15 +203,15 @@ class MemoryDoubt:
         may have voted in no higher ballots, nor promised any that somebody could win yet, since whoever prepares one
         promises it first; and those that begin now are above.
         """
-        if not self._active or not self._node.options.accept_lost_memory:
+        if not self._active or not self._ctx.options.accept_lost_memory:
             return
         for group in self._groups:
-            replica = self._node.groups[group].replica
-            if group in nonces and not replica.acceptor.lossy and replica.me in self._identity.members(group).bit:
-                if group in self._node.holdings.absent:  # a member whose disk was lost: there is no leader to ask
-                    if not told or self._node.holdings.is_leaving(group):
+            replica = self._ctx.groups[group].replica
+            if group in nonces and not replica.acceptor.lossy and replica.me in self._known_sets.members(group).bit:
+                if group in self._holdings.absent:  # a member whose disk was lost: there is no leader to ask
+                    if not told or self._snapshots.is_leaving(group):
                         continue
-                    self._node.holdings.set_absent(self._node.groups[group], absent=False)
+                    self._holdings.set_absent(self._ctx.groups[group], absent=False)
                     self.suspects.add(group)
                 self.give_up(group)
                 replica.acceptor.lossy = nonces[group]
@@ -189,31 +221,31 @@ class MemoryDoubt:
     def _accept(self) -> None:
         """Before anything else is done: what was not applied in the scan is given up, so that later scans can tell."""
         self._tell_accepted()
-        cut = tuple([(group, self._node.groups[group].machine.applied) for group in self._groups])
+        cut = tuple([(group, self._ctx.groups[group].machine.applied) for group in self._groups])
         for group, slot in cut:
             self._cut(group, slot)
-        own = self._node.options.incarnation
+        own = self._ctx.options.incarnation
         self._identity.persist(NodeRecord(0, own, memory=self._lost or A_HOLE, cut=cut))
 
     def _tell_accepted(self) -> None:
         """The operator's word is told from now on."""
         self._accepted = True
         loss = f"votes of the memory groups: {self.reason} ({self._lost or A_HOLE})"
-        self._node.note("loss-accepted", self._groups[0], loss)
+        self._ctx.note("loss-accepted", self._groups[0], loss)
         self._identity.remember_accepted(loss)
-        self._identity.persist(NodeRecord(0, self._node.options.incarnation, accepted=loss))
+        self._identity.persist(NodeRecord(0, self._ctx.options.incarnation, accepted=loss))
 
     def used(self, group: GroupId, first: Slot) -> None:
         """A group goes on with what is left."""
-        self._node.count("lossy_restarts")
-        self._node.note("lossy-restart", group, f"from slot {first}; what was chosen there or behind may be lost")
+        self._ctx.count("lossy_restarts")
+        self._ctx.note("lossy-restart", group, f"from slot {first}; what was chosen there or behind may be lost")
 
     def finish(self) -> None:
         """No memory group recovers any more."""
         if self._active:
             self._active = False
-            self._node.note("memory-recovered", self._groups[0], self.reason)
-            own = self._node.options.incarnation
+            self._ctx.note("memory-recovered", self._groups[0], self.reason)
+            own = self._ctx.options.incarnation
             self._identity.persist(NodeRecord(0, own, memory=self._lost or A_HOLE))
 
     def durable(self, told: NodeRecord) -> None:
@@ -231,27 +263,27 @@ class MemoryDoubt:
 
     def _cut(self, number: GroupId, slot: Slot) -> None:
         """Forget what is known chosen behind ``slot``: something of it is lost."""
-        node = self._node
-        group, covered = node.groups[number], node.values.covered[number]
+        ctx = self._ctx
+        group, covered = ctx.groups[number], self._values.covered[number]
         if covered > slot:  # a snapshot was taken since; what the log told behind it until here is given up as well
             slot = covered
         elif group.machine.applied > slot:
             what = f"group {number}: what could not be read behind slot {slot} when its loss was accepted, can be now"
             raise CorgiError("log-damaged", what)
         group.replica.learner.cut(slot)
-        node.values.cut(number, slot)
+        self._values.cut(number, slot)
         if group.machine.applied > slot:
-            node.snapshots.restore_again(number)
+            self._snapshots.restore_again(number)
 
     def _empty_again(self, number: GroupId, void: Sequence[Slot]) -> None:
         """What the log told of the group until here counts no more. A snapshot counts that was taken since."""
-        name = self._node.snapshots.durable[number]
+        name = self._snapshots.durable[number]
         if name is None or name.slot in void:
-            self._node.groups[number].absent = False
-            self._node.snapshots.begin_from_nothing(self._node.groups[number])
+            self._ctx.groups[number].absent = False
+            self._snapshots.begin_from_nothing(self._ctx.groups[number])
         else:
-            group = self._node.groups[number]
+            group = self._ctx.groups[number]
             group.replica.learner.cut(name.slot)
             group.replica.acceptor.forget_votes()
-            self._node.values.cut(number, name.slot)
-            self._node.snapshots.restore_again(number)
+            self._values.cut(number, name.slot)
+            self._snapshots.restore_again(number)

@@ -7,22 +7,20 @@ Invariant: the ballot that a peer is told was won after the peer's doubt began.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
+from corgi.broker.context import NodeContext
+from corgi.broker.membership.local_groups import Holdings
 from corgi.broker.recovery.identity import Identity, Standing
 from corgi.paxos.leader import Tenure
 from corgi.paxos.messages import Recall, Rejoin, Rejoined, Remembered
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
 
 
 class Witness:
     """Answers Recall and Rejoin."""
 
-    def __init__(self, node: Node, identity: Identity) -> None:
-        self._node = node
+    def __init__(self, ctx: NodeContext, holdings: Holdings, identity: Identity) -> None:
+        self._ctx = ctx
+        self._holdings = holdings
         self._identity = identity
         self._wanted: dict[tuple[GroupId, NodeId], tuple[int, Ballot]] = {}  # the nonce, and the highest ballot by then
 
@@ -33,19 +31,19 @@ class Witness:
         reason = "the node had another disk before" if another else memory.forgotten(message)
         if not reason and not memory.incarnation:
             self._identity.peer_marks.remember(sender, message.incarnation)
-        promised = tuple([group.replica.acceptor.promised for group in self._node.groups])
+        promised = tuple([group.replica.acceptor.promised for group in self._ctx.groups])
         told = "" if another and self._identity.state == Standing.RECOVERING else reason
         sure = not another or self._identity.state != Standing.ASKING
         latest = not reason and self._identity.voting and self._knows_no_later_vote(sender, message)
-        sets = tuple([group.newest_set for group in self._node.groups])
-        absent = tuple(sorted(self._node.holdings.absent))
-        self._node.network.send(sender, Remembered(not reason, told, promised, sure, another, latest, sets, absent))
+        sets = tuple([group.newest_set for group in self._ctx.groups])
+        absent = tuple(sorted(self._holdings.absent))
+        self._ctx.network.send(sender, Remembered(not reason, told, promised, sure, another, latest, sets, absent))
 
     def _knows_no_later_vote(self, sender: NodeId, told: Recall) -> bool:
         return all(
             group.id < len(told.voted)
             and max(group.replica.acceptor.highest_ballot, group.machine.leader_ballot) <= told.voted[group.id]
-            for group in self._node.holdings.here
+            for group in self._holdings.here
             if sender in group.replica.members.bit and not group.replica.acceptor.lazy
         )
 
@@ -54,11 +52,11 @@ class Witness:
         memory = self._identity.peer_marks.of[sender]
         if incarnation != memory.incarnation:
             self._identity.peer_marks.take_disk(sender, incarnation)
-        if not message.arrives and not self._node.options.is_memory(message.group):
+        if not message.arrives and not self._ctx.options.is_memory(message.group):
             self._identity.peer_marks.forget_length(sender)
-        if message.group in self._node.holdings.absent:
+        if message.group in self._holdings.absent:
             return
-        replica = self._node.groups[message.group].replica
+        replica = self._ctx.groups[message.group].replica
         key = (message.group, sender)
         if replica.tenure is not None and replica.tenure.lossy.get(sender) == message.nonce:
             self._tell_lossy(sender, message, replica.tenure)
@@ -78,11 +76,11 @@ class Witness:
         there is nothing older that somebody could still complete."""
         if tenure.epoch_slot:
             told = Rejoined(message.group, message.nonce, tenure.ballot, tenure.epoch_slot)
-            self._node.network.send(peer, told)
+            self._ctx.network.send(peer, told)
 
     def epoch_applied(self, group_id: GroupId) -> None:
         """This node may have become leader in a fresh ballot: tell those who wait for one."""
-        replica = self._node.groups[group_id].replica
+        replica = self._ctx.groups[group_id].replica
         tenure = replica.tenure
         if tenure is None or not replica.leading:
             return
@@ -90,6 +88,6 @@ class Witness:
             if group != group_id:
                 continue
             if tenure.ballot > seen:
-                self._node.network.send(peer, Rejoined(group, nonce, tenure.ballot, tenure.epoch_slot))
+                self._ctx.network.send(peer, Rejoined(group, nonce, tenure.ballot, tenure.epoch_slot))
             elif replica.proposing:
                 replica.prepare_anew()

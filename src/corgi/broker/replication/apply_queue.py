@@ -10,21 +10,20 @@ Invariant: values of a group are applied in the order of their slots, each once.
 from __future__ import annotations
 
 from collections import deque
-from typing import TYPE_CHECKING
 
 from corgi.base.command import Buffer
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import APPLY_WAITING_BYTES
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
+from corgi.broker.context import NodeContext
+from corgi.broker.replication.applier import Applier
 
 
 class Applying:
     """What of all groups is chosen here and not applied yet."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, ctx: NodeContext, applier: Applier) -> None:
+        self._ctx = ctx
+        self._applier = applier
         self._waiting: dict[GroupId, deque[tuple[Slot, Buffer]]] = {}
         self._bytes = 0
         self._room = float("inf")  # as long as the log is read
@@ -40,7 +39,7 @@ class Applying:
         ``Replay``."""
         waiting = self._waiting.get(group)
         if waiting is None:
-            if self._node.groups[group].machine.applied + 1 != slot:
+            if self._ctx.groups[group].machine.applied + 1 != slot:
                 return
             if self._room > 0:
                 self._apply(group, slot, value)
@@ -53,7 +52,7 @@ class Applying:
 
     def flush(self) -> None:
         """The end of a turn, or of the scan: go on with what waits."""
-        self._room = self._node.options.apply_per_turn
+        self._room = self._ctx.options.apply_per_turn
         while self._waiting and self._room > 0:
             self._next()
 
@@ -69,9 +68,9 @@ class Applying:
         self._bytes -= len(value)
         if waiting:
             self._waiting[group] = waiting
-        if self._node.groups[group].machine.applied + 1 == slot:  # else a snapshot has overtaken it
+        if self._ctx.groups[group].machine.applied + 1 == slot:  # else a snapshot has overtaken it
             self._apply(group, slot, value)
 
     def _apply(self, group: GroupId, slot: Slot, value: Buffer) -> None:
-        self._node.apply(group, slot, value)
-        self._room -= self._node.groups[group].machine.work
+        self._applier.apply(group, slot, value)
+        self._room -= self._ctx.groups[group].machine.work

@@ -8,35 +8,36 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import TYPE_CHECKING
 
 from corgi.base.command import Buffer, encode_value
-from corgi.base.errors import DISK_FULL, TIMEOUT
-from corgi.base.ids import Ballot, Origin, Slot, make_origin, next_boot, origin_boot
+from corgi.base.errors import DISK_FULL
+from corgi.base.ids import Slot
 from corgi.base.limits import SLOT_APART_S, SLOTS_MAX, VALUE_COMMANDS_MAX
+from corgi.broker.context import NodeContext
+from corgi.broker.election.failure_detector import Detector
+from corgi.broker.replication.apply_queue import Applying
 from corgi.broker.replication.group import Group
 from corgi.broker.replication.proposals import Pending
-from corgi.broker.storage.disk_space import is_message
+from corgi.broker.storage.disk_space import Room, is_message
 from corgi.paxos.leader import Tenure
 from corgi.paxos.messages import Forward, WantLeader
-from corgi.state.outcomes import Outcome
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
 
 
 class Outgoing:
     """Moves commands out of one node's groups: proposes, forwards, or asks for a leader."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, ctx: NodeContext, detector: Detector, room: Room, applying: Applying) -> None:
+        self._ctx = ctx
+        self._detector = detector
+        self._room = room
+        self._applying = applying
         self.due = float("inf")  # when a slot may be opened that was refused in this turn
         self._first = -1  # the group for which there was no room, if any
 
     def move(self, group: Group) -> None:
         """The end of a turn in which the group has commands waiting."""
         tenure = group.replica.proposer.tenure
-        room = self._node.room
+        room = self._room
         if group.id in room.restricted or (tenure is not None and not room.for_messages):
             self._refuse_messages(group)
         if tenure is None:
@@ -48,7 +49,7 @@ class Outgoing:
         """Too few disks have room: what would fill them goes no further. Origins elsewhere learn it by heartbeats."""
         group.foreign.refuse(is_message)
         for pending, outcome in group.proposals.refuse(is_message, DISK_FULL):
-            self._node.later(partial(pending.done, outcome))
+            self._ctx.later(partial(pending.done, outcome))
 
     def tell_outcomes(self, group: Group) -> None:
         """Other nodes wait for commands in the slots up to ``told_to``: tell them at once what is chosen. Otherwise the
@@ -60,7 +61,7 @@ class Outgoing:
 
     def retry_forwards(self, now: float) -> None:
         """With the heartbeats. Replicas of a group that lies elsewhere hear that a write waits for a leader."""
-        for group in self._node.groups:
+        for group in self._ctx.groups:
             if len(group.proposals) and group.replica.proposer.tenure is None:
                 linked = group.replica.route() != 0
                 group.proposals.retry_forwards(group.replica.ballot, now, linked=linked)
@@ -68,38 +69,11 @@ class Outgoing:
                     self._want_leader(group)
 
     def _want_leader(self, group: Group) -> None:
-        for peer in filter(self._node.linked, group.newest_set.nodes):
-            self._node.network.send(peer, WantLeader(group.id))
-
-    def renew_origin(self, seen: Origin) -> None:
-        """The log knows commands of an earlier life of this node with as high a boot: the disk was replaced, and the
-        clock went back since.
-
-        Commands of a lower boot are refused for good, epoch records among them; so this node goes on above it, by
-        chance: (1) a first life ends, (2) a second one, on another disk, goes on above it, (3) a third one, on yet
-        another disk, does so too before it has read of the second, and (4) takes the same number and is answered with
-        the outcomes of the second one's commands.
-        """
-        node = self._node
-        node.origin = make_origin(node.options.node, next_boot(origin_boot(seen), 0, node.random))
-        node.count("origins_renewed")
-        for group in node.groups:
-            for pending in group.proposals.renew(node.origin):
-                outcome = Outcome(node.origin, pending.counter, TIMEOUT, (), -1)
-                node.later(partial(pending.done, outcome))
-
-    def state_replaced(self, group: Group) -> None:
-        """A group has the state of a peer's snapshot: own commands may be among what it has applied."""
-        window = group.machine.windows.get(self._node.options.node)
-        if window is not None and window.origin > self._node.origin:
-            self.renew_origin(window.origin)
-        elif window is not None and window.origin == self._node.origin:
-            for outcome in list(window.outcomes.values()):
-                group.proposals.settle(outcome, late=True)
-        group.proposals.new_leader(Ballot(group.machine.leader_ballot))
+        for peer in filter(self._detector.linked, group.newest_set.nodes):
+            self._ctx.network.send(peer, WantLeader(group.id))
 
     def _forward(self, group: Group) -> None:
-        node = self._node
+        ctx = self._ctx
         replica = group.replica
         group.foreign.clear()
         route = replica.route()
@@ -108,31 +82,31 @@ class Outgoing:
                 replica.want_leader()
             return
         hops = 0 if route == replica.leader else 1
-        now = node.clock.now()
-        proposals, bytes_max = group.proposals, node.options.value_bytes_max
-        while proposals.queued and proposals.bytes_given < 2 * node.options.flight_bytes_max:
+        now = ctx.clock.now()
+        proposals, bytes_max = group.proposals, ctx.options.value_bytes_max
+        while proposals.queued and proposals.bytes_given < 2 * ctx.options.flight_bytes_max:
             taken = proposals.take(bytes_max, VALUE_COMMANDS_MAX, replica.ballot, now, large=False)
-            if not taken and self._room(group, self._forwarded()):
+            if not taken and self._large_may_leave(group, self._forwarded()):
                 taken = proposals.take(bytes_max, VALUE_COMMANDS_MAX, replica.ballot, now, large=True)
             if not taken:
                 return
-            node.count("forwarded", len(taken))
+            ctx.count("forwarded", len(taken))
             payload = b"".join([pending.encoded for pending in taken])
-            node.network.send(route, Forward(group.id, replica.ballot, hops, not group.held), payload)
+            ctx.network.send(route, Forward(group.id, replica.ballot, hops, not group.held), payload)
 
     def _propose(self, group: Group, tenure: Tenure) -> None:
-        node = self._node
-        if node.applying.behind(group.id):
+        ctx = self._ctx
+        if self._applying.behind(group.id):
             return  # it would only wait there
         while (group.foreign.waiting or group.proposals.queued) and self._may_open(group, tenure):
             commands, own = self._merge(group, tenure, large=False)
             waiting = not commands and (group.foreign.waiting or group.proposals.queued)
-            if waiting and self._room(group, self._in_flight()):
+            if waiting and self._large_may_leave(group, self._in_flight()):
                 commands, own = self._merge(group, tenure, large=True)
             if not commands:
                 return
             acks = [pending.leader_ack for pending in own if pending.leader_ack is not None]
-            value = encode_value(node.wall_ms(), commands)
+            value = encode_value(ctx.wall_ms(), commands)
             slot = group.replica.proposer.propose(value, _all(acks) if acks else None)
             if len(commands) > len(own):
                 group.told_to = slot  # other nodes wait for its outcome
@@ -140,25 +114,25 @@ class Outgoing:
     def _may_open(self, group: Group, tenure: Tenure) -> bool:
         """Whether the group may have another slot in flight now. Over a long way more of them are, some time apart."""
         flights = tenure.flights
-        if len(flights) < self._node.options.window_slots:
+        if len(flights) < self._ctx.options.window_slots:
             return True
         if len(flights) >= SLOTS_MAX:
             return False
         at = tenure.opened_at + SLOT_APART_S
-        if self._node.clock.now() < at:
+        if self._ctx.clock.now() < at:
             self.due = min(self.due, at)
             return False
         return sum([len(flight.value) for flight in flights.values()]) < group.replica.proposer.followers.window_bytes
 
     def _merge(self, group: Group, tenure: Tenure, *, large: bool) -> tuple[list[Buffer], list[Pending]]:
         """The commands of one value: forwarded ones first, they have come a longer way."""
-        bytes_max = self._node.options.value_bytes_max
+        bytes_max = self._ctx.options.value_bytes_max
         commands = group.foreign.take(bytes_max, VALUE_COMMANDS_MAX, large=large)
         size = sum(map(len, commands))
         own: list[Pending] = []
         if size < bytes_max and len(commands) < VALUE_COMMANDS_MAX:
             room = VALUE_COMMANDS_MAX - len(commands)
-            own = group.proposals.take(bytes_max - size, room, tenure.ballot, self._node.clock.now(), large=large)
+            own = group.proposals.take(bytes_max - size, room, tenure.ballot, self._ctx.clock.now(), large=large)
             commands.extend([pending.encoded for pending in own])
         return commands, own
 
@@ -170,9 +144,9 @@ class Outgoing:
         first, self._first = self._first, -1
         return (*groups[first:], *groups[:first]) if first > 0 else groups
 
-    def _room(self, group: Group, under_way: int) -> bool:
+    def _large_may_leave(self, group: Group, under_way: int) -> bool:
         """Whether a large command may leave, with so many bytes of others like it, in all groups, on their way."""
-        if under_way < self._node.options.flight_bytes_max:
+        if under_way < self._ctx.options.flight_bytes_max:
             return True
         if self._first < 0:
             self._first = group.id
@@ -180,12 +154,12 @@ class Outgoing:
 
     def _forwarded(self) -> int:
         return sum(
-            group.proposals.large_bytes_given for group in self._node.groups if group.replica.proposer.tenure is None
+            group.proposals.large_bytes_given for group in self._ctx.groups if group.replica.proposer.tenure is None
         )
 
     def _in_flight(self) -> int:
-        bytes_max = self._node.options.value_bytes_max
-        tenures = [tenure for group in self._node.groups if (tenure := group.replica.proposer.tenure) is not None]
+        bytes_max = self._ctx.options.value_bytes_max
+        tenures = [tenure for group in self._ctx.groups if (tenure := group.replica.proposer.tenure) is not None]
         sizes = [len(flight.value) for tenure in tenures for flight in tenure.flights.values()]
         return sum(size for size in sizes if size > bytes_max)
 

@@ -4,13 +4,30 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from corgi.base.command import peek_command, split_commands
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
+from corgi.broker.context import NodeContext
+from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.gossip import Gossiping
+from corgi.broker.membership.feature_levels import FeatureLevels
+from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.membership.meta_sync import MetaSync
+from corgi.broker.membership.migration import Migration
+from corgi.broker.recovery.catch_up import CatchUp
+from corgi.broker.recovery.identity import Identity
+from corgi.broker.recovery.peer_disks import PeerMarks
+from corgi.broker.recovery.snapshot_install import Installs
+from corgi.broker.recovery.witness import Witness
 from corgi.broker.replication.group import Group
 from corgi.broker.replication.remote_outcomes import outcomes_of
+from corgi.broker.replication.submitter import Submitter
+from corgi.broker.service.answers import Answers
+from corgi.broker.service.questions import Questions
+from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.repair import Repairs
 from corgi.paxos.messages import (
     Accept,
     Accepted,
@@ -47,9 +64,6 @@ from corgi.paxos.messages import (
     WantLeader,
 )
 
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
-
 _WHERE_ABSENT = frozenset({
     Forward, ForwardRefused, Outcomes, Question, AskSnapshot, ReadSlot, ReadSlots, Rejoin, Rejoined, SnapshotOffer,
     SnapshotPart,
@@ -61,8 +75,43 @@ EARLY_MAX = 256  # messages with outcomes that wait for news of `__meta`; the co
 class PeerDispatch:
     """Hands each message to the replica or part that it is for."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(
+        self,
+        ctx: NodeContext,
+        detector: Detector,
+        room: Room,
+        submitter: Submitter,
+        peer_marks: PeerMarks,
+        catch_up: CatchUp,
+        repairs: Repairs,
+        holdings: Holdings,
+        identity: Identity,
+        witness: Witness,
+        meta_sync: MetaSync,
+        migration: Migration,
+        installs: Installs,
+        levels: FeatureLevels,
+        gossip: Gossiping,
+        answers: Answers,
+        questions: Questions,
+    ) -> None:
+        self._ctx = ctx
+        self._detector = detector
+        self._room = room
+        self._submitter = submitter
+        self._peer_marks = peer_marks
+        self._catch_up = catch_up
+        self._repairs = repairs
+        self._holdings = holdings
+        self._identity = identity
+        self._witness = witness
+        self._meta_sync = meta_sync
+        self._migration = migration
+        self._installs = installs
+        self._levels = levels
+        self._gossip = gossip
+        self._answers = answers
+        self._questions = questions
         self._early: deque[tuple[NodeId, Outcomes]] = deque(maxlen=EARLY_MAX)
         self._handlers: dict[type[PeerMessage], Callable[[NodeId, Any, memoryview], None]] = {
             Accept: self._accept,
@@ -78,25 +127,25 @@ class PeerDispatch:
             Learned: lambda sender, m, payload: self._group(m.group).replica.on_learned(sender, m, payload),
             WantLeader: lambda _, m, __: self._group(m.group).replica.want_leader(),
             Handover: lambda sender, m, _: self._group(m.group).replica.on_handover(sender, m),
-            Recall: lambda sender, m, _: node.witness.on_recall(sender, m),
-            Remembered: lambda sender, m, _: node.identity.on_remembered(sender, m),
+            Recall: lambda sender, m, _: self._witness.on_recall(sender, m),
+            Remembered: lambda sender, m, _: self._identity.on_remembered(sender, m),
             Rejoin: lambda sender, m, _: self._rejoin(sender, m),
             Rejoined: lambda sender, m, _: self._rejoined(sender, m),
             ReadSlot: lambda sender, m, _: self._read_slot(sender, m),
             SlotRead: self._slot_read,
-            ReadSlots: lambda sender, m, _: node.repairs.on_read_slots(sender, m, self._group(m.group)),
+            ReadSlots: lambda sender, m, _: self._repairs.on_read_slots(sender, m, self._group(m.group)),
             SlotsRead: self._slots_read,
-            SnapshotOffer: lambda sender, m, _: node.snapshots.installs.on_offer(sender, m, self._group(m.group)),
-            AskSnapshot: lambda sender, m, _: node.snapshots.installs.on_ask(sender, m, self._group(m.group)),
+            SnapshotOffer: lambda sender, m, _: self._installs.on_offer(sender, m, self._group(m.group)),
+            AskSnapshot: lambda sender, m, _: self._installs.on_ask(sender, m, self._group(m.group)),
             SnapshotPart: self._snapshot_part,
             Outcomes: self._outcomes,
-            Announce: lambda sender, m, _: node.announcements.on_announce(sender, m),
-            AskMeta: lambda sender, m, _: node.meta_sync.on_ask(sender, m),
+            Announce: lambda sender, m, _: self._migration.on_announce(sender, m),
+            AskMeta: lambda sender, m, _: self._meta_sync.on_ask(sender, m),
             MetaUpdate: self._meta_update,
-            FeatureLevel: lambda sender, m, _: node.levels.on_feature_level(sender, m),
+            FeatureLevel: lambda sender, m, _: self._levels.on_feature_level(sender, m),
             Question: self._question,
             Answer: self._answer,
-            Gossip: lambda sender, m, _: node.gossip.received(sender, m),
+            Gossip: lambda sender, m, _: self._gossip.received(sender, m),
         }
 
     def received(self, sender: NodeId, message: PeerMessage, payload: memoryview) -> None:
@@ -104,9 +153,9 @@ class PeerDispatch:
         handler = self._handlers.get(type(message))
         if handler is None:
             raise CorgiError("malformed-frame", f"{type(message).__name__} does not belong on a data connection")
-        if self._node.identity.unsynced_votes.reserved and not self._may_tell(message):
+        if self._identity.unsynced_votes.reserved and not self._may_tell(message):
             return
-        if self._node.announcements.spread and not self._concerns(message):
+        if self._ctx.spread and not self._concerns(message):
             return
         handler(sender, message, payload)
 
@@ -114,52 +163,52 @@ class PeerDispatch:
         """Of an absent group only commands and questions do, and what brings it here; who asks for what was here before
         is told that it is gone. A further group may not be known here yet."""
         group: int = getattr(message, "group", -1)
-        return type(message) in _WHERE_ABSENT if group in self._node.holdings.absent else group < len(self._node.groups)
+        return type(message) in _WHERE_ABSENT if group in self._holdings.absent else group < len(self._ctx.groups)
 
     def _learn(self, sender: NodeId, message: Learn, _: memoryview) -> None:
         group = self._group(message.group)
         if message.arrives:
-            self._node.snapshots.installs.offer_fresh(sender, group, message.first)
+            self._installs.offer_fresh(sender, group, message.first)
         else:
-            self._node.catch_up.on_learn(sender, message, group.replica.prefix)
+            self._catch_up.on_learn(sender, message, group.replica.prefix)
 
     def _may_tell(self, message: PeerMessage) -> bool:
         """Or it is of a group of which this node tells and takes nothing yet."""
         told = type(message) in (Rejoin, Rejoined)
-        return told or self._node.identity.unsynced_votes.tells(getattr(message, "group", GroupId(0)))
+        return told or self._identity.unsynced_votes.tells(getattr(message, "group", GroupId(0)))
 
     def _snapshot_part(self, sender: NodeId, message: SnapshotPart, payload: memoryview) -> None:
-        self._node.snapshots.installs.on_part(sender, message, payload)
+        self._installs.on_part(sender, message, payload)
 
     def _group(self, number: int) -> Group:
-        groups = self._node.groups
+        groups = self._ctx.groups
         if not 0 <= number < len(groups):
             raise CorgiError("malformed-frame", f"group {number} does not exist here")
         return groups[number]
 
     def _accept(self, sender: NodeId, message: Accept, payload: memoryview) -> None:
         group = self._group(message.group)
-        if not self._node.room.takes(payload):
-            self._node.count("votes_withheld")
+        if not self._room.takes(payload):
+            self._ctx.count("votes_withheld")
             return
         value = bytes(payload) if len(payload) < SMALL_VALUE_BYTES else payload
         group.replica.on_accept(sender, message, value)
 
     def _accepted(self, sender: NodeId, message: Accepted, _: memoryview) -> None:
         group = self._group(message.group)
-        self._node.identity.peer_marks.accepted(sender, message)
-        self._node.detector.acknowledged(sender)
+        self._peer_marks.accepted(sender, message)
+        self._detector.acknowledged(sender)
         group.replica.proposer.on_accepted(sender, message)
 
     def _prepare(self, sender: NodeId, message: Prepare) -> None:
         group = self._group(message.group)
-        if self._node.room.any:
+        if self._room.any:
             group.replica.on_prepare(sender, message)
 
     def _promise(self, sender: NodeId, message: Promise, payload: memoryview) -> None:
         group = self._group(message.group)
-        self._node.identity.peer_marks.promised(sender, message)
-        self._node.detector.acknowledged(sender)
+        self._peer_marks.promised(sender, message)
+        self._detector.acknowledged(sender)
         group.replica.on_promise(sender, message, payload)
 
     def _forward(self, sender: NodeId, message: Forward, payload: memoryview) -> None:
@@ -172,66 +221,66 @@ class PeerDispatch:
                 if group.machine.knows(*peek_command(command)[1:]) or not group.foreign.put(
                     bytes(command), message.ballot
                 ):
-                    self._node.count("copies_dropped")
+                    self._ctx.count("copies_dropped")
             return
         replica = group.replica
-        if message.hops > 0 and replica.ballot == message.ballot and self._node.linked(replica.leader):
-            self._node.count("relayed")
-            self._node.network.send(
+        if message.hops > 0 and replica.ballot == message.ballot and self._detector.linked(replica.leader):
+            self._ctx.count("relayed")
+            self._ctx.network.send(
                 replica.leader, Forward(message.group, message.ballot, 0, message.tell), bytes(payload)
             )
             return
-        leader = self._node.options.node if tenure is not None or replica.proposer.renewing else replica.leader
+        leader = self._ctx.options.node if tenure is not None or replica.proposer.renewing else replica.leader
         refusal = ForwardRefused(message.group, message.ballot, replica.acceptor.promised, leader)
-        self._node.network.send(sender, refusal)
+        self._ctx.network.send(sender, refusal)
 
     def _forward_refused(self, sender: NodeId, message: ForwardRefused, _: memoryview) -> None:
-        self._node.count("forwards_refused")
+        self._ctx.count("forwards_refused")
         if message.leader != sender:
             self._group(message.group).replica.leader_denies(sender, message.ballot)
 
     def _question(self, sender: NodeId, message: Question, payload: memoryview) -> None:
         self._group(message.group)
-        self._node.services.answers.on_question(sender, message, payload)
+        self._answers.on_question(sender, message, payload)
 
     def _answer(self, sender: NodeId, message: Answer, payload: memoryview) -> None:
-        self._node.services.questions.on_answer(sender, message, payload)
+        self._questions.on_answer(sender, message, payload)
 
     def _outcomes(self, sender: NodeId, message: Outcomes, _: memoryview) -> None:
-        node, group = self._node, self._group(message.group)
-        if message.origin > node.origin:
-            node.outgoing.renew_origin(message.origin)
+        ctx, group = self._ctx, self._group(message.group)
+        if message.origin > ctx.origin:
+            self._submitter.renew_origin(message.origin)
             return
-        if group.held or message.origin != node.origin:
+        if group.held or message.origin != ctx.origin:
             return  # it has come meanwhile, and what is confirmed here is applied here; or they are of an earlier life
-        if message.meta_end > node.meta.end:
-            node.meta_sync.heard_of(sender, message.meta_end)
+        if message.meta_end > ctx.meta.end:
+            self._meta_sync.heard_of(sender, message.meta_end)
             self._early.append((sender, message))
             return
-        for outcome in outcomes_of(node.origin, message.outcomes):
+        for outcome in outcomes_of(ctx.origin, message.outcomes):
             group.proposals.settle(outcome, late=True)
 
     def _meta_update(self, sender: NodeId, _: MetaUpdate, payload: memoryview) -> None:
-        self._node.meta_sync.on_update(sender, payload)
+        self._meta_sync.on_update(sender, payload)
         for early in [self._early.popleft() for _ in range(len(self._early))]:
             self._outcomes(*early, payload)
 
     def _rejoin(self, sender: NodeId, message: Rejoin) -> None:
         self._group(message.group)
-        self._node.witness.on_rejoin(sender, message, self._node.incarnations.get(sender, b""))
+        self._witness.on_rejoin(sender, message, self._ctx.incarnations.get(sender, b""))
 
     def _rejoined(self, sender: NodeId, message: Rejoined) -> None:
         self._group(message.group)
-        self._node.identity.on_rejoined(sender, message)
+        self._identity.on_rejoined(sender, message)
 
     def _read_slot(self, sender: NodeId, message: ReadSlot) -> None:
         self._group(message.group)
-        self._node.repairs.on_read_slot(sender, message)
+        self._repairs.on_read_slot(sender, message)
 
     def _slot_read(self, sender: NodeId, message: SlotRead, payload: memoryview) -> None:
         self._group(message.group)
-        self._node.repairs.on_slot_read(sender, message, payload)
+        self._repairs.on_slot_read(sender, message, payload)
 
     def _slots_read(self, sender: NodeId, message: SlotsRead, payload: memoryview) -> None:
         self._group(message.group)
-        self._node.repairs.on_slots_read(sender, message, payload)
+        self._repairs.on_slots_read(sender, message, payload)

@@ -12,14 +12,11 @@ what this node takes while its disk is full fits the segment that it has.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from corgi.base.command import Buffer, CommandKind, decode_data, iter_commands, iter_data, peek_command
 from corgi.base.ids import DELAY, FIRST_USER_TOPIC, GroupId, NodeId, TopicId
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
-    from corgi.broker.replication.group import Group
+from corgi.broker.context import NodeContext
+from corgi.broker.election.failure_detector import Detector
+from corgi.broker.replication.group import Group
 
 MESSAGES_SHARE = 1 / 2  # of the last segment are not for messages, …
 FLIGHT_SHARE = 1 / 4  # … but for those in flight when too few nodes have room, for values that are moved or learned
@@ -31,58 +28,59 @@ class Room:
     """``full``: no room for the node's next segment. ``restricted``: the groups in which too few members have room
     to choose messages."""
 
-    __slots__ = ("_node", "full", "restricted")
+    __slots__ = ("_ctx", "_detector", "full", "restricted")
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, ctx: NodeContext, detector: Detector) -> None:
+        self._ctx = ctx
+        self._detector = detector
         self.full = False
         self.restricted: set[GroupId] = set()
 
     def look(self) -> None:
         """See anew in which groups a majority has room. Only full disks restrict: what is not linked is no reason."""
-        node, detector = self._node, self._node.detector
+        ctx, detector = self._ctx, self._detector
         full = {peer for peer in detector.full if detector.linked(peer)}
         if self.full:
             full.add(detector.me)
-        self.restricted = {group.id for group in node.groups if self._restricts(group, full)} if full else set()
+        self.restricted = {group.id for group in ctx.groups if self._restricts(group, full)} if full else set()
 
     def _restricts(self, group: Group, full: set[NodeId]) -> bool:
         if not group.held:
             return group.announced is not None and group.announced.restricted
-        members, detector = group.replica.members, self._node.detector
+        members, detector = group.replica.members, self._detector
         roomy = sum(node not in full and (node == detector.me or detector.linked(node)) for node in members.nodes)
         return roomy < members.majority and not full.isdisjoint(members.nodes)
 
     @property
     def any(self) -> bool:
         """Something can still be written down."""
-        return not self.full or self._left() > FLOOR_SHARE * self._node.wal.segment_bytes
+        return not self.full or self._left() > FLOOR_SHARE * self._ctx.wal.segment_bytes
 
     @property
     def for_messages(self) -> bool:
         """Messages may be proposed here, in groups that are not restricted."""
-        return not self.full or self._left() > MESSAGES_SHARE * self._node.wal.segment_bytes
+        return not self.full or self._left() > MESSAGES_SHARE * self._ctx.wal.segment_bytes
 
     def is_full(self, node: NodeId) -> bool:
         """Whether the disk of this node or another one is full, as far as is known here."""
-        view = self._node.detector.peers.get(node)
-        return self.full if node == self._node.options.node else view is not None and view.full
+        view = self._detector.peers.get(node)
+        return self.full if node == self._ctx.options.node else view is not None and view.full
 
     def for_copies(self, length: int = 0) -> bool:
         """Values may be written down that are chosen already: moved, learned, or missing."""
-        return not self.full or self._left() - length > FLIGHT_SHARE * self._node.wal.segment_bytes
+        return not self.full or self._left() - length > FLIGHT_SHARE * self._ctx.wal.segment_bytes
 
     def takes(self, value: Buffer) -> bool:
         """A value of others may be written down. Raises CorgiError if it makes no sense."""
         if not self.full:
             return True
-        left, segment = self._left() - len(value), self._node.wal.segment_bytes
+        left, segment = self._left() - len(value), self._ctx.wal.segment_bytes
         if left > (FLIGHT_SHARE if self.restricted else MESSAGES_SHARE) * segment:
             return True
         return left > FLOOR_SHARE * segment and not holds_messages(value)
 
     def _left(self) -> int:
-        return self._node.wal.room
+        return self._ctx.wal.room
 
 
 def holds_messages(value: Buffer) -> bool:

@@ -14,20 +14,21 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 from functools import partial
-from typing import TYPE_CHECKING
 
 from corgi.base.command import Buffer, check_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Offset, Slot, TopicId
 from corgi.base.limits import KIB, MIB, VALUE_BYTES_MAX
 from corgi.base.ports import LogRecord, RecordKind
-from corgi.broker.storage.values import Done, Faulty
+from corgi.broker.context import NodeContext
+from corgi.broker.election.failure_detector import Detector
+from corgi.broker.recovery.catch_up import CatchUp
+from corgi.broker.recovery.known_sets import KnownSets
+from corgi.broker.replication.group import Group
+from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.values import Done, Faulty, Values
 from corgi.paxos.acceptor import Vote
 from corgi.paxos.messages import ReadSlot, ReadSlots, SlotRead, SlotsRead
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
-    from corgi.broker.replication.group import Group
 
 ASKS_MAX = 1024  # values asked for and not answered
 ASKED_BYTES_MAX = 8 * MIB
@@ -65,9 +66,22 @@ class _Want:
 class Repairs:
     """See the module. ``lost``: values that no member could read when it was asked last."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
-        self._peers = [peer for peer in node.options.members if peer != node.options.node]
+    def __init__(
+        self,
+        ctx: NodeContext,
+        detector: Detector,
+        values: Values,
+        snapshots: Snapshotting,
+        known_sets: KnownSets,
+        catch_up: CatchUp,
+    ) -> None:
+        self._ctx = ctx
+        self._detector = detector
+        self._values = values
+        self._snapshots = snapshots
+        self._known_sets = known_sets
+        self._catch_up = catch_up
+        self._peers = [peer for peer in ctx.options.members if peer != ctx.options.node]
         self._wants: dict[_Key, _Want] = {}
         self._queue: deque[_Key] = deque()  # to be asked as soon as there is room
         self._asking: dict[_Key, _Want] = {}
@@ -127,13 +141,13 @@ class Repairs:
         return [
             (topic, partition, first, last)
             for group, lost in slots.items()
-            for (topic, partition), log in self._node.groups[group].machine.partitions.items()
+            for (topic, partition), log in self._ctx.groups[group].machine.partitions.items()
             for first, last in log.within(lost)
         ]
 
     def start(self) -> None:
         """The scan is over: ask for whatever it found damaged."""
-        for group in self._node.groups:
+        for group in self._ctx.groups:
             for slot in group.values.faulty[group.id]:
                 self.want(group.id, slot)
 
@@ -143,19 +157,19 @@ class Repairs:
         key = (group, slot)
         want = self._wants.get(key)
         if want is None:
-            want = self._wants[key] = _Want(self._node.clock.now())
+            want = self._wants[key] = _Want(self._ctx.clock.now())
             if done is None:
                 self._queue.append(key)
             else:
                 self._queue.appendleft(key)  # a reader waits
             self._note("value-damaged", key)
         elif not want.waiters:
-            want.since = self._node.clock.now()
+            want.since = self._ctx.clock.now()
         if done is not None:
             want.waiters.append(done)
             if want.lost:
-                self._node.later(partial(self._tell, key, want))
-        self._node.wake_at(self._node.clock.now())
+                self._ctx.later(partial(self._tell, key, want))
+        self._ctx.wake_at(self._ctx.clock.now())
 
     def peer_connected(self, peer: NodeId, version: int) -> None:
         """Somebody new may have what is missing."""
@@ -186,7 +200,7 @@ class Repairs:
 
     def on_read_slot(self, sender: NodeId, message: ReadSlot) -> None:
         """A peer's value is damaged. Answered with this node's, if it is readable here; with nothing if it is not."""
-        group, slot = self._node.groups[message.group], message.slot
+        group, slot = self._ctx.groups[message.group], message.slot
         if not 1 <= slot <= group.replica.prefix:
             self._serve_vote(sender, message, group.replica.acceptor.votes.get(slot))
         elif self._serving < READS_MAX:
@@ -223,9 +237,9 @@ class Repairs:
             else:
                 values[slot] = value
         if values:
-            self._node.count("repairs_served", len(values))
+            self._ctx.count("repairs_served", len(values))
             lengths = tuple([len(value) for value in values.values()])
-            self._node.network.send(sender, SlotsRead(group.id, tuple(values), lengths), b"".join(values.values()))
+            self._ctx.network.send(sender, SlotsRead(group.id, tuple(values), lengths), b"".join(values.values()))
 
     def _read_slot(self, sender: NodeId, group: Group, slot: Slot) -> None:
         """A chosen value, or whatever this node has for it."""
@@ -238,7 +252,7 @@ class Repairs:
         def read(found: Buffer | CorgiError) -> None:
             vote = group.values.faulty[group.id].get(slot)
             if isinstance(found, CorgiError) and vote is not None and not vote.proven:
-                self._node.wal.read(vote.position, vote.length, lambda found: answer(found, vote.ballot))
+                self._ctx.wal.read(vote.position, vote.length, lambda found: answer(found, vote.ballot))
             else:
                 answer(found, CHOSEN)
 
@@ -249,7 +263,7 @@ class Repairs:
     def on_slot_read(self, sender: NodeId, message: SlotRead, payload: memoryview) -> None:
         """A peer's answer."""
         self._take(sender, message, payload)
-        self._pump(self._node.clock.now())
+        self._pump(self._ctx.clock.now())
 
     def on_slots_read(self, sender: NodeId, message: SlotsRead, payload: memoryview) -> None:
         """A peer's answer to a question for several. Raises CorgiError "malformed-frame"."""
@@ -259,15 +273,15 @@ class Repairs:
         for slot, length in zip(message.slots, message.lengths, strict=True):
             self._take(sender, SlotRead(message.group, slot, found=True), payload[at : at + length])
             at += length
-        self._pump(self._node.clock.now())
+        self._pump(self._ctx.clock.now())
 
     def _take(self, sender: NodeId, message: SlotRead, payload: memoryview) -> None:
         key = (message.group, message.slot)
-        self._answered[sender] = self._node.clock.now()
+        self._answered[sender] = self._ctx.clock.now()
         want = self._wants.get(key)
         if want is None:
             return
-        faulty = self._node.groups[message.group].values.faulty[message.group].get(message.slot)
+        faulty = self._ctx.groups[message.group].values.faulty[message.group].get(message.slot)
         if faulty is None:
             self._settle(key, want)
         elif not message.found or not self._sound(payload, faulty):
@@ -281,7 +295,7 @@ class Repairs:
 
     def _look_again(self, key: _Key) -> None:
         """Nobody had the value for a while: a disk that failed to read may read now."""
-        group, slot = self._node.groups[key[0]], key[1]
+        group, slot = self._ctx.groups[key[0]], key[1]
         faulty = group.values.faulty[key[0]].get(slot)
         if faulty is None or faulty.position < 0 or not faulty.proven:
             return
@@ -294,7 +308,7 @@ class Repairs:
                 group.values.restored(*key, faulty.position, faulty.length)
                 self._restored(key, want, found)
 
-        self._node.wal.read_disk(faulty.position, faulty.length, read)
+        self._ctx.wal.read_disk(faulty.position, faulty.length, read)
 
     # -- asking ---------------------------------------------------------------------------------------------------
 
@@ -314,7 +328,7 @@ class Repairs:
             want = self._wants.get(key)
             if want is None:
                 continue
-            values = self._node.values
+            values = self._values
             if values.let_go(*key):
                 self._settle(key, want)
                 continue
@@ -332,7 +346,7 @@ class Repairs:
 
     def _ask(self, peer: NodeId, group: GroupId, slots: list[Slot]) -> None:
         """In questions whose answers are not too large."""
-        faulty = self._node.values.faulty[group]
+        faulty = self._values.faulty[group]
         at = 0
         while at < len(slots):
             size, first = 0, at
@@ -344,10 +358,10 @@ class Repairs:
             ballots = tuple([faulty[slot].ballot for slot in asked])
             single = len(asked) == 1
             message = ReadSlot(group, asked[0], ballots[0]) if single else ReadSlots(group, asked, ballots)
-            self._node.network.send(peer, message)
+            self._ctx.network.send(peer, message)
 
     def _members(self, group: GroupId) -> list[NodeId]:
-        members = self._node.identity.members(group).bit
+        members = self._known_sets.members(group).bit
         return [peer for peer in self._peers if peer in members]
 
     def _next_peer(self, group: GroupId, want: _Want) -> NodeId:
@@ -355,9 +369,9 @@ class Repairs:
         if there is none."""
         members = self._members(group)
         at = members.index(want.asked) + 1 if want.asked in members else 0
-        others = [] if self._node.options.is_memory(group) else self._peers
+        others = [] if self._ctx.options.is_memory(group) else self._peers
         for peer in (*members[at:], *members[:at], *others):
-            if peer not in want.denied and self._node.linked(peer):
+            if peer not in want.denied and self._detector.linked(peer):
                 return peer
         return NodeId(0)
 
@@ -366,12 +380,12 @@ class Repairs:
         if want.denied.issuperset(self._members(key[0])):
             if not want.lost:
                 want.lost = True
-                self._node.values.give_up_vote(*key)
-                self._node.count("lost_values")
+                self._values.give_up_vote(*key)
+                self._ctx.count("lost_values")
                 self._note("value-lost", key)
-            self._node.later(partial(self._tell, key, want))
+            self._ctx.later(partial(self._tell, key, want))
         self._resting[key] = want
-        self._node.wake_at(want.at)
+        self._ctx.wake_at(want.at)
 
     def _tell(self, key: _Key, want: _Want) -> None:
         """Those who wait do not wait longer."""
@@ -400,7 +414,7 @@ class Repairs:
     def _try_in_place(self, key: _Key, want: _Want, faulty: Faulty, value: bytes, peer: NodeId) -> None:
         """A peer has voted for this value and does not know whether it was chosen. It was, if it is what the header of
         the damaged record names by length and checksum."""
-        group = self._node.groups[key[0]]
+        group = self._ctx.groups[key[0]]
 
         def written(error: CorgiError | None) -> None:
             if key not in self._wants:
@@ -409,32 +423,32 @@ class Repairs:
                 self._deny(key, want, peer)
                 return
             group.values.restored(*key, faulty.position, len(value))
-            self._node.count("repaired_in_place")
+            self._ctx.count("repaired_in_place")
             self._restored(key, want, value)
 
         self._in_place(faulty, value, written)
 
     def _in_place(self, faulty: Faulty, value: bytes, written: Callable[[CorgiError | None], None]) -> None:
         """What is only written, and not yet synced, lies where the writer is."""
-        if faulty.position >= 0 and faulty.position + len(value) <= self._node.wal.synced_position:
-            self._node.wal.repair(faulty.position, value, written)
+        if faulty.position >= 0 and faulty.position + len(value) <= self._ctx.wal.synced_position:
+            self._ctx.wal.repair(faulty.position, value, written)
         else:
             written(CorgiError("record-damaged"))
 
     def _restored(self, key: _Key, want: _Want, value: bytes) -> None:
-        self._node.snapshots.moved(key[0])  # the last snapshot may have told it as missing
+        self._snapshots.moved(key[0])  # the last snapshot may have told it as missing
         self._finish(key)
-        self._node.count("repaired_values")
-        self._node.count("repaired_bytes", len(value))
+        self._ctx.count("repaired_values")
+        self._ctx.count("repaired_bytes", len(value))
         if want.lost:
-            self._node.count("lost_values", -1)
+            self._ctx.count("lost_values", -1)
         self._note("value-repaired", key)
         for done in want.waiters:
             done(value)
 
     def _restore(self, key: _Key, want: _Want, faulty: Faulty, value: bytes) -> None:
         """Serve it from memory at once, and write it down."""
-        group = self._node.groups[key[0]]
+        group = self._ctx.groups[key[0]]
         group.values.fetched(*key, value)
         self._restored(key, want, value)
 
@@ -442,11 +456,11 @@ class Repairs:
             if group.absent:
                 return
             if error is None:
-                self._node.count("repaired_in_place")
+                self._ctx.count("repaired_in_place")
                 group.values.restored(*key, faulty.position, len(value))
             else:
                 record = LogRecord(RecordKind.LEARNED, key[0], Ballot(0), key[1], group.replica.prefix, value)
-                self._node.persist(record)
+                self._ctx.wal.append(record)
 
         self._in_place(faulty, value, written)
 
@@ -454,9 +468,9 @@ class Repairs:
         """The value came another way, or is no longer wanted."""
         self._finish(key)
         if want.lost:
-            self._node.count("lost_values", -1)
+            self._ctx.count("lost_values", -1)
         for done in want.waiters:
-            value = self._node.values.read(*key, done)
+            value = self._values.read(*key, done)
             if value is not None:
                 done(value if isinstance(value, CorgiError) else bytes(value))
 
@@ -473,15 +487,15 @@ class Repairs:
 
     def _serve(self, peer: NodeId, group: GroupId, slot: Slot, value: Buffer | None, ballot: Ballot = CHOSEN) -> None:
         if value is None:
-            self._node.network.send(peer, SlotRead(group, slot, found=False))
-            self._node.catch_up.absent(peer, group, slot)
+            self._ctx.network.send(peer, SlotRead(group, slot, found=False))
+            self._catch_up.absent(peer, group, slot)
         else:
-            self._node.count("repairs_served")
-            self._node.network.send(peer, SlotRead(group, slot, True, ballot), value)
+            self._ctx.count("repairs_served")
+            self._ctx.network.send(peer, SlotRead(group, slot, True, ballot), value)
 
     def _note(self, name: str, key: _Key) -> None:
-        if not self._node.groups[key[0]].held:
+        if not self._ctx.groups[key[0]].held:
             return  # nothing is damaged: the group is being copied
         self._notes += 1
         if self._notes <= NOTES_MAX or name == "value-lost":
-            self._node.note(name, key[0], f"slot {key[1]}")
+            self._ctx.note(name, key[0], f"slot {key[1]}")

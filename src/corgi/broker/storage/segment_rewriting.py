@@ -10,16 +10,17 @@ Invariant: one segment at a time; at most so many bytes a second, and at most IN
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.limits import MIB
 from corgi.base.ports import LogRecord, RecordKind
-
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
+from corgi.broker.context import NodeContext
+from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.repair import Repairs
+from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.values import Values
 
 IN_FLIGHT_BYTES = 4 * MIB
 BLOCKS_PER_LOOK = 64  # of slot tables searched in one go
@@ -30,18 +31,22 @@ REST_S = 5.0  # before a segment that could not be emptied is tried again
 class Rewriting:
     """Chooses segments and moves values out of them."""
 
-    def __init__(self, node: Node) -> None:
-        self._node = node
+    def __init__(self, ctx: NodeContext, room: Room, values: Values, snapshots: Snapshotting, repairs: Repairs) -> None:
+        self._ctx = ctx
+        self._room = room
+        self._values = values
+        self._snapshots = snapshots
+        self._repairs = repairs
         self._segment = 0  # being emptied
         self._found: Iterator[tuple[GroupId, Slot]] = iter(())
         self._in_flight: dict[tuple[GroupId, Slot], int] = {}
         self._budget = 0.0
-        self._since = node.clock.now()
+        self._since = ctx.clock.now()
         self._tried: dict[int, float] = {}  # segments that were gone through, and when
 
     def advance(self, now: float, needed: int) -> None:
         """Move some values; ``needed`` is the first segment that a scan needs."""
-        options = self._node.options
+        options = self._ctx.options
         per_second = options.rewrite_bytes_per_s
         self._budget = min(self._budget + (now - self._since) * per_second, per_second / 4)
         self._since = now
@@ -62,30 +67,30 @@ class Rewriting:
 
     def _has_room(self) -> bool:
         in_flight = sum(self._in_flight.values())
-        return in_flight < IN_FLIGHT_BYTES and self._node.room.for_copies(in_flight)
+        return in_flight < IN_FLIGHT_BYTES and self._room.for_copies(in_flight)
 
     def stored(self, group: GroupId, slot: Slot) -> None:
         """A value has its new place."""
         if self._in_flight.pop((group, slot), None) is not None:
-            self._node.count("values_moved")
+            self._ctx.count("values_moved")
 
     def _choose(self, now: float, needed: int) -> None:
         """The oldest segment in which little lives."""
-        space = self._node.values.space
-        thinned_to = max(self._node.snapshots.void_before) // space.segment_bytes
+        space = self._values.space
+        thinned_to = max(self._snapshots.void_before) // space.segment_bytes
         self._tried = {s: at for s, at in self._tried.items() if space.has(s) and now < at + REST_S}
         for segment in range(max(1, space.oldest), needed):
-            most = space.segment_bytes * (THINNED_BELOW if segment <= thinned_to else self._node.options.rewrite_below)
+            most = space.segment_bytes * (THINNED_BELOW if segment <= thinned_to else self._ctx.options.rewrite_below)
             if segment not in self._tried and space.values_in(segment) and space.bytes_in(segment) < most:
                 self._segment = segment
                 self._found = self._search(segment)
-                self._node.count("segments_rewritten")
+                self._ctx.count("segments_rewritten")
                 return
 
     def _search(self, segment: int) -> Iterator[tuple[GroupId, Slot]]:
         """Live values in the segment; slot 0: a piece of a table was searched."""
-        size = self._node.values.space.segment_bytes
-        for group in self._node.groups:
+        size = self._values.space.segment_bytes
+        for group in self._ctx.groups:
             for slot in group.slots.live_within(Position(segment * size), Position((segment + 1) * size)):
                 yield group.id, slot
 
@@ -93,18 +98,18 @@ class Rewriting:
         key = (group, slot)
         if key in self._in_flight:
             return
-        values = self._node.values
+        values = self._values
         length = values.tables[group].length(slot)
         self._in_flight[key] = length
         self._budget -= length
 
         def read(value: Buffer | CorgiError) -> None:
-            if isinstance(value, CorgiError) or self._node.groups[group].absent:
+            if isinstance(value, CorgiError) or self._ctx.groups[group].absent:
                 del self._in_flight[key]
                 if slot in values.faulty[group]:
-                    self._node.repairs.want(group, slot)
+                    self._repairs.want(group, slot)
             else:
-                self._node.persist(LogRecord(RecordKind.STORE, group, Ballot(0), slot, Slot(0), value))
+                self._ctx.wal.append(LogRecord(RecordKind.STORE, group, Ballot(0), slot, Slot(0), value))
 
         found = values.read_here(group, slot, read)
         if found is not None:

@@ -12,9 +12,7 @@ Invariant: a segment is freed only when no scan begins before its end and no val
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING
 
 from corgi.base import levels
 from corgi.base.command import Buffer
@@ -22,10 +20,12 @@ from corgi.base.errors import CorgiError, check
 from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.limits import GROUPS_MAX, KIB, MIB
 from corgi.base.ports import LogRecord, RecordKind, SnapshotName, Snapshots
-from corgi.broker.election.log_time import LogTimes
-from corgi.broker.recovery.snapshot_install import Installs
+from corgi.broker.context import NodeContext
+from corgi.broker.replication.apply_queue import Applying
+from corgi.broker.replication.group import Group
+from corgi.broker.storage.disk_space import Room
 from corgi.broker.storage.restart_work import RestartWork
-from corgi.broker.storage.segment_rewriting import Rewriting
+from corgi.broker.storage.values import Values
 from corgi.log.slots import Run
 from corgi.log.snapshot import (
     HOLDING,
@@ -43,16 +43,10 @@ from corgi.log.snapshot import (
 from corgi.state.machine import Machine
 from corgi.state.snapshot import Capture, Restorer
 
-if TYPE_CHECKING:
-    from corgi.broker.node import Node
-    from corgi.broker.replication.group import Group
-
 PIECE_BYTES = 512 * KIB  # of one write: what making it may cost a turn
 PIECE_SECTIONS = 64
-LOOK_S = 0.050
 BYTES_S = 8 * MIB  # of snapshots that are taken for the sake of a short start, on average
 RETRY_S = 5.0  # after a snapshot could not be written
-COUNTED_PER_TURN = 4096  # batches whose slots are counted up or down in one turn
 
 
 class _Taking:
@@ -80,36 +74,42 @@ class _Taking:
 class Snapshotting:
     """Takes snapshots of all groups, one at a time, and frees segments. Without a port it does nothing."""
 
-    def __init__(self, node: Node, port: Snapshots | None) -> None:
-        self._node = node
+    def __init__(
+        self,
+        ctx: NodeContext,
+        room: Room,
+        values: Values,
+        applying: Applying,
+        add_groups: Callable[[int], None],
+        port: Snapshots | None,
+        work: RestartWork,
+    ) -> None:
+        self._ctx = ctx
+        self._room = room
+        self._values = values
+        self._applying = applying
+        self._add_groups = add_groups
         self._port = port
-        groups = node.options.all_groups
+        groups = ctx.options.all_groups
         self.durable: list[SnapshotName | None] = [None] * groups
         self.sizes = [0] * groups  # bytes of the durable snapshots
-        self.taken_at = [node.clock.now()] * groups
+        self.taken_at = [ctx.clock.now()] * groups
         self.void_before = [Position(0)] * groups  # the group was given up there: earlier records do not count
+        self.unmarked: set[GroupId] = set()  # dropped groups whose last records may not be durable yet
         self._demanded: set[GroupId] = set()
         self._unknown_from: dict[GroupId, int] = {}  # groups of which only the log tells, from this segment on
         self._scan_from = 0  # until the scan is over
-        self.work = RestartWork(groups, node.options.restart_work_max)
+        self.work = work
         self._spares_until = 0.0  # what was written for a short start is enough until then
         self._moved = [False] * groups  # values were moved since the durable snapshot was begun
         self._moved_now = [False] * groups  # ... since the one under way was
-        self._taking: _Taking | None = None
+        self.taking: _Taking | None = None
         self._anchoring = False
         self._copied: dict[tuple[GroupId, Slot], tuple[Ballot, int]] = {}  # votes written again, in which segment
-        self._due: list[Group] = []  # whose scan would begin too early, the earliest first
-        self._look_at = 0.0
+        self.due: list[Group] = []  # whose scan would begin too early, the earliest first
         self._retry_at = 0.0
-        self._forgotten_to = 0
         self._content: Callable[[SnapshotName], memoryview] | None = None  # of those found, until the scan is over
-        self._counted = False  # everything that lived at the start
-        self.installs = Installs(node, self, port)
-        self.log_times = LogTimes(node)
-        self.rewriting = Rewriting(node)
-        node.catch_up.absent = self.installs.offer
-        node.catch_up.newer = partial(self.installs.offer, lean=True)
-        node.catch_up.nearer = self.installs.offer_if_less
+        self.on_reset: Callable[[Group], None] = lambda _: None  # called when a group starts again from an empty state
 
     @property
     def possible(self) -> bool:
@@ -119,13 +119,17 @@ class Snapshotting:
         """A further group. Until it has a snapshot, those of the others have a scan begin before its records."""
         self.durable.append(None)
         self.sizes.append(0)
-        self.taken_at.append(self._node.clock.now())
+        self.taken_at.append(self._ctx.clock.now())
         self.void_before.append(Position(0))
         self._moved.append(False)
         self._moved_now.append(False)
         self.work.add_group()
-        self._unknown_from[number] = self._scan_from or self._node.wal.segment
+        self._unknown_from[number] = self._scan_from or self._ctx.wal.segment
         self.demand(number)
+
+    def is_leaving(self, number: GroupId) -> bool:
+        """It was given up, and a restart would find it here again."""
+        return number in self.unmarked or (self.void_before[number] > 0 and self.durable[number] is None)
 
     def demand(self, number: GroupId) -> None:
         """Have a snapshot of the group taken before all others."""
@@ -146,8 +150,8 @@ class Snapshotting:
         """
         self._content = content
         self._scan_from = 1
-        if names and self._node.options.level >= levels.REPLICA_SETS:
-            self._node.add_groups(min(max(name.group for name in names) + 1, GROUPS_MAX))
+        if names and self._ctx.options.level >= levels.REPLICA_SETS:
+            self._add_groups(min(max(name.group for name in names) + 1, GROUPS_MAX))
         for name in names:
             if name.group < len(self.durable) and self.durable[name.group] is None:
                 try:
@@ -174,20 +178,20 @@ class Snapshotting:
         """The group's state, what it knows chosen and its votes are given up. The slots of its snapshots, in case that
         a start finds them."""
         void = [Slot(0) if (name := self.durable[group.id]) is None else name.slot]
-        if self._taking is not None and self._taking.name.group == group.id:
-            void.append(self._taking.name.slot)
-            self._give_up(self._taking)
+        if self.taking is not None and self.taking.name.group == group.id:
+            void.append(self.taking.name.slot)
+            self._give_up(self.taking)
         self.durable[group.id] = None
         self.sizes[group.id] = 0
         self._moved[group.id] = self._moved_now[group.id] = False
-        self.installs.forget(group)
-        self._node.applying.forget(group.id)
-        values = self._node.values
+        self.on_reset(group)
+        self._applying.forget(group.id)
+        values = self._values
         values.covered[group.id] = Slot(0)
         values.cut(group.id, Slot(0))
         values.begin_from(group.id, Slot(0), ())
-        capture = Capture(Machine(group.id, self._node.options.first_groups))
-        restorer = Restorer(group.id, self._node.options.first_groups)
+        capture = Capture(Machine(group.id, self._ctx.options.first_groups))
+        restorer = Restorer(group.id, self._ctx.options.first_groups)
         for kind, chunks in capture.sections():
             restorer.take(kind, b"".join(chunks))
         capture.end()
@@ -200,11 +204,11 @@ class Snapshotting:
 
     def _restore(self, name: SnapshotName, content: memoryview) -> None:
         """Changes nothing if the snapshot is damaged."""
-        node = self._node
+        ctx = self._ctx
         if decode_header(content)[:2] != (name.group, name.slot):
             raise CorgiError("snapshot-damaged", "a snapshot is of another group or slot than its name says")
-        group = node.groups[name.group]
-        restorer = Restorer(group.id, node.options.first_groups)
+        group = ctx.groups[name.group]
+        restorer = Restorer(group.id, ctx.options.first_groups)
         runs: list[Run] = []
         absent, void_before = False, Position(0)
         for kind, body in read_sections(content):
@@ -221,100 +225,74 @@ class Snapshotting:
             group.slots.load(run)
         restorer.adopt_into(group.machine)
         index = [part for log in group.machine.partitions.values() for part in log.held()]
-        node.values.begin_from(group.id, name.slot, index)
+        self._values.begin_from(group.id, name.slot, index)
         group.replica.learner.prefix = name.slot
         group.absent, self.void_before[group.id] = absent, void_before
         group.look_at_set()
         self.durable[group.id] = name
         self.sizes[group.id] = len(content)
-        node.values.covered[group.id] = name.slot
+        self._values.covered[group.id] = name.slot
 
     def start(self) -> None:
         """The scan is over."""
         self._content = None
         self._scan_from = 0
-        segments = self._node.wal.segments()
+        segments = self._ctx.wal.segments()
         if segments:
-            self._node.values.space.present(segments)
-
-    def _want_lost(self) -> None:
-        """What lies in segments that are gone is missing, also where no scan needed them."""
-        space = self._node.values.space
-        for lost in space.lost():
-            start, end = Position(lost * space.segment_bytes), Position((lost + 1) * space.segment_bytes)
-            for group in self._node.groups:
-                for slot in filter(None, list(group.slots.live_within(start, end))):
-                    group.slots.put(slot, Position(-1), group.slots.length(slot))
+            self._values.space.present(segments)
 
     # -- time ---------------------------------------------------------------------------------------------------------
 
-    def flush(self) -> bool:
-        """End of a turn; True if there is more to do in the next."""
-        more = self._node.values.recount(COUNTED_PER_TURN)
-        if not self._counted and not self._node.values.counting:
-            self._counted = True
-            self._want_lost()
-            self._node.backfill.counted()
-        due, self._due = self._due, []
+    def flush(self) -> None:
+        """Start a snapshot that is due, or continue the one that was waiting for the disk."""
+        due, self.due = self.due, []
         for group in due:
             if self._renew(group):
                 break
-        taking = self._taking
+        taking = self.taking
         if taking is not None and taking.waiting:
             taking.waiting = False
             self._write(taking)
-        return self._node.services.compaction.step() or more
 
-    def advance(self, now: float) -> None:
-        """Look whether a log start has to move, a snapshot is due or a segment free."""
-        if now < self._look_at:
+    def schedule(self, now: float) -> None:
+        """Choose the groups whose snapshots are due."""
+        if self.taking is not None or self._anchoring or now < self._retry_at:
             return
-        self._look_at = now + LOOK_S
-        self.log_times.advance(now)
-        self._node.services.retention.advance(now)
-        self._node.services.compaction.advance(now)
-        if self._port is None:
-            return
-        self.installs.tick(now)
-        self._node.backfill.advance(now)
-        self._free(now)
-        if self._taking is not None or self._anchoring or now < self._retry_at:
-            return
-        latest = self._node.wal.segment - self._distance()
-        due = [group for group in self._node.groups if self.first_segment(group.id) <= latest]
-        self._due = sorted(due, key=lambda group: self.first_segment(group.id))
+        latest = self._ctx.wal.segment - self._distance()
+        due = [group for group in self._ctx.groups if self.first_segment(group.id) <= latest]
+        self.due = sorted(due, key=lambda group: self.first_segment(group.id))
         if not due and now >= self._spares_until:
-            first_segments = [self.first_segment(group.id) for group in self._node.groups]
-            self._due = [self._node.groups[group] for group in self.work.due(self._node.wal.segment, first_segments)]
+            first_segments = [self.first_segment(group.id) for group in self._ctx.groups]
+            self.due = [self._ctx.groups[group] for group in self.work.due(self._ctx.wal.segment, first_segments)]
         if self._demanded:
-            self._due[:0] = [self._node.groups[number] for number in sorted(self._demanded)]
+            self.due[:0] = [self._ctx.groups[number] for number in sorted(self._demanded)]
 
     def gauges(self) -> dict[str, float]:
         """How things stand: what the log holds, what of it lives, and what is to come. Sizes in bytes."""
-        node = self._node
-        segments = len(node.wal.segments())
-        now = node.clock.now()
+        ctx = self._ctx
+        segments = len(ctx.wal.segments())
+        now = ctx.clock.now()
         ages = [now - at for at, name in zip(self.taken_at, self.durable, strict=True) if name is not None]
         return {
             "log_segments": segments,
-            "log_bytes_held": segments * node.values.space.segment_bytes,
-            "log_live_bytes": node.values.space.live_bytes,
+            "log_bytes_held": segments * self._values.space.segment_bytes,
+            "log_live_bytes": self._values.space.live_bytes,
             "snapshot_bytes_held": sum(self.sizes),
             "snapshot_age_max_s": round(max(ages, default=0.0), 3),
-            "values_to_come": node.values.to_come,
+            "values_to_come": self._values.to_come,
         }
 
-    def held_in_doubt(self) -> int:
+    def held_in_doubt(self, recovers: Callable[[GroupId], bool]) -> int:
         """Bytes of the log that scans of all other groups would pass over: a memory group that recovers knows that
         something is chosen which nobody can tell it, or has voted for it, and no snapshot is taken until that is known
         or given up."""
-        doubtful = {group for group in self._node.groups if self._node.identity.recovers(group.id)}
+        doubtful = {group for group in self._ctx.groups if recovers(group.id)}
         stuck = [g for g in doubtful if g.replica.acceptor.lazy and self._cannot_renew(g)]
         if not stuck:
             return 0
         first = min(self.first_segment(group.id) for group in stuck)
-        others = [self.first_segment(group.id) for group in self._node.groups if group not in doubtful]
-        return max(0, min(others, default=0) - first) * self._node.values.space.segment_bytes
+        others = [self.first_segment(group.id) for group in self._ctx.groups if group not in doubtful]
+        return max(0, min(others, default=0) - first) * self._values.space.segment_bytes
 
     @staticmethod
     def _cannot_renew(group: Group) -> bool:
@@ -327,13 +305,7 @@ class Snapshotting:
         name = self.durable[group]
         if group in self._unknown_from:
             return self._unknown_from[group]
-        return max(1, self._node.values.space.oldest) if name is None else name.first_segment
-
-    def stored(self, record: LogRecord) -> None:
-        """A value that was moved is on disk in its new place."""
-        self._node.values.stored(record)
-        self.moved(record.group)
-        self.rewriting.stored(record.group, record.slot)
+        return max(1, self._values.space.oldest) if name is None else name.first_segment
 
     def moved(self, group: GroupId) -> None:
         """A value has a new place that only the log tells."""
@@ -342,7 +314,7 @@ class Snapshotting:
     @property
     def busy(self) -> bool:
         """One is being written."""
-        return self._taking is not None or self._anchoring
+        return self.taking is not None or self._anchoring
 
     def keep(self, group: Group, machine: Machine, runs: Iterator[Run], done: Callable[[], None]) -> None:
         """Write the state of another machine, received from a peer, as the group's snapshot; none is being written.
@@ -358,14 +330,14 @@ class Snapshotting:
     def _distance(self) -> int:
         """Segments of log between two snapshots of a group: more when snapshots are large, so that they cost little.
         With a full disk the one that is written does not move on, and everything before it should become free."""
-        if self._node.room.full:
+        if self._room.full:
             return 1
-        options = self._node.options
-        return max(options.snapshot_segments, 4 * sum(self.sizes) // self._node.values.space.segment_bytes)
+        options = self._ctx.options
+        return max(options.snapshot_segments, 4 * sum(self.sizes) // self._values.space.segment_bytes)
 
     def _renew(self, group: Group) -> bool:
         """Have the group's scan begin later; False if that cannot be done yet."""
-        if self.busy or group.id in self._node.holdings.unmarked or not group.machine.quiet:
+        if self.busy or group.id in self.unmarked or not group.machine.quiet:
             return False
         if group.machine.applied < group.replica.prefix:
             return False  # a value before the prefix is damaged, and being fetched
@@ -389,13 +361,13 @@ class Snapshotting:
         if error is not None:
             self._failed(error)
         elif self.durable[name.group] == name:
-            self._node.count("snapshots_anchored")
+            self._ctx.count("snapshots_anchored")
             self.durable[name.group] = name._replace(first_segment=first)
 
     def _first_needed(self, group: Group, applied: Slot) -> int:
         """The segment from which a scan finds every vote above a slot."""
-        first = segment = self._node.wal.segment
-        size = self._node.values.space.segment_bytes
+        first = segment = self._ctx.wal.segment
+        size = self._values.space.segment_bytes
         for slot, vote in group.replica.acceptor.votes.items():
             if slot <= applied:
                 continue
@@ -404,7 +376,7 @@ class Snapshotting:
             first = min(first, lies_in)
             if lies_in < segment and vote.durable and vote.value is not None:
                 self._copy_forward(group, slot, vote.ballot, vote.value, segment)
-        unproven = [f for f in self._node.values.faulty[group.id].values() if not f.proven]
+        unproven = [f for f in self._values.faulty[group.id].values() if not f.proven]
         return min([first, *self._unknown_from.values(), *(vote.position // size for vote in unproven)])
 
     def _copy_forward(self, group: Group, slot: Slot, ballot: Ballot, value: Buffer, segment: int) -> None:
@@ -413,8 +385,8 @@ class Snapshotting:
             return
         self._copied = {key: seen for key, seen in self._copied.items() if seen[1] + 1 >= segment}
         self._copied[group.id, slot] = (ballot, segment)
-        self._node.count("votes_copied")
-        self._node.persist(LogRecord(RecordKind.ACCEPT, group.id, ballot, slot, group.replica.prefix, value))
+        self._ctx.count("votes_copied")
+        self._ctx.wal.append(LogRecord(RecordKind.ACCEPT, group.id, ballot, slot, group.replica.prefix, value))
 
     # -- taking one ---------------------------------------------------------------------------------------------------
 
@@ -425,8 +397,8 @@ class Snapshotting:
         name = SnapshotName(group.id, machine.applied, first)
         capture = Capture(machine)
         self._moved_now[group.id] = False
-        self._taking = _Taking(name, capture, self._pieces(group, capture, runs), self.work.done(group.id), done)
-        self._write(self._taking)
+        self.taking = _Taking(name, capture, self._pieces(group, capture, runs), self.work.done(group.id), done)
+        self._write(self.taking)
 
     def _pieces(self, group: Group, capture: Capture, runs: Iterator[Run] | None) -> Iterator[list[Buffer] | None]:
         """The file, section by section; None: not now, something has to reach the disk first."""
@@ -439,14 +411,14 @@ class Snapshotting:
         if absent or void_before:
             yield encode_holding(void_before, absent=absent)
             count += 1
-        while runs is None and self._node.values.unplaced(group.id, capture.slot):
+        while runs is None and self._values.unplaced(group.id, capture.slot):
             yield None
-        faulty = self._node.values.faulty[group.id]
+        faulty = self._values.faulty[group.id]
         for run in runs or group.slots.runs(capture.slot):
             for slot in [slot for slot in faulty if 0 <= slot - run.first < len(run.positions)]:
                 if faulty[slot].proven:
                     run.positions[slot - run.first] = faulty[slot].position  # where it is repaired, or found damaged
-            while max(run.positions) >= self._node.wal.synced_position:
+            while max(run.positions) >= self._ctx.wal.synced_position:
                 yield None  # else a power loss could leave something else there
             yield encode_run(run)
             count += 1
@@ -454,7 +426,7 @@ class Snapshotting:
 
     def _write(self, taking: _Taking, error: CorgiError | None = None) -> None:
         """Write the next piece, or make the whole durable."""
-        if taking is not self._taking or self._port is None:
+        if taking is not self.taking or self._port is None:
             return
         if error is not None:
             self._failed(error)
@@ -477,22 +449,22 @@ class Snapshotting:
             self._port.commit(taking.name, lambda error: self._committed(taking, error))
 
     def _committed(self, taking: _Taking, error: CorgiError | None) -> None:
-        if taking is not self._taking:
+        if taking is not self.taking:
             return
-        self._taking = None
+        self.taking = None
         taking.capture.end()
         name = taking.name
         if error is not None:
             self._failed(error)
             return
-        self._node.count("snapshots")
-        self._node.count("snapshot_bytes", taking.size)
+        self._ctx.count("snapshots")
+        self._ctx.count("snapshot_bytes", taking.size)
         self.durable[name.group] = name
         self._demanded.discard(name.group)
         self._unknown_from.pop(name.group, None)
-        self._node.values.covered[name.group] = name.slot
+        self._values.covered[name.group] = name.slot
         self.sizes[name.group] = taking.size
-        self.taken_at[name.group] = now = self._node.clock.now()
+        self.taken_at[name.group] = now = self._ctx.clock.now()
         self.work.held(name.group, taking.work)
         self._spares_until = now + taking.size / BYTES_S
         self._moved[name.group] = self._moved_now[name.group]
@@ -500,38 +472,12 @@ class Snapshotting:
 
     def _give_up(self, taking: _Taking) -> None:
         assert self._port is not None
-        self._taking = None
+        self.taking = None
         taking.capture.end()
         self._port.discard(taking.name)
 
     def _failed(self, error: CorgiError) -> None:
         """Tried again later: until then the log only grows."""
-        self._node.count("snapshots_failed")
-        self._node.note("snapshot-failed", GroupId(0), error.message)
-        self._retry_at = self._node.clock.now() + RETRY_S
-
-    # -- freeing ------------------------------------------------------------------------------------------------------
-
-    def _free(self, now: float) -> None:
-        space = self._node.values.space
-        if any(name is None for name in self.durable) or self._node.values.counting:
-            return
-        needed = min(name.first_segment for name in self.durable if name is not None)
-        damaged = self._node.values.damaged_segments()  # what is left of a record tells which value it held
-        free = [
-            s
-            for s in range(max(1, space.oldest), needed)
-            if space.has(s) and not space.values_in(s) and s not in damaged
-        ]
-        if free:
-            for segment in free:
-                space.freed(segment)
-            self._node.count("segments_freed", len(free))
-            self._node.wal.free(free)
-        self.rewriting.advance(now, needed)
-        if needed > self._forgotten_to:
-            self._forgotten_to = needed
-            for name in self.durable:
-                if name is not None:
-                    below = Position(needed * space.segment_bytes)
-                    self._node.groups[name.group].slots.forget(below, name.slot)
+        self._ctx.count("snapshots_failed")
+        self._ctx.note("snapshot-failed", GroupId(0), error.message)
+        self._retry_at = self._ctx.clock.now() + RETRY_S

@@ -11,7 +11,7 @@ from corgi.sim.mutants.mutant import PLAIN, Mutant
 
 
 def _own_clock(self: Timekeeper) -> int:
-    return self._node.clock.wall_ms()
+    return self._ctx.clock.wall_ms()
 
 
 def stamp_by_the_own_clock() -> tuple[object, str, Callable[..., Any]]:

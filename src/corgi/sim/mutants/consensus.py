@@ -8,8 +8,8 @@ from typing import Any
 
 from corgi.base.command import VALUE_HEADER_BYTES, Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, ballot_node
-from corgi.broker.node import Node
 from corgi.broker.replication.forwarded import Foreign
+from corgi.broker.replication.paxos_host import PaxosHost
 from corgi.broker.replication.peer_dispatch import PeerDispatch
 from corgi.paxos.acceptor import Acceptor
 from corgi.paxos.leader import Candidate, _Chunks
@@ -170,14 +170,14 @@ def propose_any_forward() -> tuple[object, str, Callable[..., Any]]:
 
 
 def look_at_another_group() -> tuple[object, str, Callable[..., Any]]:
-    chosen = Node.chosen
+    chosen = PaxosHost.chosen
 
-    def curious(self: Node, group: GroupId, slot: Slot, value: Buffer) -> None:
-        machine = self.groups[group].machine
-        machine.producers_expired_below = max(machine.producers_expired_below, self.groups[0].machine.applied)
+    def curious(self: PaxosHost, group: GroupId, slot: Slot, value: Buffer) -> None:
+        machine = self._ctx.groups[group].machine
+        machine.producers_expired_below = max(machine.producers_expired_below, self._ctx.groups[0].machine.applied)
         chosen(self, group, slot, value)
 
-    return Node, "chosen", curious
+    return PaxosHost, "chosen", curious
 
 
 ROUGH = replace(PLAIN, rough=True, faults=("mumble", "kill-in-flight", "isolate", "split"))

@@ -1,0 +1,68 @@
+"""The state that all parts of a node share: its options, ports, Paxos groups and counters.
+
+Each part receives this context, and its other collaborators as constructor arguments. The context knows none of them.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable
+
+from corgi.base.ids import GroupId, NodeId, make_origin
+from corgi.base.ports import (
+    Clock,
+    Network,
+    Random,
+    Wal,
+)
+from corgi.broker.options import NodeOptions
+from corgi.broker.replication.group import Group
+from corgi.state.catalog import Catalog
+
+EVENTS_MAX = 1000
+META_GROUP = GroupId(0)  # the Paxos group that hosts `__meta`
+
+
+class NodeContext:
+    """Shared state and ports of one node. ``Node`` extends it with the parts."""
+
+    def __init__(
+        self, options: NodeOptions, clock: Clock, random: Random, wal: Wal, network: Network, meta: Catalog
+    ) -> None:
+        self.options = options  # replaced when nodes or groups are added, so do not keep a reference
+        self.clock = clock
+        self.wall_ms: Callable[[], int] = clock.wall_ms  # the node substitutes the time agreed with its peers
+        self.random = random
+        self.wal = wal
+        self.network = network
+        self.meta = meta
+        self.groups: list[Group] = []
+        self.origin = make_origin(options.node, options.boot)  # identifies this process in command ids
+        self.incarnations: dict[NodeId, bytes] = {}  # the disk id that each peer gave when it connected
+        self.durable_to = 0  # position of the last synced record of a group; NODE records do not count
+        self.spread = options.first_replicas != options.members  # groups are not, or were not always, on all nodes
+        self.started = False
+        self.stopping = False
+        self.stopped = False
+        self.flush_again = False  # there is work that only another ``flush`` does
+        self.counters: dict[str, float] = {}
+        self.events: deque[tuple[float, str, int, str]] = deque(maxlen=EVENTS_MAX)
+        self._later: list[Callable[[], None]] = []
+        self._wake = clock.now()
+
+    def later(self, call: Callable[[], None]) -> None:
+        """Run ``call`` at the end of this event loop iteration."""
+        self._later.append(call)
+
+    def wake_at(self, when: float) -> None:
+        """Run the timers of the Paxos groups no later than ``when`` (monotonic seconds)."""
+        if when < self._wake:
+            self._wake = when
+
+    def count(self, name: str, by: int = 1) -> None:
+        """Add to a counter."""
+        self.counters[name] = self.counters.get(name, 0) + by
+
+    def note(self, name: str, group: GroupId, detail: str = "") -> None:
+        """Record an event for the server's log."""
+        self.events.append((self.clock.now(), name, group, detail))

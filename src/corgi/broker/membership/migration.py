@@ -1,0 +1,154 @@
+"""Which Paxos groups lie on this node: it takes one on, or gives it up, as the group's leader announces.
+
+A group goes (rule 29, a group that was given up comes back like a lost disk): (1) its leader names this node neither
+as a member nor as a learner, and the members hold all of it; (2) the state is dropped, and from here on nothing is
+voted for, learned or told; (3) a record behind all that the group has written becomes durable; (4) an empty snapshot
+says that the log before that record does not count. A crash before (4) finds the group as it was.
+
+A group comes: (1) its leader names this node; (2) ``identity`` has it prepare a fresh ballot; (3) a snapshot from
+behind that ballot's epoch record is installed; (4) the node follows the log, and fetches older values in the
+background; (5) the leader takes it into the replica set.
+
+Invariant: a group that is absent is neither voted for, nor learned, nor told of.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import GroupId, NodeId, Position, ballot_node
+from corgi.broker.context import NodeContext
+from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.membership.meta_sync import MetaSync
+from corgi.broker.recovery.identity import Identity
+from corgi.broker.recovery.replay import Replay
+from corgi.broker.replication.applier import Applier
+from corgi.broker.replication.group import Group
+from corgi.broker.storage.repair import Repairs
+from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.values import Values
+from corgi.paxos.messages import Announce, Announcement, Learn
+
+LOOK_S = 0.1
+
+
+class Migration:
+    """Acts on the announcements of leaders: routes commands to them, and adds or drops local replicas."""
+
+    def __init__(
+        self,
+        ctx: NodeContext,
+        values: Values,
+        applier: Applier,
+        snapshots: Snapshotting,
+        repairs: Repairs,
+        holdings: Holdings,
+        replay: Replay,
+        identity: Identity,
+        meta_sync: MetaSync,
+        leader_changed: Callable[[Group], None],
+    ) -> None:
+        self._ctx = ctx
+        self._values = values
+        self._applier = applier
+        self._snapshots = snapshots
+        self._repairs = repairs
+        self._holdings = holdings
+        self._replay = replay
+        self._identity = identity
+        self._meta_sync = meta_sync
+        self._leader_changed = leader_changed
+        self._look_at = 0.0
+
+    def on_announce(self, sender: NodeId, message: Announce) -> None:
+        """Raises CorgiError "malformed-frame"."""
+        ctx = self._ctx
+        ctx.spread = True
+        self._meta_sync.heard_of(sender, message.meta_end)
+        for told in message.groups:
+            if ballot_node(told.ballot) != sender or sender not in told.members.nodes or told.group < 0:
+                raise CorgiError("malformed-frame", "a node announces a group that it cannot lead")
+            if told.group < len(ctx.groups):
+                self._take(ctx.groups[told.group], told)
+
+    def _take(self, group: Group, told: Announcement) -> None:
+        _ctx, before = self._ctx, group.announced
+        if before is not None and told.ballot < before.ballot:
+            return
+        if told != before:
+            group.announce(told)
+            self.look_at(group)
+            self._holdings.look_at_neighbours()
+        if group.held:
+            return
+        self.follow(group)
+        if before is None or told.ballot > before.ballot:
+            group.proposals.new_leader(told.ballot)
+            self._leader_changed(group)
+
+    def follow(self, group: Group) -> None:
+        """Have commands and questions go to the node that has announced the group last."""
+        told, view = group.announced, group.replica.view
+        if told is None or told.ballot < view.ballot or ballot_node(told.ballot) == self._ctx.options.node:
+            return
+        if told.lives:
+            view.set(ballot_node(told.ballot), told.ballot)
+            view.heard_at = self._ctx.clock.now()
+        elif group.absent:
+            view.leader = NodeId(0)
+
+    def advance(self, now: float) -> None:
+        """With the heartbeats, in a cluster whose groups do not all lie everywhere."""
+        if now < self._look_at:
+            return
+        self._look_at = now + LOOK_S
+        for group in self._ctx.groups:
+            self.look_at(group)
+        self._holdings.look_at_neighbours()
+
+    def look_at(self, group: Group) -> None:
+        """Do what the last announcement asks for."""
+        if not group.absent:
+            if not group.held and self._goes(group):
+                self._give_up(group)
+        elif group.wanted and not self._snapshots.is_leaving(group.id):
+            self._identity.arrive(group.id)
+            self._ask_for_snapshot(group)
+
+    def _goes(self, group: Group) -> bool:
+        told, snapshots = group.announced, self._snapshots
+        if told is None or not group.left_out or not snapshots.possible or snapshots.busy:
+            return False
+        if not group.wanted:
+            return told.whole or not group.replica.prefix
+        return not group.replica.prefix or self._holdings.may_differ(group, told.ballot)
+
+    def _give_up(self, group: Group) -> None:
+        ctx = self._ctx
+        ctx.note("group-goes", group.id)
+        ctx.count("groups_given_up")
+        group.replica.give_up()
+        self._holdings.set_absent(group, absent=True)
+        self._snapshots.unmarked.add(group.id)
+        group.machine.leave()
+        self._values.drop(group.id)
+        self._snapshots.begin_from_nothing(group)
+        self._repairs.drop(group.id)
+        self._replay.overtaken(group)
+        self._identity.left(group.id)
+        self._applier.state_replaced(group)
+        self.follow(group)
+        self._meta_sync.write_down(partial(self._marked, group.id))
+
+    def _marked(self, number: GroupId, position: Position) -> None:
+        self._snapshots.unmarked.discard(number)
+        self._snapshots.void_before[number] = position
+        self._snapshots.demand(number)
+
+    def _ask_for_snapshot(self, group: Group) -> None:
+        ctx = self._ctx
+        fresh, leader = self._identity.fresh_ballot(group.id), group.replica.route()
+        if fresh is not None and leader:
+            ctx.network.send(leader, Learn(group.id, fresh[1], fresh[1], arrives=True))

@@ -1,0 +1,32 @@
+"""The newest replica set of each Paxos group that this node has applied, or has heard of from a peer."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from corgi.base.replica_sets import ReplicaSet
+from corgi.broker.context import NodeContext
+from corgi.paxos.quorum import NOBODY, Members
+
+
+class KnownSets:
+    """``reported``: per group, the newest set named by a peer that answered a Recall."""
+
+    def __init__(self, ctx: NodeContext) -> None:
+        self._ctx = ctx
+        self.reported: dict[int, ReplicaSet] = {}
+
+    def learn(self, told: Sequence[ReplicaSet]) -> None:
+        """An old disk names a replica set of old; so does who has heard of no later one."""
+        for group, one in enumerate(told):
+            self.reported[group] = max(self.reported.get(group, one), one)
+
+    def members(self, number: int) -> Members:
+        """Who votes in the group, as far as anybody knows who was asked or has announced it."""
+        told = self.reported.get(number, ReplicaSet())
+        if number >= len(self._ctx.groups):
+            return Members(told.nodes or (NOBODY,))
+        group = self._ctx.groups[number]
+        newest = max(told, group.newest_set)
+        known = newest.slot == group.machine.replica_set.slot and group.founders
+        return group.replica.members if known or not newest.nodes else Members(newest.nodes)

@@ -1,0 +1,93 @@
+"""Application of chosen values to a group's state machine, and delivery of the outcomes to their waiters."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import msgspec
+
+from corgi.base import levels
+from corgi.base.command import Buffer, CommandKind, iter_commands
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Ballot, GroupId, Slot
+from corgi.base.replica_sets import may_change_set
+from corgi.broker.context import META_GROUP, NodeContext
+from corgi.broker.replication.group import Group
+from corgi.broker.replication.submitter import Submitter
+from corgi.broker.storage.restart_work import RestartWork
+from corgi.broker.storage.values import Values
+
+
+class Applier:
+    """Applies one value at a time. ``ApplyQueue`` and ``Replay`` decide when."""
+
+    def __init__(
+        self,
+        ctx: NodeContext,
+        submitter: Submitter,
+        values: Values,
+        work: RestartWork,
+        leader_changed: Callable[[Group], None],
+        meta_applied: Callable[[], None],
+    ) -> None:
+        self._ctx = ctx
+        self._submitter = submitter
+        self._values = values
+        self._work = work
+        self._leader_changed = leader_changed
+        self._meta_applied = meta_applied
+        self.scanning = True  # the log is being read at startup: nobody waits for outcomes
+        self.changed: set[int] = set()  # groups whose state changed in this iteration
+
+    def apply(self, group: GroupId, slot: Slot, value: Buffer) -> None:
+        """The next value of the group."""
+        found = self._ctx.groups[group]
+        machine = found.machine
+        epoch = machine.epoch
+        outcomes = machine.apply(slot, value)
+        self._values.applied(group, slot, machine.stored, machine.take_dropped())
+        self._work.applied(group, len(outcomes))
+        if may_change_set(value):
+            found.look_at_set()
+            self._ctx.spread = True
+        if machine.level > levels.NEWEST:
+            what = f"group {group} is at feature level {machine.level}, this release knows {levels.NEWEST}"
+            raise CorgiError("unsupported-version", what, hint="start the newer release of this node again")
+        if self.scanning:
+            return
+        if group == META_GROUP:
+            self._meta_applied()
+        own = machine.windows.get(self._ctx.options.node)
+        if own is not None and own.origin > self._ctx.origin:
+            self._submitter.renew_origin(own.origin)
+        self.changed.add(group)
+        origin = self._ctx.origin
+        settle = found.proposals.settle
+        if self._ctx.spread and found.remote:
+            found.remote.applied(outcomes)
+        for outcome in outcomes:
+            if outcome.origin == origin:
+                settle(outcome)
+            elif found.foreign:
+                found.foreign.applied(outcome.origin, outcome.counter)
+        if machine.epoch != epoch:
+            self._epoch_applied(found, value)
+
+    def meta_changed(self) -> None:
+        """Another node has told of topics or nodes."""
+        self.changed.add(META_GROUP)
+
+    def state_replaced(self, group: Group) -> None:
+        """The group's state is that of a peer's snapshot."""
+        self.changed.add(group.id)
+        self._ctx.flush_again = True
+        self._ctx.later(lambda: self._leader_changed(group))
+
+    def _epoch_applied(self, group: Group, value: Buffer) -> None:
+        for command in iter_commands(value):
+            if command.kind == CommandKind.EPOCH:
+                if group.replica.tenure is None:
+                    group.remote.forget()
+                _, ballot = msgspec.msgpack.decode(command.body, type=tuple[int, int])
+                group.proposals.new_leader(Ballot(ballot))
+        self._ctx.later(lambda: self._leader_changed(group))

@@ -1,0 +1,127 @@
+"""The node's implementation of ``paxos.host.Host``: everything that a Paxos replica needs from its surroundings."""
+
+from __future__ import annotations
+
+import msgspec
+
+from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
+from corgi.base.ids import Ballot, GroupId, NodeId, Slot
+from corgi.base.limits import UNWRITTEN_BYTES_MAX
+from corgi.base.ports import (
+    LogRecord,
+)
+from corgi.broker.context import NodeContext
+from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.leadership import Leadership
+from corgi.broker.recovery.identity import Identity
+from corgi.broker.recovery.replay import Replay
+from corgi.broker.replication.apply_queue import Applying
+from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.values import Values
+from corgi.paxos.messages import PeerMessage
+
+
+class PaxosHost:
+    """Shared by the replicas of all groups. ``paxos.host.Host`` documents the methods."""
+
+    def __init__(
+        self,
+        ctx: NodeContext,
+        detector: Detector,
+        room: Room,
+        values: Values,
+        applying: Applying,
+        replay: Replay,
+        identity: Identity,
+        leadership: Leadership,
+    ) -> None:
+        self._ctx = ctx
+        self._detector = detector
+        self._room = room
+        self._values = values
+        self._applying = applying
+        self._replay = replay
+        self._identity = identity
+        self._leadership = leadership
+        self.count = ctx.count
+        self.note = ctx.note
+        self.wake_at = ctx.wake_at
+
+    def send(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None:
+        self._ctx.network.send(peer, message, payload)
+
+    def linked(self, peer: NodeId) -> bool:
+        return self._detector.linked(peer)
+
+    def now(self) -> float:
+        return self._ctx.clock.now()
+
+    def jitter(self) -> float:
+        return self._ctx.random.random()
+
+    def round_s(self) -> float:
+        return self._detector.round_s()
+
+    def persist(self, record: LogRecord) -> None:
+        self._ctx.wal.append(record)
+
+    def chosen(self, group: GroupId, slot: Slot, value: Buffer) -> None:
+        self._values.chosen(group, slot, value)
+        self._applying.chosen(group, slot, value)
+
+    def chosen_unread(self, group: GroupId, slot: Slot) -> None:
+        self._values.chosen_unread(group, slot)
+
+    def readable(self, group: GroupId) -> Slot:
+        return self._values.readable(group)
+
+    def epoch_value(self, group: GroupId, ballot: Ballot) -> bytes:
+        proposals = self._ctx.groups[group].proposals
+        body = msgspec.msgpack.encode((self._ctx.options.node, ballot))
+        command = encode_command(
+            CommandKind.EPOCH, self._ctx.origin, proposals.foreign_id(), proposals.settled_mark(), body
+        )
+        return encode_value(self._ctx.wall_ms(), [command])
+
+    def noop_value(self) -> bytes:
+        return encode_value(self._ctx.wall_ms(), [])
+
+    def in_memory(self, group: GroupId, slot: Slot) -> Buffer | None:
+        return self._values.in_memory(group, slot)
+
+    def serves(self, leader: NodeId, group: GroupId, ballot: Ballot) -> bool:
+        return self._detector.linked(leader) and not self._detector.out_of_touch(leader, group, ballot)
+
+    def prepares(self, group: GroupId, leader: NodeId, ballot: Ballot, *, forced: bool) -> None:
+        self._ctx.count("prepares")
+        if not forced and leader not in (0, self._ctx.options.node):
+            why, detail = self._detector.doubt(leader, group, ballot)
+            self._ctx.count(f"leaders_lost_{why}")
+            self._ctx.note("leader-lost", group, f"node {leader}, {detail}")
+
+    def leader_lives(self, group: GroupId, ballot: Ballot) -> bool:
+        return ballot != 0 and self._detector.fresh(self._detector.leader_age_of(self._ctx.groups[group].replica))
+
+    def relays(self, peer: NodeId, group: GroupId, ballot: Ballot) -> bool:
+        return self._detector.relays(peer, group, ballot)
+
+    def heard_all(self) -> bool:
+        return self._detector.heard_all()
+
+    def may_lead(self, group: GroupId) -> bool:
+        return self._leadership.fit_for(group) and not self._replay.behind(group)
+
+    def heirs(self, group: GroupId) -> list[NodeId]:
+        return self._leadership.heirs_of(self._ctx.groups[group])
+
+    def loss_accepted(self, group: GroupId, first: Slot) -> None:
+        self._identity.unsynced_votes.used(group, first)
+
+    def may_copy(self) -> bool:
+        return self._room.for_copies()
+
+    def writes_copies(self) -> bool:
+        return self._values.unwritten_bytes > UNWRITTEN_BYTES_MAX
+
+    def may_learn(self, value: Buffer) -> bool:
+        return self._room.takes(value)

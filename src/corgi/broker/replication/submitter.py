@@ -1,0 +1,103 @@
+"""Admission of this node's own commands to the queues of their Paxos groups."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from corgi.base import errors
+from corgi.base.command import Buffer, CommandKind
+from corgi.base.errors import TIMEOUT
+from corgi.base.ids import Ballot, GroupId, Origin, TopicId, make_origin, next_boot, origin_boot
+from corgi.broker.context import NodeContext
+from corgi.broker.replication.group import Group
+from corgi.broker.replication.proposals import Proposals
+from corgi.broker.service.host import Taker
+from corgi.broker.storage.disk_space import Room
+from corgi.state.outcomes import Outcome
+
+
+class Submitter:
+    """Queues commands, or refuses them when a disk or a queue is full."""
+
+    def __init__(self, ctx: NodeContext, room: Room) -> None:
+        self._ctx = ctx
+        self._room = room
+        self.gathering: list[Proposals] = []  # groups with a shared command that is open in this iteration
+
+    def submit(
+        self,
+        group: GroupId,
+        kind: CommandKind,
+        body: Buffer,
+        done: Callable[[Outcome], None],
+        *,
+        timeout_s: float,
+        leader_ack: Callable[[], None] | None = None,
+        makes_room: bool = False,
+    ) -> None:
+        """Have a command chosen and applied; ``done`` is called exactly once, never before this returns.
+
+        The outcome's error is 0, what apply decided, or TIMEOUT (unknown), NO_QUORUM, OVERLOADED, DISK_FULL.
+        ``leader_ack`` is called when this node leads and the command is on its own disk. ``makes_room``: it goes out
+        also when the disks are full.
+        """
+        proposals = self._ctx.groups[group].proposals
+        self._ctx.flush_again = True
+        error = errors.OK
+        if group in self._room.restricted and not (makes_room and self._room.any):
+            error = errors.DISK_FULL
+        elif proposals.full:
+            error = errors.OVERLOADED
+        if error:
+            self._ctx.later(lambda: done(Outcome(self._ctx.origin, 0, error, (), -1)))
+            return
+        proposals.submit(kind, body, done, self._ctx.clock.now() + timeout_s, leader_ack)
+
+    def append(
+        self, group: GroupId, topic: TopicId, partition: int, batch: memoryview, taker: Taker, *, timeout_s: float
+    ) -> None:
+        """As ``submit`` for a small batch, which shares a command with others of this turn."""
+        proposals = self._ctx.groups[group].proposals
+        gathering = proposals.gathering
+        if gathering is None or not gathering.takes(timeout_s):
+            if group in self._room.restricted or proposals.full:  # refused there
+                self.submit(group, CommandKind.DATA, b"", partial(taker.appended, at=0), timeout_s=timeout_s)
+                return
+            self._ctx.flush_again = True
+            gathering = proposals.gather(timeout_s, self._ctx.clock.now() + timeout_s)
+            self.gathering.append(proposals)
+        gathering.add(topic, partition, bytes(batch), taker)
+
+    def close(self) -> None:
+        """Queue the shared commands that are still open."""
+        for proposals in self.gathering:
+            proposals.close()
+        self.gathering.clear()
+
+    def renew_origin(self, seen: Origin) -> None:
+        """The log knows commands of an earlier life of this node with as high a boot: the disk was replaced, and the
+        clock went back since.
+
+        Commands of a lower boot are refused for good, epoch records among them; so this node goes on above it, by
+        chance: (1) a first life ends, (2) a second one, on another disk, goes on above it, (3) a third one, on yet
+        another disk, does so too before it has read of the second, and (4) takes the same number and is answered with
+        the outcomes of the second one's commands.
+        """
+        ctx = self._ctx
+        ctx.origin = make_origin(ctx.options.node, next_boot(origin_boot(seen), 0, ctx.random))
+        ctx.count("origins_renewed")
+        for group in ctx.groups:
+            for pending in group.proposals.renew(ctx.origin):
+                outcome = Outcome(ctx.origin, pending.counter, TIMEOUT, (), -1)
+                ctx.later(partial(pending.done, outcome))
+
+    def settle_from_snapshot(self, group: Group) -> None:
+        """A group has the state of a peer's snapshot: own commands may be among what it has applied."""
+        window = group.machine.windows.get(self._ctx.options.node)
+        if window is not None and window.origin > self._ctx.origin:
+            self.renew_origin(window.origin)
+        elif window is not None and window.origin == self._ctx.origin:
+            for outcome in list(window.outcomes.values()):
+                group.proposals.settle(outcome, late=True)
+        group.proposals.new_leader(Ballot(group.machine.leader_ballot))

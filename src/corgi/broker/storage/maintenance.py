@@ -1,0 +1,121 @@
+"""Background work on a node's storage: retention, compaction, snapshots, backfill and the deletion of segments.
+
+Invariant: a segment is deleted only when no startup scan needs it and none of its values is live.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Protocol
+
+from corgi.base.ids import Position
+from corgi.base.ports import LogRecord
+from corgi.broker.context import NodeContext
+from corgi.broker.recovery.backfill import Backfill
+from corgi.broker.recovery.snapshot_install import Installs
+from corgi.broker.storage.segment_rewriting import Rewriting
+from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.values import Values
+
+INTERVAL_S = 0.050
+COUNTED_PER_TURN = 4096  # batches whose slot references are counted in one iteration
+
+
+class Periodic(Protocol):
+    """Work that is checked every INTERVAL_S."""
+
+    def advance(self, now: float, /) -> None: ...
+
+
+class Maintenance:
+    """Runs each kind of background work in a fixed order.
+
+    ``periodic`` may make values obsolete. ``step`` does a slice of that work and returns whether more is left.
+    """
+
+    def __init__(
+        self,
+        ctx: NodeContext,
+        values: Values,
+        snapshots: Snapshotting,
+        backfill: Backfill,
+        installs: Installs,
+        rewriting: Rewriting,
+        periodic: Sequence[Periodic],
+        step: Callable[[], bool],
+    ) -> None:
+        self._ctx = ctx
+        self._values = values
+        self._snapshots = snapshots
+        self._backfill = backfill
+        self._installs = installs
+        self._rewriting = rewriting
+        self._periodic = periodic
+        self._step = step
+        self._check_at = 0.0
+        self._forgotten_to = 0
+        self._counted = False  # all values that were live at startup have been counted
+
+    def flush(self) -> bool:
+        """Do one iteration's share of the work. Return whether more is left."""
+        more = self._values.recount(COUNTED_PER_TURN)
+        if not self._counted and not self._values.counting:
+            self._counted = True
+            self._want_lost()
+            self._backfill.counted()
+        if self._snapshots.due or self._snapshots.taking is not None:
+            self._snapshots.flush()
+        return self._step() or more
+
+    def advance(self, now: float) -> None:
+        """Check whether a log start can move, a segment can be deleted or a snapshot is due."""
+        if now < self._check_at:
+            return
+        self._check_at = now + INTERVAL_S
+        for work in self._periodic:
+            work.advance(now)
+        if not self._snapshots.possible:
+            return
+        self._installs.tick(now)
+        self._backfill.advance(now)
+        self._free(now)
+        self._snapshots.schedule(now)
+
+    def _want_lost(self) -> None:
+        """What lies in segments that are gone is missing, also where no scan needed them."""
+        space = self._values.space
+        for lost in space.lost():
+            start, end = Position(lost * space.segment_bytes), Position((lost + 1) * space.segment_bytes)
+            for group in self._ctx.groups:
+                for slot in filter(None, list(group.slots.live_within(start, end))):
+                    group.slots.put(slot, Position(-1), group.slots.length(slot))
+
+    def _free(self, now: float) -> None:
+        space = self._values.space
+        if any(name is None for name in self._snapshots.durable) or self._values.counting:
+            return
+        needed = min(name.first_segment for name in self._snapshots.durable if name is not None)
+        damaged = self._values.damaged_segments()  # what is left of a record tells which value it held
+        free = [
+            s
+            for s in range(max(1, space.oldest), needed)
+            if space.has(s) and not space.values_in(s) and s not in damaged
+        ]
+        if free:
+            for segment in free:
+                space.freed(segment)
+            self._ctx.count("segments_freed", len(free))
+            self._ctx.wal.free(free)
+        self._rewriting.advance(now, needed)
+        if needed > self._forgotten_to:
+            self._forgotten_to = needed
+            for name in self._snapshots.durable:
+                if name is not None:
+                    below = Position(needed * space.segment_bytes)
+                    self._ctx.groups[name.group].slots.forget(below, name.slot)
+
+    def stored(self, record: LogRecord) -> None:
+        """A value that was moved is on disk in its new place."""
+        self._values.stored(record)
+        self._snapshots.moved(record.group)
+        self._rewriting.stored(record.group, record.slot)
