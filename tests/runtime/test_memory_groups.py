@@ -327,15 +327,15 @@ async def test_what_a_group_that_stands_still_holds_of_the_log_is_told(tmp_path:
     ):
         snapshots = driver.node.snapshots
         assert driver.node.identity.unsynced_votes.reason
-        assert snapshots.held_in_doubt() == 0
+        assert snapshots.held_in_doubt(driver.node.identity.recovers) == 0
         for _ in range(8 * SEGMENT_BYTES // len(LARGE)):
             await mq.publish("sure", LARGE, partition=0)
         durable = driver.node.groups[:GROUPS]
         await until(lambda: min(snapshots.first_segment(group.id) for group in durable) > 4)
         if lost:
-            assert snapshots.held_in_doubt() >= 4 * SEGMENT_BYTES
+            assert snapshots.held_in_doubt(driver.node.identity.recovers) >= 4 * SEGMENT_BYTES
         else:
             await until(lambda: min(snapshots.first_segment(group.id) for group in driver.node.groups) > 4)
-            assert snapshots.held_in_doubt() == 0
+            assert snapshots.held_in_doubt(driver.node.identity.recovers) == 0
     async with alone(tmp_path, kernel="another life", accept="memory") as (driver, _):
         await until(lambda: driver.node.status().counters["memory_log_bytes_held"] == 0)
