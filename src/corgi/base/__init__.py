@@ -1,1 +1,1 @@
-"""What every layer shares: ids, errors, limits, byte codecs and the ports of the core. Imports nothing of Corgi."""
+"""Definitions shared by all layers: ids, errors, limits, byte formats and ports. Imports no other Corgi package."""

@@ -1,7 +1,7 @@
-"""The 61-byte header of a Kafka RecordBatch v2 (KIP-98), read and patched without touching the records.
+"""The 61-byte header of a Kafka RecordBatch v2 (KIP-98), read and patched without decoding the records.
 
-Base offset and leader epoch lie outside the batch's CRC, so a reader patches the first 16 bytes and sends the rest as
-it is stored. Everything is big-endian.
+The CRC does not cover the base offset and leader epoch, so a read patches the first 16 bytes and sends the rest as
+stored. All integers are big-endian.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from corgi.base.tuples import new
 
 HEADER = struct.Struct(">qiibIhiqqqhii")
 HEADER_BYTES = HEADER.size
-PREFIX = struct.Struct(">qii")  # base offset, batch length, leader epoch: what serving rewrites
+PREFIX = struct.Struct(">qii")  # base offset, batch length, leader epoch: rewritten on each read
 PREFIX_BYTES = PREFIX.size
 LENGTH_OVERHEAD = 12  # bytes before and including the length field
 MAGIC = 2
 CRC_FROM = 21  # the CRC covers everything from the attributes on
-ATTRIBUTES_AT = CRC_FROM + 1  # the low byte, in which all attributes lie
+ATTRIBUTES_AT = CRC_FROM + 1  # the low byte, which holds all attribute bits
 
 ATTRIBUTE_CODEC = 0x07
 ATTRIBUTE_LOG_APPEND_TIME = 0x08
@@ -32,7 +32,7 @@ assert HEADER_BYTES == 61
 
 
 class BatchHeader(NamedTuple):
-    """The header's fields in wire order. Times in ms; ``length`` counts the bytes after itself."""
+    """The header fields in wire order. Timestamps are in ms; ``length`` counts the bytes after that field."""
 
     base_offset: int
     length: int
@@ -50,14 +50,14 @@ class BatchHeader(NamedTuple):
 
 
 def parse_header(buffer: bytes | bytearray | memoryview, at: int = 0) -> BatchHeader:
-    """Read the header at ``at``; the caller knows that 61 bytes are there."""
+    """Parse the header at offset ``at``. The caller has checked that 61 bytes are available."""
     return new(BatchHeader, HEADER.unpack_from(buffer, at))
 
 
 def check_batch(buffer: bytes | memoryview) -> BatchHeader:
-    """Validate one whole batch as a client sent it: structure, counts, CRC.
+    """Validate the structure, counts and CRC of one batch received from a client.
 
-    Raises CorgiError "corrupt-batch" that tells what is wrong. Control batches are not accepted from clients.
+    Raises CorgiError "corrupt-batch" with the reason. Clients may not send control batches.
     """
     size = len(buffer)
     if size < HEADER_BYTES:
@@ -86,5 +86,5 @@ def check_batch(buffer: bytes | memoryview) -> BatchHeader:
 
 
 def patched_prefix(base_offset: int, batch_bytes: int, leader_epoch: int) -> bytes:
-    """The first 16 bytes of a stored batch as a reader must see them; the bytes from 16 on are served unchanged."""
+    """Return the first 16 bytes of a stored batch as sent to consumers. The remaining bytes are sent unchanged."""
     return PREFIX.pack(base_offset, batch_bytes - LENGTH_OVERHEAD, leader_epoch)

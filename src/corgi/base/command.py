@@ -1,17 +1,17 @@
-"""Values and commands: what one slot decides and what one client request becomes.
+"""Binary format of Paxos values and commands.
 
-A value is a list of commands; a command is the unit of atomicity, refusal and duplicate detection. Format version 1,
-all integers big-endian (docs/adr/0001-formats.md):
+A value is the content of one slot: a list of commands. A command comes from one client request and is the unit of
+atomicity, rejection and deduplication. Format version 1, all integers big-endian (ADR 1):
 
     value    version u8 | flags u8 | reserved u16 | commands u32 | timestamp_ms i64 | crc32c u32 | reserved u32 |
-    commands…
+             commands…
     command  version u8 | kind u8 | flags u16 | length u32 | origin u64 | counter u64 | settled u64 | body
     DATA     guards u16 | records u16 | appends u32 | guards… | records… | (topic u32, partition u32, length u32)… |
-    batches…
+             batches…
     guard, record   kind u8 | version u8 | reserved u16 | length u32 | msgpack
 
-The value's CRC covers the bytes behind the value header, so a value is checked end to end, from the node that made it
-to every disk and back. A value without commands is a no-op.
+The CRC covers the whole value except the CRC field. It protects the value end to end, from the proposing node to every
+disk and back. A value without commands is a no-op.
 """
 
 from __future__ import annotations
@@ -31,7 +31,7 @@ Buffer = bytes | bytearray | memoryview
 
 VALUE_HEADER = struct.Struct(">BBHIqII")
 VALUE_HEADER_BYTES = VALUE_HEADER.size  # 24
-_VALUE_START = struct.Struct(">BBHIq")  # the CRC behind it covers it and all that follows
+_VALUE_START = struct.Struct(">BBHIq")  # the fields before the CRC
 _VALUE_CRC = struct.Struct(">I")
 _VALUE_RESERVED = bytes(4)
 COMMAND_HEADER = struct.Struct(">BBHIQQQ")
@@ -45,35 +45,35 @@ FORMAT_VERSION = 1
 
 
 class CommandKind(IntEnum):
-    """Numbers are for ever; those without an apply rule yet are refused at apply."""
+    """Command types. The numbers are stored on disk and never change. A type without an apply rule is rejected."""
 
     DATA = 1  # guards, records, appends
-    EPOCH = 2  # a new leader's first own command: the group's leader epoch increments
-    TICK = 3  # moves log time
+    EPOCH = 2  # a new leader's first command; increments the group's leader epoch
+    TICK = 3  # advances log time
     PARTITION_OPEN = 4
     PARTITION_CLOSE = 5
-    OWNER = 6  # who consumes a partition for a consumer group
-    TRANSACTION_OPEN = 7  # a producer may append to these partitions in its transaction
-    MARKER = 8  # a transaction's outcome
-    RECONFIGURE = 9  # the replica set from here on; alone in its value (base.replica_sets)
-    FEATURE_LEVEL = 10  # from here on the rules of this level hold
+    OWNER = 6  # sets the owner of a partition in a consumer group
+    TRANSACTION_OPEN = 7  # lets a producer append to these partitions in its transaction
+    MARKER = 8  # commits or aborts a transaction
+    RECONFIGURE = 9  # changes the replica set; the only command in its value (base.replica_sets)
+    FEATURE_LEVEL = 10  # switches the apply rules to this feature level
     LOG_START = 11  # retention
-    PRODUCERS_EXPIRED = 12  # producer ids below this one without state have expired
-    BARRIER = 13  # changes nothing: a read that went through the log
-    COMPACTED = 14  # what compaction by key leaves of some batches
-    LOG_TIME = 15  # sets log time back that ran ahead (feature level 2)
-    SPOOLED = 16  # batches that a node took without a majority (feature level 2)
+    PRODUCERS_EXPIRED = 12  # producer ids below this one that have no state are expired
+    BARRIER = 13  # no effect; orders a linearizable read in the log
+    COMPACTED = 14  # replaces batches with their compacted versions
+    LOG_TIME = 15  # resets log time after it ran ahead (feature level 2)
+    SPOOLED = 16  # batches that a node accepted without a quorum (feature level 2)
 
 
 class Command(NamedTuple):
-    """One decoded command; ``body`` is a slice of the value it came in."""
+    """A decoded command. ``body`` is a slice of the enclosing value."""
 
     kind: int
     origin: Origin
     counter: int
-    settled: int  # every command of this origin below this counter has its outcome: forget theirs
+    settled: int  # the origin has the results of all lower counters, so those can be discarded
     body: memoryview
-    body_at: int  # where the body begins in the value
+    body_at: int  # offset of the body within the value
 
 
 class Item(NamedTuple):
@@ -85,7 +85,7 @@ class Item(NamedTuple):
 
 
 class Append(NamedTuple):
-    """One record batch for one partition, as an offset into the value, so that nothing is copied."""
+    """One record batch for one partition, given as an offset into the value to avoid a copy."""
 
     topic: TopicId
     partition: int
@@ -100,7 +100,7 @@ class Data(NamedTuple):
 
 
 def same_bytes(one: Buffer, other: Buffer) -> bool:
-    """As ``==``, which takes 30 times as long where one of them is a memory view: 33 ms for 7.5 MB."""
+    """Compare two buffers. ``==`` is 30 times slower if either is a memoryview: 33 ms for 7.5 MB."""
     if one is other:
         return True
     return len(one) == len(other) and (one if isinstance(one, bytes) else bytes(one)).startswith(other)
@@ -116,7 +116,10 @@ def encode_data(
     guards: Sequence[tuple[int, bytes]] = (),
     records: Sequence[tuple[int, bytes]] = (),
 ) -> bytes:
-    """The body of a DATA command; guards and records are (kind, msgpack bytes), appends (topic, partition, batch)."""
+    """Encode the body of a DATA command.
+
+    Guards and records are (kind, msgpack bytes). Appends are (topic, partition, batch).
+    """
     parts: list[Buffer] = [DATA_HEADER.pack(len(guards), len(records), len(appends))]
     for kind, body in (*guards, *records):
         parts.append(ITEM_HEADER.pack(kind, FORMAT_VERSION, 0, len(body)))
@@ -128,12 +131,12 @@ def encode_data(
 
 
 def encode_append(topic: TopicId, partition: int, batch: Buffer) -> bytes:
-    """The body of a DATA command with one batch and nothing else: what most requests become."""
+    """Encode the body of a DATA command that holds a single batch, the common case."""
     return b"".join((_ONE_APPEND.pack(0, 0, 1, topic, partition, len(batch)), batch))
 
 
 def encode_value(timestamp_ms: int, commands: Sequence[Buffer]) -> bytes:
-    """Join encoded commands into the value of one slot: the only copy that the write path makes."""
+    """Join encoded commands into the value of one slot. This is the only copy on the write path."""
     start = _VALUE_START.pack(FORMAT_VERSION, 0, 0, len(commands), timestamp_ms)
     crc = crc32c.crc32c(_VALUE_RESERVED, crc32c.crc32c(start))
     for command in commands:
@@ -142,7 +145,7 @@ def encode_value(timestamp_ms: int, commands: Sequence[Buffer]) -> bytes:
 
 
 def check_value(value: Buffer) -> None:
-    """Raises CorgiError "record-damaged" unless the value's header and CRC hold."""
+    """Verify a value's header and CRC. Raises CorgiError "record-damaged" or "unsupported-version"."""
     if len(value) < VALUE_HEADER_BYTES:
         raise CorgiError("record-damaged", f"a value of {len(value)} bytes is too short")
     version, _, _, _, _, crc, _ = VALUE_HEADER.unpack_from(value)
@@ -155,8 +158,7 @@ def check_value(value: Buffer) -> None:
 
 
 def value_crc(value: Buffer) -> int:
-    """The CRC stored in the value's header; two values of one slot are the same iff the whole bytes are, this is a
-    hint."""
+    """Return the CRC from the value's header. Equal CRCs suggest, but do not prove, that two values are equal."""
     return int(VALUE_HEADER.unpack_from(value)[5])
 
 
@@ -165,9 +167,10 @@ def value_timestamp_ms(value: Buffer) -> int:
 
 
 def iter_commands(value: Buffer) -> Iterator[Command]:
-    """The commands of a checked value, in order.
+    """Yield the commands of a verified value, in order.
 
-    Raises CorgiError "record-damaged" when lengths contradict each other (a fault of the proposer, not of a disk).
+    Raises CorgiError "record-damaged" if the lengths are inconsistent, which indicates a proposer bug, not a disk
+    fault.
     """
     view = memoryview(value)
     _, _, _, count, _, _, _ = VALUE_HEADER.unpack_from(view)
@@ -189,8 +192,10 @@ def iter_commands(value: Buffer) -> Iterator[Command]:
 
 
 def decode_data(body: memoryview, body_at: int) -> Data:
-    """The parts of a DATA command, whose body begins at ``body_at`` in the value: offsets of batches count from the
-    value's start. Raises CorgiError "record-damaged"."""
+    """Decode a DATA command whose body starts at ``body_at`` in the value.
+
+    Batch offsets are relative to the start of the value. Raises CorgiError "record-damaged".
+    """
     end = len(body)
     if end < DATA_HEADER.size:
         raise CorgiError("record-damaged", "a data command is too short")
@@ -220,13 +225,13 @@ def decode_data(body: memoryview, body_at: int) -> Data:
 
 
 def peek_command(encoded: Buffer) -> tuple[int, Origin, int]:
-    """(kind, origin, counter) of an encoded command."""
+    """Return (kind, origin, counter) of an encoded command."""
     _, kind, _, _, origin, counter, _ = COMMAND_HEADER.unpack_from(encoded)
     return kind, Origin(origin), counter
 
 
 def split_commands(payload: Buffer) -> list[memoryview]:
-    """Cut concatenated commands (the payload of a Forward) into one slice each; raises "malformed-frame"."""
+    """Split concatenated commands (the payload of a Forward) into slices. Raises "malformed-frame"."""
     view = memoryview(payload)
     out: list[memoryview] = []
     at, end = 0, len(view)
@@ -242,13 +247,13 @@ def split_commands(payload: Buffer) -> list[memoryview]:
 
 
 def is_atomic(encoded: Buffer) -> bool:
-    """Whether an encoded DATA command is all or nothing: it has guards, records or a flag."""
+    """Return whether an encoded DATA command is all-or-nothing, which it is if it has guards, records or flags."""
     guards, records, _ = DATA_HEADER.unpack_from(encoded, COMMAND_HEADER_BYTES)
     return bool(guards or records or COMMAND_HEADER.unpack_from(encoded)[2])
 
 
 def iter_data(encoded: Buffer) -> Iterator[tuple[TopicId, int, memoryview]]:
-    """(topic, partition, batch) of each append of one encoded DATA command."""
+    """Yield (topic, partition, batch) for each append in an encoded DATA command."""
     view = memoryview(encoded)
     for topic, partition, at, length in decode_data(view[COMMAND_HEADER_BYTES:], COMMAND_HEADER_BYTES).appends:
         yield topic, partition, view[at : at + length]

@@ -25,7 +25,7 @@ _ERRORS = "aiokafka.errors"
 
 
 class DecodedRecord(Protocol):
-    """One record as the codec hands it out; ``timestamp`` in ms since 1970."""
+    """A record as returned by the codec. ``timestamp`` is in ms since the Unix epoch."""
 
     offset: int
     timestamp: int
@@ -35,13 +35,13 @@ class DecodedRecord(Protocol):
 
 
 class Decoder(Protocol):
-    """Reads the header at once and the records while iterating; checks bounds, not the checksum."""
+    """Parses the header immediately and the records during iteration. Checks bounds, but not the checksum."""
 
     def __iter__(self) -> Iterator[DecodedRecord]: ...
 
 
 class Encoder(Protocol):
-    """Builds one batch. The first record is accepted whatever its size; ``append`` gives None when full."""
+    """Builds one batch. The first record is accepted regardless of size; ``append`` returns None when full."""
 
     def append(
         self,
@@ -60,7 +60,7 @@ class Encoder(Protocol):
 
 
 class _Codec(Protocol):
-    """The module of the compiled codec."""
+    """The interface of the compiled module."""
 
     CorruptRecordException: type[Exception]
 

@@ -1,8 +1,8 @@
-"""The compression codecs of record batches, each with a cap on what it may decompress to.
+"""Compression codecs for record batches, with a limit on the decompressed size.
 
-Kafka's dialects: lz4 frames with independent blocks and no content checksum (KIP-57), snappy in xerial's
-blocks when writing and also raw when reading (librdkafka writes that), zstd frames, gzip members. A few
-compressed bytes can stand for gigabytes, so nothing here allocates more than the caller allows.
+The formats are Kafka's variants: lz4 frames with independent blocks and no content checksum (KIP-57), zstd frames, gzip
+members, and snappy with xerial framing. Raw snappy, which librdkafka writes, is also read. A few compressed bytes can
+expand to gigabytes, so no function allocates more than the caller's limit.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from corgi.base.limits import KIB
 CODECS: dict[str, int] = {"none": 0, "gzip": 1, "snappy": 2, "lz4": 3, "zstd": 4}
 CODEC_NAMES: tuple[str, ...] = tuple(CODECS)
 
-# Levels with most of the ratio at several hundred MB/s; Kafka's own lz4 default (9) is three times slower.
+# These levels give most of the ratio at several hundred MB/s. Kafka's lz4 default (9) is three times slower.
 _GZIP_LEVEL = 6
 _LZ4_LEVEL = 1
 _ZSTD_LEVEL = 3
@@ -35,7 +35,7 @@ assert list(CODECS.values()) == list(range(5))
 
 
 def codec_number(name: str) -> int:
-    """The attribute bits of a codec's name; raises "invalid-argument" for a name that is none."""
+    """Return the attribute bits for a codec name. Raises "invalid-argument" for an unknown name."""
     number = CODECS.get(name)
     if number is None:
         raise CorgiError("invalid-argument", f"compression is one of {', '.join(CODECS)}, not {name!r}")
@@ -43,7 +43,7 @@ def codec_number(name: str) -> int:
 
 
 def compress(codec: int, data: Buffer) -> bytes:
-    """``data`` compressed by the codec of that number (1 to 4)."""
+    """Compress ``data`` with codec number ``codec`` (1 to 4)."""
     if codec == 1:
         packer = zlib.compressobj(_GZIP_LEVEL, zlib.DEFLATED, _GZIP_WINDOW)
         return packer.compress(data) + packer.flush()
@@ -59,9 +59,9 @@ def compress(codec: int, data: Buffer) -> bytes:
 
 
 def decompress(codec: int, data: Buffer, bytes_max: int) -> Buffer:
-    """The bytes behind ``data``, at most ``bytes_max`` of them.
+    """Decompress ``data`` to at most ``bytes_max`` bytes.
 
-    Raises CorgiError "corrupt-batch" when they are more, or when ``data`` is not of that codec.
+    Raises CorgiError "corrupt-batch" if the result is larger, or if ``data`` is invalid for the codec.
     """
     try:
         if codec == 1:
@@ -130,7 +130,7 @@ def _decompress_snappy_block(block: memoryview, bytes_max: int) -> bytes:
 
 
 def _decompress_frame(codec: int, data: Buffer, bytes_max: int) -> memoryview:
-    """lz4 and zstd frames need not tell their size: try growing buffers up to the cap."""
+    """Decompress into buffers of growing size, up to the limit. lz4 and zstd frames need not declare their size."""
     decode = cramjam.lz4.decompress_into if codec == 3 else cramjam.zstd.decompress_into
     size = min(bytes_max, max(_GUESS_BYTES_MIN, _GUESS_GROWTH * len(data)))
     while True:

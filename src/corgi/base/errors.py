@@ -1,8 +1,8 @@
 # ruff: noqa: E501 (the table reads best in rows)
-"""One tree of errors and one table of codes.
+"""Exception classes and the table of error codes.
 
-An error has a stable text ``code`` for people and programs, a small ``number`` for the wire, says whether a retry can
-help, and ends with a hint to act on. Protocol numbers never leak into what a user sees.
+Each error has a stable text ``code`` for users and programs, a ``number`` for the wire, a flag that says whether a
+retry can succeed, and a hint. Users never see the numbers.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ Code = Literal[
 
 
 class ErrorKind(NamedTuple):
-    """A row of the table: what the code means and what to do about it."""
+    """One row of the error table."""
 
     number: int
     code: Code
@@ -145,7 +145,7 @@ BY_NUMBER: dict[int, ErrorKind] = {row.number: row for row in _ROWS}
 BY_CODE: dict[str, ErrorKind] = {row.code: row for row in _ROWS}
 assert len(BY_NUMBER) == len(BY_CODE) == len(_ROWS)
 
-LIMITS = frozenset((69, 70, 71, 72))  # told only to clients that know them, to others it is "overloaded"
+LIMITS = frozenset((69, 70, 71, 72))  # older clients that do not know these codes receive "overloaded"
 
 UNKNOWN_TOPIC = BY_CODE["unknown-topic"].number
 UNKNOWN_PARTITION = BY_CODE["unknown-partition"].number
@@ -177,9 +177,13 @@ INVALID_RECORD = BY_CODE["invalid-record"].number
 
 
 class CorgiError(Exception):
-    """Every error of Corgi.
+    """Base class of all Corgi errors.
 
-    ``code`` is stable text, ``retryable`` tells whether the same call may succeed later, ``hint`` what to do.
+    Attributes:
+        code: Stable identifier, such as ``"unknown-topic"``.
+        message: Description of the failure.
+        hint: Suggested remedy.
+        retryable: Whether the same call may succeed later.
     """
 
     def __init__(self, code: Code, message: str = "", *, hint: str = "") -> None:
@@ -192,7 +196,7 @@ class CorgiError(Exception):
         super().__init__(code, self.message, self.hint)
 
     def copy(self) -> CorgiError:
-        """The same to be raised once more: an exception keeps the traceback of every raise."""
+        """Return a fresh copy to raise again. An exception accumulates the traceback of every raise."""
         return CorgiError(self.code, self.message, hint=self.hint)
 
     def __str__(self) -> str:
@@ -200,14 +204,14 @@ class CorgiError(Exception):
 
 
 class InvariantError(CorgiError):
-    """A fault of Corgi itself: the node that finds it stops."""
+    """An internal bug. The node that detects it stops."""
 
     def __init__(self, message: str) -> None:
         super().__init__("invariant-failed", message)
 
 
 def error_from_number(number: int, message: str = "") -> CorgiError:
-    """The error of a number received from the wire; an unknown number is told as such."""
+    """Build the error for a number received on the wire. An unknown number gives ``malformed-frame``."""
     kind = BY_NUMBER.get(number)
     if kind is None:
         return CorgiError("malformed-frame", f"the node answered with the unknown error number {number}: {message}")
@@ -215,6 +219,6 @@ def error_from_number(number: int, message: str = "") -> CorgiError:
 
 
 def check(condition: bool, message: str) -> None:
-    """Assert an invariant; stays on in production."""
+    """Assert an invariant. Unlike ``assert``, this is never optimised away."""
     if not condition:
         raise InvariantError(message)

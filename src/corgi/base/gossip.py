@@ -1,4 +1,4 @@
-"""What nodes tell each other by gossip. Each bound stands at its field and is checked by the decoder."""
+"""Gossip packet types. The decoder enforces the bounds annotated on each field."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from msgspec import Meta
 
 from corgi.base.ids import NodeId
 
-RUMOURS_MAX = 100  # in one packet
+RUMOURS_MAX = 100  # per packet
 INCARNATION_MAX = 2**53
 NOBODY = NodeId(0)
 
@@ -19,7 +19,7 @@ _Incarnation = Annotated[int, Meta(ge=0, le=INCARNATION_MAX)]
 
 
 class Status(IntEnum):
-    """What is said of a member in one incarnation; the higher one holds."""
+    """A member's status within one incarnation. The higher value takes precedence."""
 
     ALIVE = 0
     SUSPECT = 1
@@ -27,7 +27,7 @@ class Status(IntEnum):
 
 
 class Rumour(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """``by`` says this of ``node``. ``incarnation`` is SWIM's: a counter that the node raises to deny what is said."""
+    """A claim by member ``by`` about ``node``. A node refutes a claim by raising its ``incarnation`` (SWIM)."""
 
     node: _Node
     incarnation: _Incarnation
@@ -36,16 +36,16 @@ class Rumour(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Kind(IntEnum):
-    """What a packet is for, besides its rumours."""
+    """The purpose of a packet, apart from carrying rumours."""
 
-    NEWS = 0  # nothing
-    PING = 1  # asks for an ACK of its number
+    NEWS = 0  # rumours only
+    PING = 1  # requests an ACK with the same number
     ACK = 2
-    PING_FOR = 3  # SWIM's ping-req: ping ``target``, and pass its ACK on under this number
+    PING_FOR = 3  # SWIM's ping-req: ping ``target`` and relay its ACK under this number
 
 
 class Packet(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One message of gossip, which may be lost. Its sender lives in ``incarnation``."""
+    """One gossip message, which may be lost. ``incarnation`` is the sender's."""
 
     kind: Kind
     incarnation: _Incarnation

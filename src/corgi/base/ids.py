@@ -1,6 +1,6 @@
-"""Nominal integer types, so that slots, offsets, ballots and times do not mix silently.
+"""Distinct integer types that keep slots, offsets, ballots and positions from being mixed up.
 
-All of them are plain ``int`` at run time; they exist for the type checker and the reader.
+All are plain ``int`` at run time.
 """
 
 from __future__ import annotations
@@ -10,16 +10,16 @@ from typing import TYPE_CHECKING, NewType
 if TYPE_CHECKING:
     from corgi.base.ports import Random
 
-BOOT_LEAP_BITS = 20  # boots follow the clock in ms: up to a quarter of an hour
+BOOT_LEAP_BITS = 20  # the boot counter is in ms, so a random leap is up to about a quarter of an hour
 
-NodeId = NewType("NodeId", int)  # 1..65535, chosen by the operator, one folder each
-GroupId = NewType("GroupId", int)  # 0..G-1: a Paxos group, a replicated log
+NodeId = NewType("NodeId", int)  # 1..65535, chosen by the operator, one per data folder
+GroupId = NewType("GroupId", int)  # 0..G-1: a Paxos group, which is one replicated log
 Slot = NewType("Slot", int)  # 1.. within a group; 0 means "none"
 Ballot = NewType("Ballot", int)  # round << 16 | node; 0 means "none"
-TopicId = NewType("TopicId", int)  # never reused; below FIRST_USER_TOPIC: system topics
+TopicId = NewType("TopicId", int)  # never reused; ids below FIRST_USER_TOPIC are system topics
 Offset = NewType("Offset", int)  # 0.. within a partition
-LeaderEpoch = NewType("LeaderEpoch", int)  # 1.. within a group, grows with each epoch record
-Origin = NewType("Origin", int)  # node << 48 | boot counter: who gave a command its id
+LeaderEpoch = NewType("LeaderEpoch", int)  # 1.. within a group; incremented by each epoch record
+Origin = NewType("Origin", int)  # node << 48 | boot counter: the process that assigned a command's id
 Position = NewType("Position", int)  # byte position in a node's WAL: segment number * segment bytes + offset
 
 # System topics: one partition per group each (``__meta`` only in group 0).
@@ -39,13 +39,13 @@ SYSTEM_TOPIC_NAMES = {
     EVENTS: "__events",
     DELAY: "__delay",
 }
-RESERVED_NAMES = frozenset(  # of Corgi's own topics, and of those that Kafka's clients take for Kafka's own
+RESERVED_NAMES = frozenset(  # Corgi's system topics, and the names that Kafka clients treat as internal
     (*SYSTEM_TOPIC_NAMES.values(), "__consumer_offsets", "__transaction_state", "__share_group_state")
 )
 
 
 def make_ballot(round_number: int, node: NodeId) -> Ballot:
-    """The ballot of ``node`` in ``round_number``; ballots of one round are ordered by node."""
+    """Return the ballot of ``node`` in ``round_number``. Ballots within a round are ordered by node id."""
     return Ballot(round_number << 16 | node)
 
 
@@ -54,21 +54,21 @@ def ballot_round(ballot: Ballot) -> int:
 
 
 def ballot_node(ballot: Ballot) -> NodeId:
-    """The node that may propose in this ballot."""
+    """Return the node that owns this ballot."""
     return NodeId(ballot & 0xFFFF)
 
 
 def make_origin(node: NodeId, boot: int) -> Origin:
-    """The command-id space of one process start: ``boot`` is counted durably by the node."""
+    """Return the command id namespace of one process start. ``boot`` is the node's durable boot counter."""
     return Origin(node << 48 | boot)
 
 
 def next_boot(previous: int, wall_ms: int, chance: Random) -> int:
-    """The boot counter of a start: above the last one (0: none is known), and above those that a lost disk counted.
+    """Return a boot counter above ``previous`` (0 if unknown) and above any that a lost disk used.
 
-    A counter that began anew on a replaced or restored disk would give commands the ids of others long applied, and
-    they would be answered with those outcomes; so it follows the clock (ms since 1970) where that is ahead. Where it is
-    behind, it leaps by ``chance``: else a disk that was copied, started, and put back would count alike twice.
+    If the counter restarted on a replaced or restored disk, new commands would reuse the ids of applied commands and
+    receive their results. The counter therefore follows the wall clock (in ms) when that is ahead. Otherwise it leaps
+    by a random amount, so that a disk that is copied, started and then restored does not repeat a value.
     """
     return wall_ms if wall_ms > previous else previous + 1 + chance.getrandbits(BOOT_LEAP_BITS)
 

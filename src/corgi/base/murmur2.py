@@ -1,4 +1,4 @@
-"""The hash by which records with a key find their partition, exactly as Kafka's Java client has it."""
+"""The murmur2 key partitioner, identical to that of Kafka's Java client."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ _SEED = 0x9747B28C
 _M = 0x5BD1E995
 _MASK = 0xFFFF_FFFF
 _WORDS = [struct.Struct(f"<{count}I").unpack_from for count in range(64)]
-CACHED_KEYS_MAX = 65_536  # the hash costs 2 µs for a short key, a look-up 0.05: keys come again
+CACHED_KEYS_MAX = 65_536  # keys repeat, and a cache hit takes 0.05 µs against 2 µs to hash a short key
 
 
 def murmur2(data: bytes) -> int:
-    """The 32-bit hash of ``org.apache.kafka.common.utils.Utils.murmur2``, unsigned."""
+    """Return the unsigned 32-bit hash of ``org.apache.kafka.common.utils.Utils.murmur2``."""
     size = len(data)
     value = _SEED ^ size
     count = size >> 2
@@ -28,12 +28,12 @@ def murmur2(data: bytes) -> int:
 
 
 def partition_of(key: bytes, partitions: int) -> int:
-    """The partition of a record with this key."""
+    """Return the partition for a record with this key."""
     return (murmur2(key) & 0x7FFF_FFFF) % partitions
 
 
 class KeyedPartitions(dict[bytes, int]):
-    """``partitions[key]``: the partition of a key, remembered for the keys seen lately."""
+    """A mapping from key to partition that caches recently used keys."""
 
     __slots__ = ("count",)
 

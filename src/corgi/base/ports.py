@@ -1,6 +1,6 @@
-"""The ports of the core: what a node needs from the world, supplied by ``runtime`` or by the simulator.
+"""Ports: the I/O interfaces that a node depends on, implemented by ``runtime`` and by the simulator.
 
-Facts come in as method calls on the node; requests go out through these ports. No port call blocks, and none calls
+Events reach the node as method calls, and effects leave through these ports. A port call never blocks, and never calls
 back into the node before it returns.
 """
 
@@ -16,22 +16,22 @@ from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot
 
 
 class RecordKind(IntEnum):
-    """Kinds of WAL records; numbers are for ever."""
+    """WAL record types. The numbers are stored on disk and never change."""
 
-    PROMISE = 1  # group, ballot: nothing below this ballot is accepted any more
-    ACCEPT = 2  # group, ballot, slot, commit, value: the vote; commit is the writer's own chosen prefix
-    LEARNED = 3  # group, slot, value: chosen elsewhere, copied here; not a vote
-    STATE = 4  # group, ballot, slot = chosen prefix, msgpack: acceptor state at a segment's start
-    NODE = 5  # msgpack: incarnations of peers, own recovery state; group 0xFFFF
-    STORE = 6  # reserved: live batches rewritten, grouped by partition
-    CLOSE = 7  # an idle writer's closing batch: everything before it is synced
+    PROMISE = 1  # group, ballot: lower ballots are refused from now on
+    ACCEPT = 2  # group, ballot, slot, commit, value: a vote; commit is the writer's chosen prefix
+    LEARNED = 3  # group, slot, value: a chosen value copied from a peer; not a vote
+    STATE = 4  # group, ballot, slot = chosen prefix, msgpack: acceptor state at the start of a segment
+    NODE = 5  # msgpack: peers' incarnations and this node's recovery state; group 0xFFFF
+    STORE = 6  # reserved for live batches rewritten by partition
+    CLOSE = 7  # written when the log is idle, to state that everything before it is synced
 
 
 class LogRecord:
-    """One record on its way to the disk, with the messages that may leave when it is durable.
+    """A WAL record, with the message (``release``) to send once it is durable.
 
-    ``position`` is where the payload (not the record's header) begins; the log sets it when the record is placed.
-    ``lazy``: it counts as soon as it is written, and is synced a little later (a vote in a memory group).
+    ``position`` is the start of the payload, not of the record header; the log sets it when it places the record. A
+    ``lazy`` record, a vote in a memory group, counts as soon as it is written and is synced shortly after.
     """
 
     __slots__ = ("ballot", "commit", "group", "kind", "lazy", "payload", "position", "release", "slot")
@@ -66,9 +66,9 @@ class LogRecord:
 
 
 class FaultyRecord(LogRecord):
-    """A record found on the disk whose header is sound and whose payload, of ``length`` bytes, is damaged.
+    """A record read from disk with an intact header and a corrupt payload of ``length`` bytes.
 
-    Never written, and never the same as absent: that it was written is known.
+    It is never written. Unlike a missing record, it proves that the record existed.
     """
 
     __slots__ = ("length",)
@@ -82,8 +82,11 @@ class FaultyRecord(LogRecord):
 
 
 class Hole(NamedTuple):
-    """Records may have been in [``start``, ``end``) of a log segment that nobody can know any more; ``what`` says
-    why. ``lazy``: they were not synced when what lies behind them was written, so they were lazy ones."""
+    """An unreadable range [``start``, ``end``) of a log segment, which may have contained records.
+
+    ``what`` is the reason. ``lazy`` means that the range was not yet synced when later data was written, so it
+    contained only lazy records.
+    """
 
     segment: int
     start: int
@@ -93,62 +96,64 @@ class Hole(NamedTuple):
 
 
 class Message(Protocol):
-    """A message between nodes: a msgspec struct with a frame type of its own."""
+    """A message between nodes: a msgspec struct with its own frame type."""
 
     TYPE: ClassVar[int]
 
 
 class Clock(Protocol):
     def now(self) -> float:
-        """Monotonic seconds; differences only."""
+        """Return monotonic seconds. Only differences are meaningful."""
         ...
 
     def wall_ms(self) -> int:
-        """Milliseconds since 1970, as this node believes."""
+        """Return this node's wall clock time, in ms since the Unix epoch."""
         ...
 
 
 class Random(Protocol):
     def random(self) -> float:
-        """Uniform in [0, 1)."""
+        """Return a uniform random number in [0, 1)."""
         ...
 
     def getrandbits(self, bits: int) -> int: ...
 
 
 class Wal(Protocol):
-    """The node's write-ahead log. Durable records come back through ``Node.log_synced`` in the order of ``append``,
-    lazy ones, once they are written, perhaps through ``Node.log_written`` instead."""
+    """The node's write-ahead log.
+
+    Durable records are reported to ``Node.log_synced`` in the order of ``append``. Lazy records may instead be reported
+    to ``Node.log_written`` as soon as they are written.
+    """
 
     def append(self, record: LogRecord) -> None:
-        """Queue a record; written and synced with everything else that waits."""
+        """Queue a record. All queued records are written and synced together."""
         ...
 
     def read(self, position: Position, length: int, done: Callable[[bytes | CorgiError], None]) -> None:
-        """Read ``length`` payload bytes at ``position`` without holding up the loop; ``done`` is called later with them
-        or an error."""
+        """Read ``length`` payload bytes at ``position`` without blocking. ``done`` later receives them or an error."""
         ...
 
     def read_many(
         self, places: Sequence[tuple[Position, int]], done: Callable[[list[bytes | CorgiError]], None]
     ) -> None:
-        """As ``read`` of all of these positions and lengths, for much less than one by one; ``done`` is called once."""
+        """Read several (position, length) ranges, much more cheaply than with ``read``. ``done`` is called once."""
         ...
 
     def read_disk(self, position: Position, length: int, done: Callable[[bytes | CorgiError], None]) -> None:
-        """As ``read``, of any bytes, from the disk itself where the system can tell it from its cache."""
+        """Read any range of the log like ``read``, bypassing the page cache where the platform allows it."""
         ...
 
     def repair(self, position: Position, payload: bytes, done: Callable[[CorgiError | None], None]) -> None:
-        """Put the payload of a durable record back where it was, off the loop; ``done`` is called later.
+        """Rewrite the payload of a durable record in place, off the event loop, then call ``done``.
 
-        Nothing is written, and "record-damaged" is told, unless the record's header there is sound and ``payload`` has
-        the length and the checksum that it names.
+        Fails with "record-damaged", writing nothing, unless the record header is intact and ``payload`` matches its
+        length and checksum.
         """
         ...
 
     def unsynced_age(self) -> float:
-        """Seconds that the oldest record not yet durable has waited; 0.0 if there is none."""
+        """Return how many seconds the oldest unsynced record has waited, or 0.0 if there is none."""
         ...
 
     @property
@@ -156,30 +161,30 @@ class Wal(Protocol):
 
     @property
     def room(self) -> int:
-        """Bytes for records in the segments that there are, besides what is appended already."""
+        """Free bytes in the existing segments, after subtracting the queued records."""
         ...
 
     @property
     def segment(self) -> int:
-        """The last segment of which something is durable; a record that is not placed yet will lie there or behind."""
+        """The last segment with durable data. Records not yet placed go into it or a later one."""
         ...
 
     @property
     def synced_position(self) -> Position:
-        """Everything below is durable."""
+        """The position below which everything is durable."""
         ...
 
     def segments(self) -> Sequence[int]:
-        """Those that are there, ascending."""
+        """Return the numbers of the existing segments, in ascending order."""
         ...
 
     def free(self, segments: Sequence[int]) -> None:
-        """Nothing in these is wanted any more."""
+        """Release segments whose contents are no longer needed."""
         ...
 
 
 class SnapshotName(NamedTuple):
-    """A snapshot of a group's state after ``slot``; the rest of its log lies in segments from ``first_segment`` on."""
+    """Identifies a snapshot of a group's state at ``slot``. The rest of its log starts in ``first_segment``."""
 
     group: GroupId
     slot: Slot
@@ -190,31 +195,31 @@ Stored = Callable[[CorgiError | None], None]
 
 
 class Snapshots(Protocol):
-    """The node's snapshots. Every ``done`` is called later, not before the call returns; one call at a time."""
+    """The node's snapshot store. One call may be pending at a time, and ``done`` always runs after it returns."""
 
     def write(self, name: SnapshotName, chunks: Sequence[Buffer], done: Stored) -> None:
-        """Add bytes to an unfinished snapshot; it is begun by its first bytes."""
+        """Append to an uncommitted snapshot. The first write creates it."""
         ...
 
     def commit(self, name: SnapshotName, done: Stored) -> None:
-        """Make it durable under its name; then others of its group may be deleted."""
+        """Make the snapshot durable under its name. Older snapshots of the group may then be deleted."""
         ...
 
     def discard(self, name: SnapshotName) -> None:
-        """Give an unfinished snapshot up."""
+        """Delete an uncommitted snapshot."""
         ...
 
     def anchor(self, name: SnapshotName, first_segment: int, done: Stored) -> None:
-        """Name it anew: nothing before that segment is needed any more. Durable when done."""
+        """Durably rename the snapshot to record that it needs no segment before ``first_segment``."""
         ...
 
     def read(self, name: SnapshotName, offset: int, length: int, done: Callable[[bytes | CorgiError], None]) -> None:
-        """Bytes of a committed snapshot, fewer at its end."""
+        """Read from a committed snapshot. The result is shorter at the end of the file."""
         ...
 
 
 class SpoolName(NamedTuple):
-    """A file of what ``node`` has spooled for a group; they are drained in the order of their numbers."""
+    """Identifies a file of batches that ``node`` spooled for a group. Files are drained in order of ``number``."""
 
     group: GroupId
     number: int
@@ -222,21 +227,21 @@ class SpoolName(NamedTuple):
 
 
 class SpoolFiles(Protocol):
-    """The files of the node's spool. Every ``done`` is called later, when what was asked is durable."""
+    """The node's spool files. ``done`` is always called later, once the operation is durable."""
 
     def write(self, name: SpoolName, offset: int, data: bytes, done: Stored) -> None:
-        """Write at the end of what is durable; a file is begun at offset 0."""
+        """Append at ``offset``, the end of the durable data. Offset 0 creates the file."""
         ...
 
     def read(self, name: SpoolName, done: Callable[[bytes | CorgiError], None]) -> None: ...
 
     def delete(self, name: SpoolName, done: Stored, *, keep: bool) -> None:
-        """Take a file out of the spool, if it is there. ``keep``: set it aside for people to look at."""
+        """Remove a file from the spool if it exists. With ``keep``, set it aside for the operator to inspect."""
         ...
 
 
 class Network(Protocol):
-    """Links to the other nodes. Messages to a peer that is not connected are dropped; order per link is kept."""
+    """Links to the other nodes. Each link preserves order. Messages to a disconnected peer are dropped."""
 
     def send(self, peer: NodeId, message: Message, payload: Buffer = b"") -> None: ...
 
@@ -246,8 +251,10 @@ class Network(Protocol):
 
 
 class ClientSession(Protocol):
-    """One client connection as the broker sees it. ``reply`` and ``push`` only queue; the runtime writes once per
-    turn."""
+    """The broker's view of one client connection.
+
+    ``reply`` and ``push`` only queue data. The runtime writes it once per event loop iteration.
+    """
 
     closed: bool
 
@@ -256,9 +263,9 @@ class ClientSession(Protocol):
     def push(self, message: Message, payload: Sequence[Buffer]) -> None: ...
 
     def buffered(self) -> int:
-        """Bytes queued for this client and not yet taken by the kernel."""
+        """Return the number of bytes queued for this client that the kernel has not yet accepted."""
         ...
 
     def fail(self, error: CorgiError) -> None:
-        """Tell the client the error and close the connection."""
+        """Send the error to the client and close the connection."""
         ...

@@ -1,9 +1,8 @@
-"""Records inside a Kafka RecordBatch v2: encoding for producers, decoding for consumers.
+"""Encoding and decoding of the records in a Kafka RecordBatch v2.
 
-The loops over bytes are aiokafka's compiled codec; compression, checksum and caps are ours. A batch is
-decoded only after its checksum, its counts and its decompressed size have been checked, so that hostile
-bytes cost no more than the caller allows. Offsets in an encoded batch count from 0; readers get them
-patched (``base/batch.py``).
+aiokafka's compiled codec does the byte-level work; this module adds compression, checksums and limits. A batch is
+decoded only after its checksum, counts and decompressed size are verified, so hostile input costs no more than the
+caller allows. Offsets in an encoded batch start at 0 and are patched on read (``base/batch.py``).
 """
 
 from __future__ import annotations
@@ -36,20 +35,20 @@ from corgi.base.limits import BATCH_BYTES_MAX
 Header = tuple[str, bytes | None]
 RecordFields = tuple[bytes | None, bytes | None, Sequence[Header], int]  # key, value, headers, timestamp ms
 
-DECODED_BYTES_MAX = 8 * BATCH_BYTES_MAX  # what one batch may decompress to
+DECODED_BYTES_MAX = 8 * BATCH_BYTES_MAX  # maximum decompressed size of one batch
 RECORD_BYTES_MIN = 7  # the seven one-byte fields of an empty record
-RECORD_OVERHEAD_MAX = 31  # bytes around key and value without headers: varints for length, time, offset, two lengths
-TIMESTAMP_MAX = 2**62  # differences between two of them stay inside the format's 64 bits
+RECORD_OVERHEAD_MAX = 31  # framing of a record without headers: varints for length, time, offset, key and value sizes
+TIMESTAMP_MAX = 2**62  # keeps timestamp deltas within the format's 64 bits
 
 _NO_HEADERS: list[Header] = []
 _UNBOUNDED = 2**31 - 1
 _CRC_AT = CRC_FROM - 4
 PRODUCER = struct.Struct(">qhi")  # producer id, epoch, base sequence
-PRODUCER_AT = 43  # where they lie in the header
+PRODUCER_AT = 43  # offset of those fields in the header
 
 
 class Record(NamedTuple):
-    """One decoded record. ``timestamp`` in ms since 1970; key and value None as they were sent."""
+    """A decoded record. ``timestamp`` is in ms since the Unix epoch. Key and value may be None."""
 
     offset: int
     timestamp: int
@@ -59,10 +58,10 @@ class Record(NamedTuple):
 
 
 class BatchBuilder:
-    """Records of one partition gathering into one batch of at most ``bytes_max`` bytes before compression.
+    """Accumulates one partition's records into a batch of at most ``bytes_max`` bytes before compression.
 
-    The first record is always accepted, whatever its size: the caller refuses what no batch may hold. Keys
-    and values are bytes-like or None, timestamps ms since 1970.
+    The first record is accepted regardless of size, so the caller must reject oversized records. Keys and values are
+    bytes-like or None. Timestamps are in ms since the Unix epoch.
     """
 
     __slots__ = ("_append", "_builder", "_codec", "count")
@@ -75,11 +74,11 @@ class BatchBuilder:
 
     @property
     def size(self) -> int:
-        """Bytes of the batch as it stands, before compression."""
+        """The current size of the batch in bytes, before compression."""
         return self._builder.size()
 
     def append(self, key: bytes | None, value: bytes | None, headers: Sequence[Header], timestamp: int) -> bool:
-        """Add a record; False when the batch has no room for it. Raises "invalid-argument"."""
+        """Add a record, or return False if it does not fit. Raises "invalid-argument"."""
         try:
             fields = headers if type(headers) is list else list(headers)
             if self._append(self.count, timestamp, key, value, fields) is None:
@@ -90,7 +89,7 @@ class BatchBuilder:
         return True
 
     def extend(self, records: Iterable[RecordFields]) -> int:
-        """Add records until one does not fit; returns how many were added. Raises as ``append``."""
+        """Add records until one does not fit, and return the number added. Raises "invalid-argument"."""
         append = self._append
         first = count = self.count
         for key, value, headers, timestamp in records:
@@ -106,7 +105,7 @@ class BatchBuilder:
         return count - first
 
     def extend_values(self, values: Sequence[bytes | None], start: int, timestamp: int) -> int:
-        """Add ``values[start:]`` without keys and headers until one does not fit; returns how many were."""
+        """Add ``values[start:]`` without keys or headers until one does not fit, and return the number added."""
         append = self._append
         first = count = self.count
         headers = _NO_HEADERS
@@ -122,9 +121,9 @@ class BatchBuilder:
         return count - first
 
     def build(self, producer_id: int = -1, producer_epoch: int = -1, base_sequence: int = -1) -> Buffer:
-        """The batch as bytes, compressed if that makes it smaller. The builder takes no records afterwards.
+        """Return the encoded batch, compressed if that makes it smaller.
 
-        May be called again with another producer identity.
+        No records may be added afterwards, but ``build`` may be called again with another producer identity.
         """
         self._builder.set_producer_state(producer_id, producer_epoch, base_sequence)
         batch = self._builder.build()
@@ -141,7 +140,7 @@ def encode_batch(
     producer_epoch: int = -1,
     base_sequence: int = -1,
 ) -> bytes:
-    """One batch of all ``records``, each (key, value, headers, timestamp ms). Raises "invalid-argument"."""
+    """Encode ``records``, each (key, value, headers, timestamp ms), as one batch. Raises "invalid-argument"."""
     if not records:
         raise CorgiError("invalid-argument", "a batch holds at least one record")
     builder = BatchBuilder(_UNBOUNDED, codec)
@@ -152,8 +151,7 @@ def encode_batch(
 def restamped(
     batch: Buffer, producer_id: int, producer_epoch: int, base_sequence: int, *, transactional: bool = False
 ) -> bytearray:
-    """A copy of an encoded batch that names another producer identity, and perhaps belongs to a transaction of it; its
-    records are untouched."""
+    """Return a copy of an encoded batch with a new producer identity, optionally marked as transactional."""
     out = bytearray(batch)
     if transactional:
         out[ATTRIBUTES_AT] |= ATTRIBUTE_TRANSACTIONAL
@@ -163,7 +161,7 @@ def restamped(
 
 
 def encode_claim(header: BatchHeader) -> bytes:
-    """The header of a batch without its records, by which its producer moves on though they are stored otherwise."""
+    """Encode a batch header without records. It advances the producer's sequence for records stored elsewhere."""
     claim = header._replace(length=HEADER_BYTES - LENGTH_OVERHEAD, attributes=0, record_count=0)
     out = bytearray(HEADER.pack(*claim))
     sign(out)
@@ -171,10 +169,10 @@ def encode_claim(header: BatchHeader) -> bytes:
 
 
 def decode_batch(batch: Buffer, *, bytes_max: int = DECODED_BYTES_MAX) -> list[Record]:
-    """The records of one whole batch, with the offsets its header gives them.
+    """Decode the records of one batch, with offsets based on its header.
 
-    Raises CorgiError "corrupt-batch" for a failed checksum, contradicting counts, damaged records, or more
-    than ``bytes_max`` bytes after decompression.
+    Raises CorgiError "corrupt-batch" for a bad checksum, inconsistent counts, malformed records, or more than
+    ``bytes_max`` bytes after decompression.
     """
     return [
         Record(record.offset, record.timestamp, record.key, record.value, tuple(record.headers))
@@ -183,7 +181,7 @@ def decode_batch(batch: Buffer, *, bytes_max: int = DECODED_BYTES_MAX) -> list[R
 
 
 def read_batch(batch: Buffer, *, bytes_max: int = DECODED_BYTES_MAX, checked: bool = False) -> list[DecodedRecord]:
-    """As ``decode_batch``, but the codec's own record objects. ``checked``: the caller has verified the checksum."""
+    """Like ``decode_batch``, but return the codec's record objects. ``checked`` skips checksum verification."""
     plain = _uncompressed(batch, bytes_max, checked)
     try:
         return list(decoder(plain))
@@ -192,12 +190,12 @@ def read_batch(batch: Buffer, *, bytes_max: int = DECODED_BYTES_MAX, checked: bo
 
 
 def may_hold(batch: Buffer, some: bytes) -> bool:
-    """Whether a record of the batch may hold these bytes; told without decoding it, unless it is compressed."""
+    """Return whether a record may contain ``some``, without decoding. Always True for a compressed batch."""
     return bool(batch[ATTRIBUTES_AT] & ATTRIBUTE_CODEC) or some in bytes(batch)
 
 
 def iter_batch(batch: Buffer, *, bytes_max: int = DECODED_BYTES_MAX, checked: bool = False) -> Iterator[DecodedRecord]:
-    """As ``read_batch``, one by one, which takes longer for all of them; errors come while iterating."""
+    """Like ``read_batch``, but lazy: slower in total, and errors are raised during iteration."""
     yield from _decoded(_uncompressed(batch, bytes_max, checked))
 
 
@@ -213,12 +211,12 @@ def _damaged(error: Exception) -> CorgiError:
 
 
 class OpenBatch:
-    """A stored batch, checked and decompressed once, to look at its records and then to keep only some of them."""
+    """A stored batch, verified and decompressed once, whose records can be inspected and then filtered."""
 
     __slots__ = ("_codec", "_ends", "_plain", "header")
 
     def __init__(self, batch: Buffer, *, bytes_max: int = DECODED_BYTES_MAX) -> None:
-        """Raises CorgiError "corrupt-batch" as ``decode_batch`` does."""
+        """Raises CorgiError "corrupt-batch" in the same cases as ``decode_batch``."""
         self._plain = _uncompressed(batch, bytes_max, checked=False)
         self.header = parse_header(self._plain)
         self._codec = parse_header(batch).attributes & ATTRIBUTE_CODEC
@@ -226,23 +224,23 @@ class OpenBatch:
 
     @property
     def length(self) -> int:
-        """Bytes in plain."""
+        """The uncompressed size in bytes."""
         return len(self._plain)
 
     def __iter__(self) -> Iterator[DecodedRecord]:
-        """The codec's own records, with the offsets that the header gives them. Raises "corrupt-batch"."""
+        """Iterate over the codec's record objects, with offsets based on the header. Raises "corrupt-batch"."""
         return _decoded(self._plain)
 
     def only(self, kept: Sequence[bool]) -> bytes:
-        """The batch with those of its records, as many as ``kept`` is long, that are to be kept.
+        """Return a batch of the records whose flag in ``kept`` is true.
 
-        Their bytes are copied as they are; base offset, last offset delta, times and producer stay, so the batch covers
-        the same offsets as before (KIP-98: what a log cleaner leaves).
+        Record bytes are copied unchanged. The base offset, last offset delta, timestamps and producer are preserved, so
+        the batch covers the same offsets as before, as with Kafka's log cleaner (KIP-98).
         """
         return self.pick([place for place, keep in enumerate(kept) if keep])
 
     def pick(self, places: Sequence[int]) -> bytes:
-        """As ``only``, by the places of the records, in order."""
+        """Like ``only``, but select the records by index, in ascending order."""
         plain = self._plain
         ends = self._ends or self._find_ends()
         parts = [bytes(plain[ends[place] : ends[place + 1]]) for place in places]
@@ -253,11 +251,11 @@ class OpenBatch:
         return bytes(_compressed(out, self._codec) if self._codec else out)
 
     def _find_ends(self) -> array[int]:
-        """Where each record ends, behind the end of the header."""
+        """Return the record boundaries: the end of the header, then the end of each record."""
         plain = bytes(self._plain)
         at = HEADER_BYTES
         found = [at]
-        for _ in range(self.header.record_count):  # the length of a record is a varint in zigzag, never negative
+        for _ in range(self.header.record_count):  # a record's length is a non-negative zigzag varint
             length = plain[at]
             if length < 0x80:
                 at += 1 + (length >> 1)
@@ -294,13 +292,13 @@ def _compressed(batch: bytearray, codec: int) -> Buffer:
 
 
 def sign(batch: bytearray) -> None:
-    """Write the checksum of a whole batch into its header."""
+    """Compute the checksum of a batch and write it into the header."""
     crc = crc32c.crc32c(memoryview(batch)[CRC_FROM:])
     batch[_CRC_AT:CRC_FROM] = crc.to_bytes(4, "big")
 
 
 def _uncompressed(batch: Buffer, bytes_max: int, checked: bool) -> Buffer:
-    """The checked batch with its records in plain."""
+    """Verify the batch and return it with its records decompressed."""
     size = len(batch)
     if size < HEADER_BYTES:
         raise CorgiError("corrupt-batch", f"a batch has at least {HEADER_BYTES} bytes, this one {size}")
@@ -325,7 +323,7 @@ def _uncompressed(batch: Buffer, bytes_max: int, checked: bool) -> Buffer:
 
 
 def _refusal(key: object, value: object, headers: object, timestamp: object) -> CorgiError:
-    """What is wrong with a record that the codec did not take."""
+    """Return the error that explains why the codec rejected a record."""
     for name, field in (("key", key), ("value", value)):
         if field is not None and not isinstance(field, (bytes, bytearray, memoryview)):
             return CorgiError("invalid-argument", f"a {name} is bytes, not {type(field).__name__}")

@@ -1,7 +1,7 @@
-"""Which nodes a Paxos group lies on, as its own log tells: a value with one command of kind RECONFIGURE, and no other.
+"""Replica set changes, recorded in a Paxos group's own log as a value with a single RECONFIGURE command.
 
-Each change takes one node in or out, and names the slot of the set that it replaces; one that comes too late changes
-nothing. Consensus asks only whether a value may change the set; what it becomes is a part of the group's state.
+Each change adds or removes one node and names the slot of the set that it replaces, so a stale change has no effect.
+The consensus layer only asks whether a value may change the set. The resulting set is part of the group's state.
 """
 
 from __future__ import annotations
@@ -15,24 +15,23 @@ from msgspec import Meta
 from corgi.base.command import COMMAND_HEADER, VALUE_HEADER, VALUE_HEADER_BYTES, Buffer, CommandKind
 from corgi.base.ids import NodeId, Slot
 
-REPLICAS_MAX = 9  # one more while a node takes another one's place
+REPLICAS_MAX = 9  # one more is allowed while a node replaces another
 
-_KIND_AT = VALUE_HEADER_BYTES + 1  # of the first command
+_KIND_AT = VALUE_HEADER_BYTES + 1  # offset of the first command's kind
 _RECONFIGURE = int(CommandKind.RECONFIGURE)
 
 _Node = Annotated[int, Meta(ge=1, le=65535)]
 
 
 class ReplicaSet(NamedTuple):
-    """From behind ``slot`` on these nodes vote; who leads if all is in order stands first. Nobody: those that the
-    cluster began with."""
+    """The nodes that vote in the slots after ``slot``, preferred leader first. Empty means the founding nodes."""
 
     slot: Slot = Slot(0)
     nodes: tuple[NodeId, ...] = ()
 
 
 class Change(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """RECONFIGURE: ``nodes`` instead of ``before``, which was decided in slot ``replaces``."""
+    """The body of RECONFIGURE: replace ``before``, which was decided in slot ``replaces``, with ``nodes``."""
 
     replaces: Annotated[int, Meta(ge=0, le=2**63 - 1)]
     before: Annotated[list[_Node], Meta(min_length=1, max_length=REPLICAS_MAX + 1)]
@@ -44,17 +43,17 @@ _decode = msgspec.msgpack.Decoder(Change).decode
 
 
 def may_change_set(value: Buffer) -> bool:
-    """Whether the value of a slot tells of another replica set. Nothing is proposed behind it before it is chosen."""
+    """Return whether the value is a replica set change. Nothing may be proposed after one until it is chosen."""
     return len(value) > _KIND_AT and value[_KIND_AT] == _RECONFIGURE
 
 
 def encode_change(present: ReplicaSet, before: Sequence[NodeId], nodes: Sequence[NodeId]) -> bytes:
-    """The body of the command that makes ``nodes`` of ``present``, which are ``before``."""
+    """Encode the body of the command that changes ``present``, whose members are ``before``, to ``nodes``."""
     return _encode(Change(present.slot, list(before), list(nodes)))
 
 
 def changed(present: ReplicaSet, slot: Slot, value: Buffer) -> ReplicaSet:
-    """The replica set behind ``slot``, whose value is ``value``: ``present`` if that is no valid change of it."""
+    """Return the replica set after applying ``value`` in ``slot``, or ``present`` if the change is invalid."""
     commands = VALUE_HEADER.unpack_from(value)[3]
     length = COMMAND_HEADER.unpack_from(value, VALUE_HEADER_BYTES)[3]
     if commands != 1 or length != len(value) - VALUE_HEADER_BYTES:

@@ -1,3 +1,3 @@
-"""Named tuples on hot paths."""
+"""Fast construction of named tuples on hot paths."""
 
 new = tuple.__new__  # a named tuple's own constructor takes twice as long

@@ -1,1 +1,1 @@
-"""From applied batches to waiting consumers: pushes, credit, long polls, fairness. Sees logs and values, no cluster."""
+"""Delivery of applied batches to consumers: pushes, credit, long polls and fairness. Unaware of the cluster."""

@@ -1,10 +1,10 @@
-"""Reading a partition in which there were transactions: up to where it is decided, without what was aborted.
+"""Reads from a partition that has had transactions (read-committed isolation).
 
-Control batches are left out for every reader; aborted batches, and whatever lies at or behind the last stable offset,
-for those who read only what was committed. Attributes and producer are read from the batch itself, which has to be at
-hand to be served; so the index needs no more than the aborted ranges.
+Control batches are filtered out for all readers. Read-committed readers also skip aborted batches and stop at the last
+stable offset. The attributes and producer id are read from the batch itself, which must be loaded to be served anyway,
+so the index stores only the aborted ranges.
 
-Invariant: ``next_offset`` passes over what was left out, so a reader always gets on.
+Invariant: ``next_offset`` moves past filtered batches, so a reader always makes progress.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ assert _WHO.size == HEADER_BYTES
 
 
 def readable_end(log: AppliedLog, *, committed: bool) -> Offset:
-    """Where a reader of this partition has to wait."""
+    """Return the offset up to which a reader may read: the last stable offset if ``committed``, else the log end."""
     found = log.transactions
     return log.end if found is None or not committed else found.stable_end(log.end)
 
@@ -44,8 +44,11 @@ def gather_for_reader(
     hint: int = -1,
     raw: bool = False,
 ) -> Gathered:
-    """As ``reads.gather``, which does it for every partition without transactions. ``committed``: only what is; with
-    ``raw`` only up to where that is known, and nothing is left out. ``batches_max`` counts also what is left out."""
+    """Like ``reads.gather``, but aware of transactions.
+
+    ``committed`` returns only committed data. ``raw`` disables filtering, but ``committed`` still stops at the last
+    stable offset. Filtered batches count towards ``batches_max``.
+    """
     transactions = log.transactions
     if transactions is None:
         return gather(
@@ -58,7 +61,7 @@ def gather_for_reader(
     size = 0
     i = log.find(offset)
     last = min(i + batches_max, log.count)
-    run: list[Buffer] = []  # of one value
+    run: list[Buffer] = []  # buffers from the current value
     value: Buffer | None = None
     slot = -1
     reached = Offset(-1)

@@ -1,8 +1,8 @@
-"""Long polls: a question about several partitions that waits for its answer without a task or a timer of its own.
+"""Long polls: fetch requests for several partitions that wait for data without their own task or timer.
 
-A poll waits in a table by partition and in one heap of deadlines. It is answered when enough bytes are there, when
-its time is up, or at once when a partition has an error. The answer is made in the schedule's turn; what must come from
-the disk is waited for only while nothing else can be answered.
+Waiting polls are indexed by partition and share one heap of deadlines. A poll is answered when enough bytes are
+available, when its deadline passes, or immediately if a partition has an error. The response is built when the schedule
+runs. It waits for a disk read only if it has nothing else to return.
 """
 
 from __future__ import annotations
@@ -26,8 +26,11 @@ _HEAP_SLACK = 64
 
 
 class PartAnswer(NamedTuple):
-    """One partition's part of an answer; offsets are -1 when the partition is not here. ``onward``: where to ask next;
-    ``stable``: the last stable offset."""
+    """One partition's part of a response.
+
+    Offsets are -1 if this node does not host the partition. ``onward`` is the next offset to fetch, and ``stable`` the
+    last stable offset.
+    """
 
     error: int
     end: Offset
@@ -40,8 +43,8 @@ class PartAnswer(NamedTuple):
 class Part:
     """One partition of a poll: at most ``wanted`` bytes from ``offset``. ``log`` is None only with an error.
 
-    ``committed``: only up to the last stable offset. ``raw``: with the control batches and what was aborted, for a
-    reader who leaves them out himself.
+    ``committed`` stops at the last stable offset. ``raw`` includes control and aborted batches, for clients that filter
+    them.
     """
 
     __slots__ = ("available", "committed", "counted", "error", "group", "log", "offset", "onward", "raw", "wanted")
@@ -68,7 +71,7 @@ class Part:
         self.available = 0
 
     def count(self, enough: int) -> int:
-        """Bytes there from ``offset`` on, not counted further than ``enough``."""
+        """Return the bytes available from ``offset`` on. Counting stops at ``enough``."""
         log = self.log
         if log is None or self.available >= enough:
             return self.available
@@ -86,7 +89,7 @@ class Part:
         return self.available
 
     def check(self) -> int:
-        """The error to answer with, 0 if there is none."""
+        """Return the error number for this partition, or 0."""
         if self.error == 0 and self.log is not None:
             if not self.log.open:
                 self.error = self.log.why_ended[0]
@@ -101,7 +104,7 @@ class Part:
         return PartAnswer(self.error, self.log.end, self.log.start, tuple(lengths), self.onward, stable)
 
     def gather(self, bytes_max: int, batches_max: int, values: Values, waiter: Poll) -> Gathered:
-        """Batches from ``offset`` on."""
+        """Collect batches from ``offset`` on."""
         log = self.log
         assert log is not None
         bytes_max = min(self.wanted, bytes_max)
@@ -123,7 +126,7 @@ Answer = Callable[[list[PartAnswer], list[Buffer]], None]
 
 
 class Poll:
-    """One question. Sizes in bytes; ``waited`` for news, so that its answer is likely in memory."""
+    """One fetch request. ``waited`` means that it waited for new data, which is then probably in memory."""
 
     __slots__ = (
         "_polls",
@@ -161,7 +164,7 @@ class Poll:
         return self.waited
 
     def due(self) -> bool:
-        """Is there enough to answer?"""
+        """Return whether the poll has enough data, or an error, to be answered."""
         there = 0
         for part in self.parts:
             if part.check():
@@ -179,7 +182,7 @@ class Poll:
         self._polls.values.forget(self)
 
     def run(self, turn: Turn) -> bool:
-        """Answer, or go on waiting for a value from the disk."""
+        """Send the response, unless the poll must keep waiting for a disk read."""
         if self.done:
             return False
         answers: list[PartAnswer] = []
@@ -208,7 +211,7 @@ class Poll:
 
 
 class Polls:
-    """All waiting polls of a node."""
+    """All pending polls of a node."""
 
     __slots__ = ("_by_client", "_by_partition", "_count", "_heap", "_number", "_schedule", "values")
 
@@ -222,7 +225,7 @@ class Polls:
         self._count = 0
 
     def admit(self, client: ClientSession) -> None:
-        """Raises "overloaded" when the client has as many polls waiting as it may."""
+        """Raise "overloaded" if the client has reached its limit of pending polls."""
         if len(self._by_client.get(client, ())) >= POLLS_MAX:
             raise CorgiError("overloaded", f"a connection has at most {POLLS_MAX} fetches waiting")
 
@@ -236,7 +239,10 @@ class Polls:
         now: float,
         answer: Answer,
     ) -> None:
-        """Answer at the end of this turn if there is enough, otherwise when there is or at ``deadline``."""
+        """Register a poll.
+
+        It is answered once ``bytes_min`` are available, possibly in this iteration, or at ``deadline``.
+        """
         poll = Poll(client, parts, bytes_min, bytes_max, answer, self)
         self._by_client.setdefault(client, {})[poll] = None
         self._count += 1
@@ -261,7 +267,7 @@ class Polls:
         self._schedule.wake(poll)
 
     def appended(self, log: AppliedLog) -> None:
-        """The log moved, or was closed: answer the polls that have enough now."""
+        """Wake the polls that can be answered now that ``log`` has grown or closed."""
         polls = self._by_partition.get((log.topic, log.partition))
         if polls:
             for poll in polls:
@@ -269,17 +275,17 @@ class Polls:
                     self._schedule.wake(poll)
 
     def answer_all(self) -> None:
-        """Answer every poll with what is there: the node stops."""
+        """Answer all polls with the available data, because the node is stopping."""
         for client in self._by_client:
             self.answer_now(client)
 
     def answer_now(self, client: ClientSession) -> None:
-        """Answer the polls of one client with what is there."""
+        """Answer one client's polls with the available data."""
         for poll in self._by_client.get(client, ()):
             self._schedule.wake(poll)
 
     def advance(self, now: float) -> None:
-        """Answer the polls whose time is up."""
+        """Answer the polls whose deadline has passed."""
         heap = self._heap
         while heap and (heap[0][0] <= now or heap[0][2].done):
             poll = heappop(heap)[2]
@@ -297,7 +303,7 @@ class Polls:
             self.finish(poll)
 
     def finish(self, poll: Poll) -> None:
-        """The poll is answered or its client gone: it waits nowhere any more."""
+        """Unregister a poll that was answered or whose client disconnected."""
         poll.done = True
         self._count -= 1
         self.values.forget(poll)

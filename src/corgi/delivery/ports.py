@@ -1,6 +1,6 @@
-"""What delivery sees of a partition and of stored values; the state machine and the node supply both.
+"""The interfaces through which delivery reads partitions and stored values.
 
-Shapes only: delivery knows nothing of how a group decides or where a value lies.
+The state machine and the node implement them, so delivery depends on neither consensus nor storage layout.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from corgi.base.ids import GroupId, LeaderEpoch, Offset, Slot, TopicId
 
 
 class BatchEntry(Protocol):
-    """Where one applied batch lies: ``length`` bytes from ``at`` in the value of ``slot``."""
+    """The location of an applied batch: ``length`` bytes at offset ``at`` in the value of ``slot``."""
 
     @property
     def base_offset(self) -> Offset: ...
@@ -31,7 +31,7 @@ class BatchEntry(Protocol):
 
 
 class TransactionsView(Protocol):
-    """What a reader has to know of transactions in a partition."""
+    """The transaction state of a partition that readers need."""
 
     def stable_end(self, end: Offset) -> Offset: ...
 
@@ -39,7 +39,7 @@ class TransactionsView(Protocol):
 
 
 class AppliedLog(Protocol):
-    """The applied batches of one partition; indices move when the log start does, offsets never."""
+    """The applied batches of one partition. Indexes shift when the log start advances; offsets never change."""
 
     @property
     def topic(self) -> TopicId: ...
@@ -49,7 +49,7 @@ class AppliedLog(Protocol):
     def open(self) -> bool: ...
     @property
     def why_ended(self) -> tuple[int, str]:
-        """What readers are told when it is not open any more: error number and words."""
+        """The error number and message for readers once the partition is closed."""
         ...
 
     @property
@@ -60,7 +60,7 @@ class AppliedLog(Protocol):
     def count(self) -> int: ...
     @property
     def transactions(self) -> TransactionsView | None:
-        """None as long as there never was a transaction in the partition."""
+        """None if the partition has never had a transaction."""
         ...
 
     def find(self, offset: Offset) -> int: ...
@@ -69,8 +69,10 @@ class AppliedLog(Protocol):
 
 
 ReadValue = Callable[[GroupId, Slot, Callable[[bytes | CorgiError], None]], Buffer | CorgiError | None]
-"""The whole value if it is in memory, or why it cannot be had; otherwise None, and the callback is called later, never
-before the return."""
+"""Returns the value if it is in memory, or an error if it is unavailable.
+
+Otherwise it returns None and calls the callback later, never before it returns.
+"""
 
 ValueLength = Callable[[GroupId, Slot], int]
-"""Bytes of a value, known without reading it; 0 if unknown."""
+"""Returns the length of a value without reading it, or 0 if unknown."""

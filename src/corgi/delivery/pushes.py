@@ -1,4 +1,4 @@
-"""All delivery sessions of a node: who subscribes to what, and what happens to them when the world moves."""
+"""The registry of a node's push subscriptions, and the events that wake or end them."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from corgi.delivery.values import Values
 
 
 class PushStatistics(NamedTuple):
-    """A snapshot: sessions open now, how many of them at the tail, and sums over all that ever were."""
+    """The number of open sessions and of those at the tail, plus totals since the node started."""
 
     subscriptions: int
     begun: int
@@ -31,7 +31,7 @@ class PushStatistics(NamedTuple):
 
 
 class Pushes:
-    """Sessions by client and by partition; each is in both tables or in none."""
+    """Delivery sessions, indexed by client and by partition. A session is in both indexes or in neither."""
 
     __slots__ = ("_around", "_by_client", "_by_partition", "_make_ended", "_schedule")
 
@@ -59,7 +59,7 @@ class Pushes:
         *,
         committed: bool = True,
     ) -> DeliverySession:
-        """Start pushing from ``offset``, at the end of this turn. Raises "invalid-argument" for a number in use."""
+        """Start pushing from ``offset`` at the end of this iteration. Raises "invalid-argument" if the id is in use."""
         sessions = self._by_client.setdefault(client, {})
         if subscription in sessions:
             raise CorgiError("invalid-argument", f"subscription {subscription} is in use on this connection")
@@ -74,7 +74,7 @@ class Pushes:
         return session
 
     def grant(self, client: ClientSession, subscription: int, credit: int) -> None:
-        """More credit. Of a subscription that is not there any more it means nothing; too much ends it."""
+        """Add credit. An unknown subscription is ignored; an invalid amount ends the subscription."""
         session = self._by_client.get(client, {}).get(subscription)
         if session is None:
             return
@@ -85,7 +85,7 @@ class Pushes:
             self._schedule.wake(session)
 
     def unsubscribe(self, client: ClientSession, subscription: int) -> bool:
-        """False if there was no such subscription."""
+        """Remove a subscription. Return False if it does not exist."""
         session = self._by_client.get(client, {}).get(subscription)
         if session is None:
             return False
@@ -93,7 +93,7 @@ class Pushes:
         return True
 
     def appended(self, log: AppliedLog) -> None:
-        """The log moved, or was closed: its subscribers are served, or told, in this turn."""
+        """Wake the subscribers of ``log``, which has grown or closed."""
         sessions = self._by_partition.get((log.topic, log.partition))
         if sessions is not None:
             wake = self._schedule.wake
@@ -102,12 +102,12 @@ class Pushes:
                     wake(session)
 
     def end_all(self, number: int, message: str) -> None:
-        """End every subscription: the node stops."""
+        """End all subscriptions, because the node is stopping."""
         for session in list(self.sessions()):
             self.end(session, number, message)
 
     def end(self, session: DeliverySession, number: int, message: str) -> None:
-        """Tell the subscriber that nothing more comes, and why."""
+        """End a subscription and send the reason to the subscriber."""
         if not session.ended:
             self._remove(session)
             session.client.push(self._make_ended(session.subscription, number, message), ())

@@ -1,7 +1,8 @@
-"""Reading batches of one partition out of stored values, without copying large ones.
+"""Reads a partition's batches from stored values, without copying large ones.
 
-Whole batches only, and the batch that contains the asked offset first, even if it alone is above the limit: a reader
-always gets on. The first 16 bytes are made anew, because offset and leader epoch are known only since apply.
+Only whole batches are returned. The batch that contains the requested offset is returned even if it exceeds the size
+limit, so a reader always makes progress. The first 16 bytes of each batch are rewritten, because its offset and leader
+epoch are assigned only at apply.
 """
 
 from __future__ import annotations
@@ -19,11 +20,16 @@ from corgi.delivery.values import Values, Waiter
 
 
 class Gathered(NamedTuple):
-    """``lengths`` of whole batches, whose bytes joined are ``buffers``; ``next_offset`` comes after them.
+    """The result of a read.
 
-    ``next_index``: where that batch is or will be, a hint for the next time. ``pending``: more is there and waits for a
-    value from the disk. ``error``: why the batch at ``next_offset`` cannot be read. ``reached``: where the last of
-    these batches ends, if others were left out behind it; else -1.
+    Attributes:
+        lengths: The size of each batch.
+        buffers: The batches' bytes, to be concatenated.
+        next_offset: The offset to read next.
+        next_index: The index of the batch at ``next_offset``, as a hint for the next read.
+        pending: More data exists and is being read from disk.
+        error: Why the batch at ``next_offset`` cannot be read.
+        reached: The end offset of the last returned batch if later ones may have been filtered out, else -1.
     """
 
     lengths: list[int]
@@ -48,7 +54,7 @@ def gather(
     urgent: bool,
     hint: int = -1,
 ) -> Gathered:
-    """Batches from the one that contains ``offset`` on, up to about ``bytes_max`` bytes and ``batches_max`` batches."""
+    """Collect batches from the one that contains ``offset``, up to about ``bytes_max`` and ``batches_max``."""
     lengths: list[int] = []
     buffers: list[Buffer] = []
     size = 0
@@ -93,7 +99,7 @@ def gather(
 
 
 def exactly(error: CorgiError, log: AppliedLog, i: int, slot: Slot) -> CorgiError:
-    """Of records that are lost, which: those of this partition in the value of ``slot``, from the batch ``i`` on."""
+    """Add the lost offset range to a "record-lost" error: the partition's batches in ``slot``, from index ``i`` on."""
     if error.code != "record-lost":
         return error
     entry = log.entry(i)
@@ -107,7 +113,7 @@ def exactly(error: CorgiError, log: AppliedLog, i: int, slot: Slot) -> CorgiErro
 
 
 def slots_after(log: AppliedLog, i: int, slot: Slot) -> Iterator[Slot]:
-    """The next slots that hold batches of this partition, after the batch ``i`` in ``slot``."""
+    """Yield the next slots that hold batches of this partition, after batch ``i`` in ``slot``."""
     for k in range(i + 1, min(log.count, i + 1 + AHEAD_VALUES)):
         following = log.entry(k).slot
         if following != slot:

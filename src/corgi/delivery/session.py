@@ -1,18 +1,20 @@
-"""A delivery session: one subscriber of one partition, pushed to while it has credit.
+"""A delivery session: pushes one partition to one subscriber, with credit-based flow control.
 
-    mode "push" at the tail: every batch leaves in the turn in which it was applied; it is still in memory
-    mode "pull" behind: pieces as large as the subscriber asks for with its credit, in turn with the others who are
-                behind, mostly from the disk
+A session is in one of two modes:
 
-A subscriber is at the tail once it has been sent the end, and stays there until something holds it up before the next
-end: no credit, a client that does not read, a value that has left memory. ``statistics()`` tells mode and switches.
+- "push", at the tail: each batch is sent from memory in the loop iteration that applied it.
+- "pull", catching up: chunks sized by the subscriber's credit are sent round-robin with other lagging readers, mostly
+  from disk.
 
-Credit is in bytes: a push takes its bytes off, nothing is pushed at zero, and a batch may overdraw it, so that one
-larger than the whole credit passes. The subscriber grants credit anew when it has used up half of what it gave, so that
-at the tail its requests are few: a window of W bytes costs one grant per W/2 bytes delivered, and one Credit message
-carries the grants of all its subscriptions.
+A session enters the tail mode when it has been sent the end of the log. It leaves that mode when it is blocked before
+reaching the end again: by lack of credit, a client that does not read, or a value that is no longer in memory.
+``statistics()`` reports the mode and the number of switches.
 
-Invariant: what is pushed are applied batches, whole, each once and in the order of their offsets.
+Credit is in bytes. Each push deducts its size, and nothing is pushed at zero. A batch may overdraw the credit, so that
+one larger than the whole window still gets through. The subscriber grants more after using half of its window, so a
+window of W bytes costs one grant per W/2 bytes. One Credit message carries the grants of all its subscriptions.
+
+Invariant: only whole, applied batches are pushed, each once and in offset order.
 """
 
 from __future__ import annotations
@@ -34,7 +36,7 @@ CATCHING_UP = "pull"
 
 
 class SessionStatistics(NamedTuple):
-    """A snapshot. ``behind`` counts offsets between the position and the applied end."""
+    """A snapshot of one session. ``behind`` is the lag: the offsets between its position and the applied end."""
 
     subscription: int
     mode: str
@@ -47,7 +49,7 @@ class SessionStatistics(NamedTuple):
 
 
 class DeliveryCounters:
-    """Sums over all sessions of a node, ever."""
+    """Totals over all sessions since the node started."""
 
     __slots__ = ("batches", "begun", "bytes", "frames", "out_of_credit", "to_catching_up", "to_tail")
 
@@ -62,17 +64,18 @@ class DeliveryCounters:
 
 
 class Surroundings(NamedTuple):
-    """What all sessions share. The two makers build the protocol's messages, which delivery does not know."""
+    """Dependencies shared by all sessions. ``make_deliver`` builds the protocol message, unknown to this package."""
 
     values: Values
     counters: DeliveryCounters
-    make_deliver: Callable[[int, Offset, tuple[int, ...], Offset], Message]  # with where these batches continue
+    # The last argument is the offset they follow.
+    make_deliver: Callable[[int, Offset, tuple[int, ...], Offset], Message]
     wake: Callable[[DeliverySession], None]
     end: Callable[[DeliverySession, int, str], None]
 
 
 class DeliverySession:
-    """One (client, partition). ``subscription`` is the client's name for it; credit in bytes."""
+    """One subscription of a client to a partition. ``subscription`` is the client's id for it. Credit is in bytes."""
 
     __slots__ = (
         "_around",
@@ -111,24 +114,25 @@ class DeliverySession:
     ) -> None:
         self.client = client
         self.subscription = subscription
-        self.consumer_group = ""  # of whom it is, for those who look
+        self.consumer_group = ""  # the subscriber's group and member id, for monitoring only
         self.member = ""
         self.log = log
         self.group = group
         self.offset = offset
         self.credit = credit
         self.committed = committed
-        self.told = offset  # up to here the subscriber was told; what lies between is not for it
+        # The position last reported to the subscriber; offsets from here to ``offset`` were filtered.
+        self.told = offset
         self.tail = offset >= readable_end(log, committed=committed)
         self.queued = False
-        self.waiting = False  # for a value from the disk
+        self.waiting = False  # blocked on a disk read
         self.ended = False
         self.batches = 0
         self.bytes = 0
         self.switches = 0
         self._around = around
-        self._asked = False  # for a value from the disk, and it was not taken yet
-        self._index = -1  # where the batch at ``offset`` probably is
+        self._asked = False  # a disk read was requested and its value not yet taken
+        self._index = -1  # probable index of the batch at ``offset``
 
     @property
     def urgent(self) -> bool:
@@ -147,7 +151,7 @@ class DeliverySession:
         )
 
     def grant(self, credit: int) -> bool:
-        """More credit; False, and nothing changed, if the sum would pass CREDIT_MAX."""
+        """Add credit. Return False, changing nothing, if the total would exceed CREDIT_MAX."""
         if self.credit + credit > CREDIT_MAX:
             return False
         self.credit += credit
@@ -164,7 +168,7 @@ class DeliverySession:
         self._note_position(held_up=True)
 
     def run(self, turn: Turn) -> bool:
-        """Push one piece; True if another could follow at once."""
+        """Push one chunk. Return True if another could follow immediately."""
         log = self.log
         if self.ended:
             return False
@@ -204,7 +208,7 @@ class DeliverySession:
             self._around.end(self, got.error.kind.number, got.error.message)
             return False
         if self._asked and not got.pending:
-            self._around.values.forget(self)  # compaction may have put elsewhere what was asked for
+            self._around.values.forget(self)  # compaction may have moved the requested batches to another value
         self.waiting = self._asked = got.pending
         held_up = got.pending or self.credit <= 0
         self._note_position(held_up)
@@ -225,7 +229,7 @@ class DeliverySession:
         turn.spend(batches + FRAME_BATCHES, size)
 
     def _note_position(self, held_up: bool) -> None:
-        """At the end is at the tail; whoever is held up (no credit, slow client, cold value) before it falls behind."""
+        """Update the mode: tail at the end of the log, catching up if blocked (credit, slow client, disk) before it."""
         at_end = self.offset >= readable_end(self.log, committed=self.committed)
         if self.tail:
             if held_up and not at_end:

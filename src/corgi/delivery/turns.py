@@ -1,11 +1,11 @@
-"""Who is served in this loop turn, and how much: fairness between clients and an end to each turn.
+"""Fair scheduling of delivery work, with a budget per event loop iteration.
 
-Work is a job of one client: a subscription with something to push, or a poll with an answer. There are two lanes, one
-for those at the tail and one for those behind, each with a bound of its own per turn, so that a long backlog neither
-holds the loop nor delays what was just applied, and busy tails do not starve who is behind. Within a lane clients take
-turns, then the jobs of a client do. What is left goes on in the next turn.
+A job belongs to one client: a subscription with data to push, or a poll that is ready. Tail readers and lagging readers
+have separate lanes with separate budgets. A long backlog therefore neither blocks the loop nor delays new messages, and
+busy tail readers do not starve lagging ones. A lane serves clients round-robin, and each client's jobs round-robin.
+Remaining work continues in the next iteration.
 
-A client that does not take what was sent to it is parked with its jobs; nothing is read for it until it drained.
+Backpressure: a client that does not read its output is parked with its jobs. Nothing is read for it until it drains.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from corgi.delivery.limits import (
 
 
 class Turn:
-    """What may still be served in this turn."""
+    """The remaining budget of one lane in this iteration."""
 
     __slots__ = ("batches", "bytes")
 
@@ -40,27 +40,27 @@ class Turn:
 
 
 class Job(Protocol):
-    """``queued`` and nothing else of a job belongs to the schedule."""
+    """A unit of delivery work. The schedule modifies only ``queued``."""
 
     client: ClientSession
     queued: bool
 
     @property
     def urgent(self) -> bool:
-        """At the tail: what it serves was just applied."""
+        """Whether the job is at the tail, serving data that was just applied."""
         ...
 
     def run(self, turn: Turn) -> bool:
-        """Serve a part; True if more can be served at once."""
+        """Serve one chunk. Return True if more can be served immediately."""
         ...
 
     def parked(self) -> None:
-        """Hold no resource: the client is slow."""
+        """Release all resources, because the client is not reading."""
         ...
 
 
 class _Lane:
-    """Jobs in the order of service: clients in turn, and each one's jobs. ``order``: empty if there are none."""
+    """A round-robin queue of clients, each with a queue of jobs. ``order`` is empty if there are no jobs."""
 
     __slots__ = ("_jobs", "order")
 
@@ -87,7 +87,7 @@ class _Lane:
         return job
 
     def remove(self, client: ClientSession) -> list[Job]:
-        """All jobs of a client."""
+        """Remove and return all jobs of a client."""
         jobs = self._jobs.pop(client, None)
         if jobs is None:
             return []
@@ -96,7 +96,7 @@ class _Lane:
 
 
 class Schedule:
-    """All jobs of a node that can be served. ``parkings`` counts how often a slow client was set aside."""
+    """All runnable delivery jobs of a node. ``parkings`` counts how often a slow client was parked."""
 
     __slots__ = ("_backlog", "_parked", "_parked_check", "_tail", "parkings")
 
@@ -108,13 +108,13 @@ class Schedule:
         self.parkings = 0
 
     def wake(self, job: Job) -> None:
-        """Serve this job in this turn's ``run`` if there is room."""
+        """Queue the job for the next ``run``."""
         if not job.queued:
             job.queued = True
             (self._tail if job.urgent else self._backlog).add(job)
 
     def run(self, now: float) -> None:
-        """Serve until the lanes are empty or the turn's bounds are reached."""
+        """Serve jobs until the lanes are empty or their budgets are spent."""
         if self._tail.order:
             self._serve(self._tail, Turn(TAIL_TURN_BATCHES, TAIL_TURN_BYTES))
         if self._backlog.order:
@@ -123,13 +123,13 @@ class Schedule:
             self._parked_check = now + PARKED_CHECK_S
 
     def drained(self, client: ClientSession) -> None:
-        """The client takes bytes again."""
+        """Resume the jobs of a client whose output has drained."""
         for job in self._parked.pop(client, ()):
             job.queued = False
             self.wake(job)
 
     def advance(self, now: float) -> None:
-        """Look at parked clients again: the low mark of their connections may not be ours."""
+        """Recheck parked clients, since their connection's low-water mark may differ from ours."""
         if self._parked_check is None or now < self._parked_check:
             return
         self._parked_check = None
@@ -139,11 +139,11 @@ class Schedule:
             self._parked_check = now + PARKED_CHECK_S
 
     def next_deadline(self, now: float) -> float | None:
-        """When ``advance`` and ``run`` are due: now, if a turn ended with work left."""
+        """Return when ``advance`` and ``run`` are next due: ``now`` if work is left over."""
         return now if self._tail.order or self._backlog.order else self._parked_check
 
     def remove(self, client: ClientSession) -> None:
-        """The client is gone."""
+        """Drop the jobs of a disconnected client."""
         for job in (
             *self._tail.remove(client), *self._backlog.remove(client), *self._parked.pop(client, ())
         ):  # fmt: skip

@@ -1,11 +1,11 @@
-"""Values for readers: from memory at once, from the disk with bounds.
+"""Provides values to readers, immediately from memory or through bounded disk reads.
 
-A value that is not in memory is read once for all who ask for it. COLD_BYTES_MAX bounds what is on its way or lies here
-until those who asked have taken it; further readers queue in the order in which they came. What was read stays for a
-while in a small cache: the next reader will want it, or the same one with new credit. For a reader who goes through a
-backlog of small values some are read ahead into that cache, within AHEAD_BYTES.
+Concurrent requests for a value share one disk read. COLD_BYTES_MAX bounds the values that are being read or have not
+yet been taken by their readers; further readers wait in FIFO order. Values then stay in a small cache for the next
+reader, or for the same reader with new credit. For a reader in a backlog of small values, up to AHEAD_BYTES are read
+ahead into that cache.
 
-Invariant: memory held here is at most COLD_BYTES_MAX plus one value per reader at the tail plus COLD_CACHE_BYTES.
+Invariant: memory use is at most COLD_BYTES_MAX, plus one value per tail reader, plus COLD_CACHE_BYTES.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ _Key = tuple[GroupId, Slot]
 
 class Waiter(Protocol):
     def value_ready(self) -> None:
-        """Ask again now."""
+        """Signal that ``Values.get`` should be retried."""
         ...
 
 
 class _Read:
-    """One value on its way, or arrived and not yet taken by all who wait. Insertion order keeps runs repeatable."""
+    """A disk read that is pending, or not yet taken by all its waiters. Insertion order keeps runs deterministic."""
 
     __slots__ = ("result", "size", "waiters")
 
     def __init__(self, size: int) -> None:
         self.size = size
         self.result: bytes | CorgiError | None = None
-        self.waiters: dict[Waiter, bool] = {}  # whether the value is held until they ask again
+        self.waiters: dict[Waiter, bool] = {}  # True if the value is held until that waiter retries
 
 
 class Values:
-    """Shared by all readers of a node. Counts: ``cold_reads`` started, ``cold_hits`` served from the cache."""
+    """Shared by a node's readers. ``cold_reads`` counts disk reads, and ``cold_hits`` cache hits."""
 
     __slots__ = (
         "_cache",
@@ -70,10 +70,11 @@ class Values:
     def get(
         self, group: GroupId, slot: Slot, waiter: Waiter, *, urgent: bool, held: bool = True
     ) -> Buffer | CorgiError | None:
-        """The value, why it cannot be had, or None: ``waiter.value_ready`` is called when asking again helps.
+        """Return the value or an error. Return None if the caller must retry after ``waiter.value_ready``.
 
-        ``urgent`` readers (at the tail, where values are in memory) do not queue behind reads of the disk. A value is
-        ``held`` for a waiter until it asks again, or is forgotten; who may do neither finds it in the cache, mostly.
+        ``urgent`` readers are at the tail, where values are in memory, and do not queue behind disk reads. With
+        ``held``, the value is kept until the waiter retries or is forgotten. A waiter that might do neither passes
+        False, and usually finds the value in the cache.
         """
         key = (group, slot)
         if self._reads or self._cache:
@@ -94,7 +95,7 @@ class Values:
         return value
 
     def ahead(self, group: GroupId, slots: Iterable[Slot]) -> None:
-        """Read these values into the cache, within the bounds, once what was read ahead before is used up."""
+        """Read these values ahead into the cache, within the limits, once the previous read-ahead is consumed."""
         room = min(AHEAD_BYTES, AHEAD_TOTAL_BYTES - self._reading_bytes)
         for slot in slots:
             key = (group, slot)
@@ -102,18 +103,21 @@ class Values:
             if room < 0 or key in self._reads or key in self._cache:
                 return
             if self._read(group, slot, partial(self._arrived, key)) is not None:
-                return  # from here on they are in memory
+                return  # this and all later values are in memory
             self._started(key)
 
     def admit(self) -> None:
-        """Let the reader who queued longest ask, if there is room. Called every turn: who was let in may not come."""
+        """Wake the longest-queued reader if there is capacity.
+
+        Called in every iteration, because a woken reader may never retry.
+        """
         if self._queue and self._reading_bytes < COLD_BYTES_MAX:
             waiter = next(iter(self._queue))
             del self._queue[waiter]
             waiter.value_ready()
 
     def forget(self, waiter: Waiter) -> None:
-        """The waiter is gone, or is set aside: it keeps nothing here."""
+        """Release everything held for a waiter that has ended or been parked."""
         self._queue.pop(waiter, None)
         for key, read in list(self._reads.items()):
             if waiter in read.waiters:
@@ -123,7 +127,7 @@ class Values:
 
     @property
     def bytes_held(self) -> int:
-        """Bytes of values that are kept here or on their way."""
+        """Bytes of values that are cached, held or being read."""
         return self._cache_bytes + self._reading_bytes
 
     def _started(self, key: _Key) -> _Read:
@@ -146,7 +150,7 @@ class Values:
         read = self._reads[key]
         read.result = result
         waiters = list(read.waiters)
-        if isinstance(result, CorgiError):  # it lies here until somebody is told of it, and takes no room
+        if isinstance(result, CorgiError):  # an error is kept until a waiter takes it, and uses no capacity
             self._reading_bytes -= read.size
             read.size = 0
         if not any(read.waiters.values()) and (isinstance(result, bytes) or not waiters):
@@ -155,7 +159,7 @@ class Values:
             waiter.value_ready()
 
     def _retire(self, key: _Key, read: _Read, result: bytes | CorgiError) -> None:
-        """Everybody has it: free the room for the next, keep the bytes a while."""
+        """Finish a read that all waiters have taken: release its capacity and cache the value."""
         del self._reads[key]
         self._reading_bytes -= read.size
         if isinstance(result, bytes):

@@ -1,11 +1,11 @@
-"""One member's view of who lives: packets and time come in, packets and verdicts go out.
+"""One member's view of which members are alive. Takes packets and time; emits packets and status changes.
 
-It is told who the members are. It pings them in turn, the dead too, and passes on what it hears. Each packet proves
-that its sender lives, and tells its receiver what is held against it: so what rumours missed is set right within a
-round of pings, and both sides of a partition find each other again.
+The member list is supplied by the caller. All members, including dead ones, are pinged round-robin, and rumours are
+passed on. Each packet proves that its sender is alive and notifies the receiver of any suspicion against it. Missed
+rumours are therefore corrected within one round of pings, and the two sides of a partition find each other again.
 
-Invariant: of two rumours on a member the one with the higher incarnation holds, then the one with the higher status;
-only the member itself raises its incarnation.
+Invariant: of two rumours about a member, the higher incarnation wins, then the higher status. Only the member itself
+raises its incarnation.
 """
 
 from __future__ import annotations
@@ -21,22 +21,22 @@ from corgi.gossip.probes import FAIL_S, PROBE_S, Probes, Step
 from corgi.gossip.rumours import Rumours
 from corgi.gossip.suspicions import Suspicions
 
-HELPERS = 3  # that are asked to ping whoever does not answer
-EXAMINERS = 2  # members that look into an accusation at once: so the innocent and the dead are told apart soon
-ERRANDS_MAX = 100  # pings for others that wait for their answers
-PUSHED = 2  # members that a rumour is passed on to at once
-REPEATS = 2.0  # of a rumour, for each doubling of the members
+HELPERS = 3  # members asked to ping an unresponsive target indirectly
+EXAMINERS = 2  # expected number of members that probe a new suspect at once, to confirm or clear it quickly
+ERRANDS_MAX = 100  # pending indirect pings on behalf of other members
+PUSHED = 2  # members that a new rumour is sent to immediately
+REPEATS = 2.0  # transmissions of a rumour per doubling of the cluster size
 
 
 class Row(NamedTuple):
-    """What is known of one member."""
+    """The known state of one member."""
 
     incarnation: int
     status: Status
 
 
 class Errand(NamedTuple):
-    """A ping for somebody else, who gets the answer under his own number."""
+    """An indirect ping on behalf of ``asker``, which receives the ACK under its own ``number``."""
 
     asker: NodeId
     number: int
@@ -44,7 +44,7 @@ class Errand(NamedTuple):
 
 
 class Membership:
-    """Everything that one node knows of the others by gossip. Times are its monotonic seconds."""
+    """One node's gossip state. Times are its monotonic seconds."""
 
     def __init__(
         self,
@@ -53,14 +53,14 @@ class Membership:
         send: Callable[[NodeId, Packet], None],
         changed: Callable[[NodeId, Status], None],
     ) -> None:
-        """``changed`` is told what holds of a member from now on."""
+        """``changed`` is called with a member's new status."""
         self.me = me
         self.incarnation = 0
         self.rows: dict[NodeId, Row] = {}
         self._chance = chance
         self._transmit = send
         self._changed = changed
-        self._living: list[NodeId] = []  # suspects too
+        self._living: list[NodeId] = []  # includes suspects
         self._rumours = Rumours()
         self._probes = Probes(chance)
         self._suspicions = Suspicions()
@@ -69,7 +69,7 @@ class Membership:
         self._pushing = False
 
     def consist_of(self, others: Collection[NodeId]) -> None:
-        """These are the other members. A new one counts as alive."""
+        """Set the list of other members. New members start as alive."""
         for node in [node for node in self.rows if node not in others]:
             self.reached(node)
             self._living.remove(node)
@@ -80,14 +80,18 @@ class Membership:
                 self._living.append(node)
 
     def reached(self, node: NodeId) -> None:
-        """The member has shown in another way that it lives: drop what is held against it here."""
+        """Mark a member as alive on evidence from outside gossip, and drop local suspicions of it."""
         if node in self.rows:
             self._probes.cancel(node)
             self._rumours.drop(node)
             self._put(node, Row(self.rows[node].incarnation, Status.ALIVE))
 
     def received(self, sender: NodeId, packet: Packet, now: float) -> None:
-        """Take a packet. Who counts as dead is heard on this member alone: it may hear nobody, and accuse all."""
+        """Process a packet.
+
+        From a sender considered dead, only rumours about this node are used: it may be unable to receive, and suspect
+        everyone.
+        """
         self._heard_at = now
         row = self.rows.get(sender)
         if row is not None and packet.incarnation > row.incarnation:
@@ -103,8 +107,11 @@ class Membership:
         self._push()
 
     def advance(self, now: float, targets: Collection[NodeId]) -> None:
-        """Do what is due; ``targets`` are pinged in turn. To be called every PROBE_S at least: if it is much later,
-        what was not heard meanwhile proves nothing."""
+        """Run due timers, pinging ``targets`` round-robin.
+
+        Call at least every PROBE_S. After a much longer gap the deadlines are extended, since the silence proves
+        nothing.
+        """
         late = now - self._due
         if late < 0:
             return
@@ -124,15 +131,18 @@ class Membership:
     # ---- rumours
 
     def _weighed(self, rumour: Rumour) -> Rumour:
-        """The death of somebody whom nobody has accused here may be a partition's, which has healed: it is taken for a
-        suspicion. All who say so count as one accuser, in the name of the accused."""
+        """Downgrade a death rumour to a suspicion unless the member is already accused here.
+
+        The rumour may stem from a partition that has healed. All such rumours count as one accuser, under the suspect's
+        id.
+        """
         node = rumour.node
         if rumour.status != Status.DEAD or not self._lives(node) or self._suspicions.accusers(node) - {node}:
             return rumour
         return Rumour(node, rumour.incarnation, Status.SUSPECT, node)
 
     def _hear(self, rumour: Rumour, now: float) -> None:
-        """Take a rumour on another member, and pass it on if it is new."""
+        """Apply a rumour about another member, and spread it if it is new."""
         node, said = rumour.node, Row(rumour.incarnation, rumour.status)
         news = said > self.rows[node]
         if news:
@@ -155,7 +165,7 @@ class Membership:
             self._probes.cancel(node)
         elif row.status == Status.DEAD:
             self._living.remove(node)
-            self._probes.next(node)  # if it lives after all, it need not wait for a round to hear of this
+            self._probes.next(node)  # if it is alive after all, notify it now instead of in the next round
         self._changed(node, row.status)
 
     def _deny(self, rumour: Rumour) -> None:
@@ -169,7 +179,7 @@ class Membership:
         self._pushing = True
 
     def _push(self) -> None:
-        """Do not let a rumour wait for the next ping: so it is everywhere within a few trips."""
+        """Send new rumours now instead of with the next ping, so that they spread within a few round trips."""
         if self._pushing and self._rumours.free:
             for node in self._some(PUSHED):
                 self._send(node, Kind.NEWS)
@@ -210,7 +220,7 @@ class Membership:
                 self._send(suspect, Kind.PING)
 
     def _send(self, node: NodeId, kind: Kind, number: int = 0, target: NodeId = NOBODY) -> None:
-        """Who is suspected or counts as dead is told so, and can deny it (Lifeguard, "buddy system")."""
+        """Send a packet. A suspected or dead receiver is notified so that it can refute (Lifeguard's buddy system)."""
         row = self.rows.get(node)
         held = () if row is None or row.status == Status.ALIVE else (Rumour(node, *row, self.me),)
         self._transmit(node, Packet(kind, self.incarnation, number, target, self._rumours.pick(*held)))
@@ -225,7 +235,7 @@ class Membership:
         return len(self._living) + 1
 
     def _some(self, count: int) -> list[NodeId]:
-        """So many living members by chance, or as many as there are."""
+        """Return up to ``count`` random live members."""
         living = self._living
         if len(living) <= count:
             return list(living)

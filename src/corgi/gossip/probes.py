@@ -1,10 +1,10 @@
-"""Who is asked whether he lives, one after the other, and what becomes of each question.
+"""Probe scheduling: which member to ping next, and the timeouts of pending pings.
 
-SWIM: who does not answer is asked again by way of others, then accused. Everybody is asked
-once in each round, in an order of chance, so that nobody is left out for long.
+As in SWIM, an unresponsive member is pinged indirectly through others and then suspected. Each round probes every
+member once, in random order, so no member is skipped for long.
 
-Lifeguard's "local health aware probe": a member whose own ears or loop are slow doubts itself before it accuses others.
-While its questions fail although others would hear them, it asks more slowly and waits longer.
+As in Lifeguard's local health aware probe, a member with a slow network or event loop doubts its own health before it
+accuses others. While its probes fail for apparently local reasons, it probes less often and waits longer.
 """
 
 from __future__ import annotations
@@ -17,15 +17,15 @@ from enum import Enum, auto
 from corgi.base.ids import NodeId
 from corgi.base.ports import Random
 
-PROBE_S = 0.2  # between two questions
-ANSWER_S = 0.35  # after which others are asked to try as well
-FAIL_S = 0.75  # after which the target is accused
-FAILED_KEPT = 20  # questions whose answers may still come
-DOUBT_MAX = 8  # times longer
+PROBE_S = 0.2  # interval between probes
+ANSWER_S = 0.35  # timeout before probing indirectly
+FAIL_S = 0.75  # timeout before suspecting the target
+FAILED_KEPT = 20  # failed probes remembered, to recognise late ACKs
+DOUBT_MAX = 8  # upper bound of ``doubt``; intervals and timeouts are multiplied by 1 + doubt
 
 
 class Step(Enum):
-    """What is to be done about a question that has no answer."""
+    """The next action for an unanswered probe."""
 
     ASK_OTHERS = auto()
     ACCUSE = auto()
@@ -33,7 +33,7 @@ class Step(Enum):
 
 @dataclass(slots=True)
 class Probe:
-    """A question to ``target`` that waits for its answer."""
+    """A ping to ``target`` that awaits its ACK."""
 
     target: NodeId
     began_at: float
@@ -41,24 +41,24 @@ class Probe:
 
 
 class Probes:
-    """The questions of one member. Times are its monotonic seconds."""
+    """The probes of one member. Times are its monotonic seconds."""
 
     def __init__(self, chance: Random) -> None:
-        self.doubt = 0  # of this member's own health: 0 is none
+        self.doubt = 0  # Lifeguard's local health multiplier; 0 is healthy
         self._chance = chance
         self._order: list[NodeId] = []
         self._open: dict[int, Probe] = {}
         self._failed: deque[int] = deque(maxlen=FAILED_KEPT)
-        self._rested = 0  # turns since the last question
+        self._rested = 0  # intervals since the last probe
 
     def next(self, node: NodeId) -> None:
-        """Ask this one before all others."""
+        """Probe ``node`` before all others."""
         if node in self._order:
             self._order.remove(node)
         self._order.append(node)
 
     def turn(self, targets: Collection[NodeId]) -> NodeId | None:
-        """Whom to ask now, if anybody; to be called every PROBE_S."""
+        """Return the member to probe now, if any. Call every PROBE_S."""
         self._rested += 1
         if self._rested <= self.doubt:
             return None
@@ -67,25 +67,25 @@ class Probes:
         return self._order.pop() if self._order else None
 
     def start(self, target: NodeId, now: float) -> int:
-        """The number of a question that is asked now."""
+        """Register a probe and return its number."""
         number = self._chance.getrandbits(32)
         self._open[number] = Probe(target, now)
         return number
 
     def cancel(self, target: NodeId) -> None:
-        """Wait for no answer of this one. It was away: that answers come late says nothing of this member."""
+        """Cancel the probes of ``target``. It was down, so late ACKs say nothing about this member's health."""
         self._failed.clear()
         self._open = {number: probe for number, probe in self._open.items() if probe.target != target}
 
     def answered(self, number: int) -> None:
-        """Somebody lives. If that comes too late, it may have waited here."""
+        """Handle an ACK. A late one counts against local health, since it may have been delayed here."""
         if self._open.pop(number, None) is not None:
             self.doubt = max(self.doubt - 1, 0)
         elif number in self._failed:
             self.doubted()
 
     def overdue(self, now: float, heard_at: float) -> list[tuple[int, NodeId, Step]]:
-        """What is to be done now. ``heard_at``: when anybody was last heard."""
+        """Return the actions due for unanswered probes. ``heard_at`` is when any packet was last received."""
         if not self._open:
             return []
         patience = 1 + self.doubt
@@ -104,17 +104,17 @@ class Probes:
         return found
 
     def doubted(self) -> None:
-        """Something speaks against this member's own health."""
+        """Record evidence that this member is itself unhealthy."""
         self.doubt = min(self.doubt + 1, DOUBT_MAX)
 
     def stood_still(self, seconds: float) -> None:
-        """This member's own loop did: the answers may wait unread."""
+        """Extend the timeouts after a stall of the local event loop, during which ACKs may have gone unread."""
         for probe in self._open.values():
             probe.began_at += seconds
 
 
 def shuffled(nodes: Collection[NodeId], chance: Random) -> list[NodeId]:
-    """In an order of chance (Fisher and Yates)."""
+    """Return the nodes in random order (Fisher-Yates)."""
     order = sorted(nodes)
     for last in range(len(order) - 1, 0, -1):
         other = int(chance.random() * (last + 1))

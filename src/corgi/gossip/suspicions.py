@@ -1,8 +1,8 @@
-"""Who is suspected, by whom, and how long he has to speak up before he counts as dead.
+"""Suspicions: which members are suspected, by whom, and how long they have to refute before being declared dead.
 
-SWIM: a suspicion is told to everybody, the suspect too, who denies it in a higher incarnation. Lifeguard's "local
-health aware suspicion": a single accuser may himself be ill, so his suspicion runs long; each further one who found the
-same by himself shortens it.
+As in SWIM, a suspicion is spread to all members including the suspect, which refutes it with a higher incarnation. As
+in Lifeguard's local health aware suspicion, the timeout starts long, because a single accuser may itself be unhealthy.
+Each independent confirmation shortens it.
 """
 
 from __future__ import annotations
@@ -12,12 +12,12 @@ from math import log, log2
 
 from corgi.base.ids import NodeId
 
-CONFIRMATIONS = 3  # that count, beyond the first accuser
-SPREAD_S = 0.2  # of the time that a word and its denial need, for each doubling of the members
-CROWD_S = 0.1  # more time for each other who is suspected
-LAST_CALL_S = 0.8  # before its end
+CONFIRMATIONS = 3  # confirmations that count, in addition to the first accuser
+SPREAD_S = 0.2  # time for a suspicion and its refutation to spread, per doubling of the cluster size
+CROWD_S = 0.1  # extra time for each other concurrent suspect
+LAST_CALL_S = 0.8  # how long before expiry a suspect is pinged again
 LEAST_S = 1.0
-LONGEST = 5.0  # times the shortest
+LONGEST = 5.0  # ratio of the longest to the shortest timeout
 
 
 @dataclass(slots=True)
@@ -28,13 +28,13 @@ class _Suspicion:
 
 
 class Suspicions:
-    """All suspicions that run here. Times are this member's monotonic seconds."""
+    """This member's active suspicions. Times are its monotonic seconds."""
 
     def __init__(self) -> None:
         self._running: dict[NodeId, _Suspicion] = {}
 
     def accused(self, node: NodeId, incarnation: int, by: NodeId, now: float) -> bool:
-        """Take an accusation; whether it says more than was known here."""
+        """Record an accusation. Return whether it is new information."""
         suspicion = self._running.get(node)
         if suspicion is None or suspicion.incarnation < incarnation:
             self._running[node] = _Suspicion(incarnation, now, {by})
@@ -47,19 +47,19 @@ class Suspicions:
         return True
 
     def accusers(self, node: NodeId) -> set[NodeId]:
-        """Who suspects it; nobody, if it is not suspected."""
+        """Return the members that suspect ``node``."""
         suspicion = self._running.get(node)
         return suspicion.accusers if suspicion is not None else set()
 
     def over(self, node: NodeId) -> set[NodeId]:
-        """It has denied it, or is dead; who had accused it."""
+        """End the suspicion of a member that has refuted it or is dead. Return its accusers."""
         suspicion = self._running.pop(node, None)
         return suspicion.accusers if suspicion is not None else set()
 
     def expired(self, now: float, members: int) -> list[tuple[NodeId, int]]:
-        """Who has not spoken up in time, and in which incarnation.
+        """Return (node, incarnation) of the suspects that have not refuted in time.
 
-        Where many are suspected at once, a link is to blame rather than they, and their denials wait for each other.
+        Many concurrent suspicions point to a network fault, and their refutations queue up, so the timeout is extended.
         """
         now -= CROWD_S * (len(self._running) - 1)
         return [
@@ -69,20 +69,20 @@ class Suspicions:
         ]
 
     def doubtful(self, now: float, members: int) -> list[NodeId]:
-        """Whose time is nearly up although few accuse them: their denial may have missed this member."""
+        """Return suspects with few accusers whose timeout is near. This member may have missed their refutation."""
         ending = self.expired(now + LAST_CALL_S, members)
         return [node for node, _ in ending if len(self._running[node].accusers) <= CONFIRMATIONS]
 
     def stood_still(self, seconds: float) -> None:
-        """This member's own loop did: a denial may wait unread."""
+        """Extend the timeouts after a stall of the local event loop, during which a refutation may have gone unread."""
         for suspicion in self._running.values():
             suspicion.began_at += seconds
 
 
 def patience_s(accusers: int, members: int) -> float:
-    """How long a suspicion runs among so many members."""
+    """Return the suspicion timeout for this number of accusers and cluster size."""
     shortest = max(LEAST_S, SPREAD_S * log2(members + 1))
-    wanted = min(CONFIRMATIONS, members - 2)  # neither the suspect nor the first accuser
+    wanted = min(CONFIRMATIONS, members - 2)  # excludes the suspect and the first accuser
     if wanted < 1:
         return shortest
     confirmed = min(accusers - 1, wanted)

@@ -1,1 +1,1 @@
-"""The shared write-ahead log as formats and plans: what to write where, and what a scan of it says. Does no I/O."""
+"""The write-ahead log shared by all Paxos groups: formats, write planning and recovery. Does no I/O."""

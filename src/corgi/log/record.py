@@ -1,8 +1,8 @@
-"""Bytes of the write-ahead log: segment header, sync-batch header and records (docs/adr/0001-formats.md).
+"""Binary format of the write-ahead log: segment headers, batch headers and records (ADR 1).
 
-Knows layouts and checksums only: what is written when is told in ``log.writer``, what damage means in ``log.recovery``.
-All integers are big-endian. Every checksum behind a segment's header is seeded with the segment's number and salt, so
-that neither what a recycled file held before nor a payload that imitates the format is ever taken for a batch.
+This module covers only layouts and checksums. ``log.writer`` decides when to write, and ``log.recovery`` interprets
+corruption. All integers are big-endian. Every checksum after the segment header is seeded with the segment's number and
+salt, so neither the old contents of a recycled file nor a payload that imitates the format can pass as a batch.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
 SEGMENT_MAGIC = b"CORGIWAL"
 SEGMENT_HEADER = struct.Struct(">8sHHI16sQIQQI")
 SEGMENT_HEADER_BYTES = SEGMENT_HEADER.size  # 64
-DATA_FROM = 4096  # the first batch of a segment; the header is padded up to here
+DATA_FROM = 4096  # offset of a segment's first batch; the header is padded up to here
 BATCH_MAGIC = b"CWSB"
 BATCH_HEADER = struct.Struct(">4sBBHQQQIIII")
 BATCH_HEADER_BYTES = BATCH_HEADER.size  # 48
@@ -28,10 +28,10 @@ RECORD_HEADER = struct.Struct(">IIBBHIQQQ")
 RECORD_HEADER_BYTES = RECORD_HEADER.size  # 40
 ALIGNMENT = 8
 FORMAT_VERSION = 2  # of segments, batches and records
-SECOND_HEADER_AT = 2048  # a segment header lies twice in its first page, in sectors far apart
-NO_GROUP = GroupId(0xFFFF)  # of records that belong to the node
+SECOND_HEADER_AT = 2048  # the segment header is stored twice in the first page, in distant sectors
+NO_GROUP = GroupId(0xFFFF)  # group id of node-level records
 
-FLAG_SEALS = 1  # a batch header's flag: the next batch is in the next segment
+FLAG_SEALS = 1  # batch header flag: the next batch is in the next segment
 
 _CRC = struct.Struct(">I")
 _RECORD_START = struct.Struct(">IIBBH")
@@ -49,14 +49,14 @@ assert DATA_FROM % ALIGNMENT == BATCH_HEADER_BYTES % ALIGNMENT == RECORD_HEADER_
 
 
 class LogIdentity(NamedTuple):
-    """Whose log it is: cluster id (16 bytes) and node."""
+    """The owner of a log: cluster id (16 bytes) and node id."""
 
     cluster: bytes
     node: NodeId
 
 
 class SegmentHeader(NamedTuple):
-    """What a segment tells about itself; ``salt`` is chosen at random when the segment is made."""
+    """A decoded segment header. ``salt`` is chosen at random when the segment is created."""
 
     number: int
     segment_bytes: int
@@ -75,11 +75,11 @@ class BatchHeader(NamedTuple):
 
 
 class Damage(Exception):
-    """Bytes are not what the format asks for; the message says what is wrong."""
+    """The bytes violate the log format. The message gives the reason."""
 
 
 def encode_segment_header(identity: LogIdentity, number: int, segment_bytes: int, salt: int) -> bytes:
-    """The first 4096 bytes of a segment; everything behind them is zero until it is written."""
+    """Return the first 4096 bytes of a segment. The rest of a new segment is zeros."""
     version = FORMAT_VERSION
     fields = SEGMENT_HEADER.pack(
         SEGMENT_MAGIC, version, 0, identity.node, identity.cluster, number, segment_bytes, salt, 0, 0
@@ -89,9 +89,9 @@ def encode_segment_header(identity: LogIdentity, number: int, segment_bytes: int
 
 
 def decode_segment_header(buffer: Buffer, identity: LogIdentity) -> SegmentHeader:
-    """From the first page of a segment; if the header is damaged its second copy serves.
+    """Decode the header from a segment's first page, falling back to the second copy.
 
-    Raises Damage if both are, or CorgiError "unsupported-version" or "wrong-cluster".
+    Raises Damage if both copies are corrupt, or CorgiError "unsupported-version" or "wrong-cluster".
     """
     try:
         return _decode_segment_header(buffer, 0, identity)
@@ -123,17 +123,17 @@ def _decode_segment_header(buffer: Buffer, at: int, identity: LogIdentity) -> Se
 
 
 def segment_seed(number: int, salt: int) -> int:
-    """What every checksum in the segment starts from."""
+    """Return the seed of all checksums in the segment."""
     return crc32c.crc32c(_SEED.pack(number, salt))
 
 
 def padded(length: int) -> int:
-    """``length`` rounded up to where the next record may begin."""
+    """Round ``length`` up to the record alignment."""
     return length + (-length % ALIGNMENT)
 
 
 def padding(length: int) -> bytes:
-    """The zero bytes behind a record of ``length`` bytes."""
+    """Return the zero padding that follows a record of ``length`` bytes."""
     return _PADDING[length % ALIGNMENT]
 
 
@@ -146,7 +146,7 @@ def encode_batch_header(header: BatchHeader, seed: int) -> bytes:
 
 
 def decode_batch_header(buffer: Buffer, at: int, seed: int) -> BatchHeader:
-    """The batch header at ``at``; raises Damage."""
+    """Decode the batch header at offset ``at``. Raises Damage."""
     if at + BATCH_HEADER_BYTES > len(buffer):
         raise Damage("the segment ends inside a batch header")
     magic, version, flags, _, segment, number, synced, records_bytes, records, _, crc = BATCH_HEADER.unpack_from(
@@ -162,8 +162,10 @@ def decode_batch_header(buffer: Buffer, at: int, seed: int) -> BatchHeader:
 
 
 def encode_record_header(record: LogRecord, seed: int) -> bytes:
-    """The 40 bytes in front of the record's payload. They have a checksum of their own, so that a flipped bit in the
-    payload leaves group, slot, ballot and length trustworthy."""
+    """Encode the 40-byte header of a record.
+
+    The header has its own checksum, so group, slot, ballot and length stay trustworthy if the payload is corrupt.
+    """
     payload = record.payload
     crc = crc32c.crc32c(payload, seed) if payload else seed
     start = _RECORD_START.pack(RECORD_HEADER_BYTES + len(payload), crc, record.kind, FORMAT_VERSION, record.group)
@@ -172,7 +174,7 @@ def encode_record_header(record: LogRecord, seed: int) -> bytes:
 
 
 class RecordHeader(NamedTuple):
-    """``length`` is the payload's, ``crc`` its checksum, seeded by the segment."""
+    """A decoded record header. ``length`` and the seeded ``crc`` are those of the payload."""
 
     length: int
     crc: int
@@ -184,8 +186,10 @@ class RecordHeader(NamedTuple):
 
 
 def decode_record_header(buffer: Buffer, at: int, end: int, seed: int) -> RecordHeader:
-    """The header at ``at`` of a record that ends at ``end`` at the latest; raises Damage, or CorgiError
-    "unsupported-version"."""
+    """Decode the header at ``at`` of a record that must end by ``end``.
+
+    Raises Damage, or CorgiError "unsupported-version".
+    """
     if at + RECORD_HEADER_BYTES > end:
         raise Damage("a batch ends inside a record header")
     length, crc, kind, version, group, header_crc, ballot, slot, commit = RECORD_HEADER.unpack_from(buffer, at)
@@ -206,14 +210,14 @@ def decode_record_header(buffer: Buffer, at: int, end: int, seed: int) -> Record
 
 
 def payload_is_sound(payload: Buffer, header: RecordHeader, seed: int) -> bool:
-    """Whether ``payload`` is what was written behind ``header``."""
+    """Return whether ``payload`` matches the length and checksum in ``header``."""
     return len(payload) == header.length and (crc32c.crc32c(payload, seed) if payload else seed) == header.crc
 
 
 def check_in_place(page: Buffer, found: Buffer, payload: Buffer, identity: LogIdentity, number: int) -> None:
-    """Whether ``payload`` may be written back where it lay: raises Damage if not, or CorgiError as the decoders do.
+    """Check that ``payload`` may be rewritten in place. Raises Damage if not, or CorgiError like the decoders.
 
-    ``page`` is the first page of segment ``number``, ``found`` the record's header as it lies in front of the place.
+    ``page`` is the first page of segment ``number``, and ``found`` is the record header on disk before the payload.
     """
     seed = segment_seed(number, decode_segment_header(page, identity).salt)
     if len(found) < RECORD_HEADER_BYTES:
@@ -224,8 +228,10 @@ def check_in_place(page: Buffer, found: Buffer, payload: Buffer, identity: LogId
 
 
 def decode_sound(buffer: Buffer, at: int, end: int, seed: int, base: int) -> tuple[list[LogRecord], int]:
-    """The records from ``at`` on up to the first that is not sound or not known, and where that begins; ``end`` if
-    there is none. As ``decode_record`` gives them, in a third of the time: a start reads millions."""
+    """Decode records from ``at`` up to the first corrupt or unknown one. Return them and the offset reached.
+
+    This takes a third of the time of repeated ``decode_record`` calls, and a restart reads millions of records.
+    """
     found: list[LogRecord] = []
     crc_of, unpack, rest_at = crc32c.crc32c, RECORD_HEADER.unpack_from, _RECORD_START.size + _CRC.size
     while at + RECORD_HEADER_BYTES <= end:
@@ -251,10 +257,10 @@ def decode_sound(buffer: Buffer, at: int, end: int, seed: int, base: int) -> tup
 
 
 def decode_record(buffer: Buffer, at: int, end: int, seed: int, base: int) -> tuple[LogRecord, int]:
-    """The record at ``at`` in a batch that ends at ``end``, and where the next one begins.
+    """Decode the record at ``at`` in a batch that ends at ``end``. Return it and the offset of the next record.
 
-    The payload is copied out of ``buffer``; if it is damaged the record is a FaultyRecord. ``base`` is the position of
-    the buffer's first byte. Raises Damage if the header is damaged.
+    The payload is copied from ``buffer``. A corrupt payload gives a FaultyRecord, and a corrupt header raises Damage.
+    ``base`` is the log position of the buffer's first byte.
     """
     header = decode_record_header(buffer, at, end, seed)
     length, _, kind, group, ballot, slot, commit = header

@@ -1,18 +1,18 @@
-"""Reading a log back: every record in order, where the log ends, and what of it cannot be known any more.
+"""Log recovery: reads all records in order, finds the end of the log, and reports unreadable ranges.
 
-A ``Scan`` reads segments one at a time. The rule (docs/adr/0001-formats.md): each batch is written only after the one
-before was synced, so bad bytes may be a torn tail only in the last batch; of a torn tail the whole batch is cut,
-because none of it was ever relied upon. Bad bytes with anything of the log behind them were durable once and are
-damage, as is a segment that is missing, too short, or has lost its header. The scan goes on behind damage
-(docs/adr/0005-storage-that-heals.md): a record whose header is sound is given as a FaultyRecord, content that nobody
-can know as a Hole, both in their place in the log.
+A ``Scan`` reads one segment at a time. A batch is written only after the previous one is synced (ADR 1), so only the
+last batch can be torn. A torn batch is discarded entirely, because none of it was acknowledged. Bad bytes that are
+followed by valid log data were once durable and count as corruption. So does a segment that is missing, truncated or
+without a header. The scan continues after corruption (ADR 5). It yields, in log order, a FaultyRecord for a record with
+an intact header and a Hole for unknown content.
 
-A batch of lazy records (log.writer) need not be synced before the next is written. So of several unsynced batches at
-the end any may be lost with the power: what a later batch does not state as synced is a lazy Hole, which puts in doubt
-only what lazy records tell. The batches behind it stand.
+A batch of lazy records (log.writer) need not be synced before the next is written, so power loss can destroy any of the
+unsynced batches at the end. A bad range that a later batch does not declare synced is a lazy Hole, which casts doubt
+only on lazy records. The batches after it remain valid.
 
-Until it is known whether something lies behind them, bad bytes are held: what is read of them is given, or cut, later.
-What cannot come from damage (a sound header that contradicts the log) is told as CorgiError "log-damaged".
+Bad ranges are held back until it is known whether valid data follows, and are then yielded or discarded. An
+inconsistency that corruption cannot explain, such as an intact header that contradicts the log, raises CorgiError
+"log-damaged".
 """
 
 from __future__ import annotations
@@ -46,37 +46,37 @@ _MAGIC = re.compile(re.escape(BATCH_MAGIC))
 
 
 class Scan:
-    """One pass over a log. ``records`` gives what it holds; ``end`` is where it ends, known once they are exhausted."""
+    """One pass over a log. ``records`` yields its contents, after which ``end`` is available."""
 
     def __init__(self, identity: LogIdentity, *, segment_bytes: int = SEGMENT_BYTES, first_segment: int = 1) -> None:
-        """``first_segment`` is the oldest that must be there; behind the very first one, something is in it."""
+        """``first_segment`` is the oldest required segment. Unless it is segment 1, it must contain data."""
         self._identity = identity
         self._segment_bytes = segment_bytes
         self._first = first_segment
         self._expected = first_segment
-        self._any_batch = first_segment > 1  # the batches before were recycled with their segments
-        self._segment = 0  # of the last sound batch
+        self._any_batch = first_segment > 1  # earlier batches were recycled, so any first batch number is valid
+        self._segment = 0  # segment of the last intact batch
         self._offset = 0
         self._batch = 0
         self._unsynced = 0
         self._batch_at = 0
-        self._stated_max: Position | None = None  # what the batch behind a lazy hole states, while that is torn itself
-        self._sealed = False  # that batch says that the log goes on in the next segment
-        self._held: list[LogRecord | Hole] = []  # behind it: damage if a batch follows, else torn or never used
+        self._stated_max: Position | None = None  # ``synced`` of a torn batch that follows a lazy hole
+        self._sealed = False  # the last intact batch seals its segment
+        self._held: list[LogRecord | Hole] = []  # items after it: corruption if a batch follows, else torn or unused
         self._held_batches = 0
         self._torn: tuple[int, int, int] | None = None
-        self._lost_to = 0  # the last segment that was in use for certain and cannot be read to its end
+        self._lost_to = 0  # the last segment that was certainly in use and cannot be read to its end
         self._salts: dict[int, int] = {}
         self._finished = False
 
     @property
     def end(self) -> LogEnd:
-        """Where the journal goes on. Only after ``records`` is exhausted."""
+        """Where the journal resumes. Available once ``records`` is exhausted."""
         if not self._finished:
             raise RuntimeError("the end of a log is known when all its records were read")
         number = self._segment if self._segment in self._salts else self._segment + 1
         salts = []
-        while number in self._salts:  # a prepared segment behind one that cannot be used is made anew
+        while number in self._salts:  # prepared segments that follow an unusable one are recreated
             salts.append((number, self._salts[number]))
             number += 1
         at = (self._segment, self._offset, self._batch, self._sealed, tuple(salts), self._unsynced, self._torn)
@@ -84,14 +84,14 @@ class Scan:
 
     @property
     def batch_offset(self) -> int:
-        """Where in its segment the batch of the record given last begins, if it was sound."""
+        """The offset within its segment of the last yielded record's batch, if that batch was intact."""
         return self._batch_at
 
     def records(self, segments: Iterable[tuple[int, Buffer]]) -> Iterator[LogRecord | Hole]:
-        """Every record that was written, without closings, in the order of the log, positions set; holes between them.
+        """Yield all records except CLOSE, with their positions set, and the holes between them, in log order.
 
-        ``segments`` are (number, whole content) in the order of their numbers, prepared but unused ones included; each
-        is let go before the next is asked for. Raises CorgiError "log-damaged", "wrong-cluster" or
+        ``segments`` yields (number, content) in ascending order, including prepared but unused segments. Each is
+        released before the next is requested. Raises CorgiError "log-damaged", "wrong-cluster" or
         "unsupported-version".
         """
         for number, content in segments:
@@ -124,7 +124,7 @@ class Scan:
         return header
 
     def _batches(self, view: memoryview, header: SegmentHeader) -> Iterator[LogRecord | Hole]:
-        """All that a segment holds; says in ``_sealed`` whether the log goes on behind it."""
+        """Yield the contents of one segment. Sets ``_sealed`` if the log continues in the next."""
         number = header.number
         seed = segment_seed(number, header.salt)
         base = number * self._segment_bytes
@@ -171,7 +171,7 @@ class Scan:
             self._salts[number] = header.salt
 
     def _batch_header(self, view: memoryview, at: int, seed: int, header: SegmentHeader) -> BatchHeader | None:
-        """The batch header at ``at``, None if none can be read; one that contradicts the log is told for good."""
+        """Return the batch header at ``at``, or None if unreadable. One that contradicts the log is a fatal error."""
         try:
             batch = decode_batch_header(view, at, seed)
         except Damage:
@@ -188,7 +188,7 @@ class Scan:
         return batch
 
     def _later_batch(self, view: memoryview, start: int, limit: int, seed: int, header: SegmentHeader) -> int:
-        """Where the first batch of this log at or behind ``start`` begins; -1 if there is none."""
+        """Return the offset of the first valid batch at or after ``start``, or -1."""
         for match in _MAGIC.finditer(view, start, limit):
             at = match.start()
             if at % ALIGNMENT:
@@ -202,35 +202,38 @@ class Scan:
         return -1
 
     def _hold(self, stretch: Stretch) -> None:
-        """A batch that cannot be read whole; what follows tells what it is."""
+        """Hold back a partly unreadable batch until later data shows whether it is torn or corrupt."""
         self._held += stretch.items
         self._held_batches += 1
 
     def _stops(self, view: memoryview, number: int, at: int, limit: int, *, short: bool) -> None:
-        """No batch is at ``at`` or behind in this segment: a torn tail, room never used, or the end of a short file."""
+        """Handle the end of a segment's batches at ``at``: a torn tail, unused space, or a truncated file."""
         end = content_end(view, at, limit)
         begun = self._segment == number
         if short:
             self._lose(number, number, f"the file has {limit} bytes instead of {self._segment_bytes}",
                        used=begun or end > at, start=at)  # fmt: skip
         elif end == at:
-            self._held_batches -= 1  # nothing was written here
+            self._held_batches -= 1  # unused space
         elif self._torn is not None or (not begun and self._segment and not self._sealed):
             what = "bytes of no batch, behind a segment that was never sealed"
             self._lose(number, number, what, used=True, start=at)
         else:
-            self._torn = (number, self._offset if begun else DATA_FROM, end)  # with what is cut before it
+            # Includes the discarded bytes before ``at``.
+            self._torn = (number, self._offset if begun else DATA_FROM, end)
 
     def _lose(self, first: int, last: int, what: str, *, used: bool, start: int = 0) -> None:
-        """Segments ``first`` to ``last`` cannot be read from ``start`` on. They may never have been ``used``, unless
-        the log goes on in the first of them for certain."""
+        """Record that segments ``first`` to ``last`` are unreadable from ``start`` on.
+
+        Unless ``used`` is set, they may never have been written, except if the log certainly continues in ``first``.
+        """
         if used or first == (self._segment + 1 if self._sealed else self._first) or self._lost_to:
             self._lost_to = last
         self._held.append(Hole(first, start, self._segment_bytes, what))
-        self._held_batches += 2  # nobody knows
+        self._held_batches += 2  # the number of lost batches is unknown
 
     def _go_on(self, segment: int, at: int, number: int, synced: int) -> Iterator[LogRecord | Hole]:
-        """A sound batch follows: what was held is damage, or was lost with the power."""
+        """Yield the held items, which the intact batch after them shows to be corruption or lost lazy writes."""
         known = self._any_batch or number == self._batch + self._held_batches + 1
         if not known and not any(isinstance(item, Hole) for item in self._held):
             yield Hole(segment, at, at, f"batch {number} follows batch {self._batch}")
@@ -239,15 +242,17 @@ class Scan:
         self._held_batches = 0
 
     def _sound_batch(self) -> None:
-        """Whatever was in doubt in front of it is judged."""
+        """Reset the doubts about earlier data, now resolved by an intact batch."""
         self._stated_max = None
         self._torn = None
         self._lost_to = 0
         self._any_batch = False
 
     def _judged(self, items: Iterable[LogRecord | Hole], synced: int) -> Iterator[LogRecord | Hole]:
-        """Items in front of a batch that states what is ``synced``. A hole that it does not state held lazy records,
-        since anything else is synced before the next batch is written."""
+        """Yield the items before a batch that declares position ``synced``, marking the holes from there on as lazy.
+
+        Only batches of lazy records can be unsynced when the next batch is written.
+        """
         for item in items:
             if isinstance(item, Hole) and item.segment * self._segment_bytes + item.start >= synced:
                 yield item._replace(lazy=True)
@@ -255,7 +260,7 @@ class Scan:
                 yield item
 
     def _end_behind_damage(self) -> Iterator[LogRecord | Hole]:
-        """The newest part of the log is lost: it goes on in the segment behind, with numbers that were never used."""
+        """Handle the loss of the newest part of the log: resume in the next segment, with unused batch numbers."""
         yield from self._held
         lost = self._lost_to - self._segment + 1
         self._batch += lost * (self._segment_bytes // BATCH_HEADER_BYTES)

@@ -1,8 +1,8 @@
-"""What can still be read of a stretch of the log in which something is damaged.
+"""Salvages the readable records from a corrupt range of the log.
 
-Records are found again by their own headers: each begins at a multiple of eight and has a checksum that no payload
-imitates, because it is seeded by the segment's salt. Knows one stretch at a time; what it means for the log is told in
-``log.recovery``. Invariant: every byte of the stretch belongs to a record that is given, or to a hole that is told.
+Records are located by their headers: each starts at a multiple of eight and has a checksum that a payload cannot
+imitate, because it is seeded with the segment's salt. ``log.recovery`` interprets the result. Invariant: every byte of
+the range belongs to a returned record or a reported hole.
 """
 
 from __future__ import annotations
@@ -21,14 +21,14 @@ from corgi.log.record import (
     decode_sound,
 )
 
-_KIND_AT = 8  # in a record header; the version follows
+_KIND_AT = 8  # offset in a record header; the version follows
 _KIND_AND_VERSION = re.compile(b"(?=[\\x01-\\x1f]" + re.escape(bytes((FORMAT_VERSION,))) + b")")
 _WITH_VALUE = (RecordKind.ACCEPT, RecordKind.LEARNED, RecordKind.STORE)
 _ZEROS = bytes(1 << 16)
 
 
 class Stretch(NamedTuple):
-    """``items`` in order, without closings. ``sound``: nothing is damaged; ``known``: no hole is among them."""
+    """The ``items`` of a range in order, without CLOSE records. ``sound``: no corruption. ``known``: no holes."""
 
     items: list[LogRecord | Hole]
     records: int
@@ -39,9 +39,9 @@ class Stretch(NamedTuple):
 def read_stretch(
     view: memoryview, start: int, end: int, seed: int, segment: int, base: int, *, open_end: bool = False
 ) -> Stretch:
-    """All records in [start, end) of a segment. ``open_end``: they may end earlier, with zeros behind them.
+    """Read all records in [start, end) of a segment. With ``open_end``, they may end early, followed by zeros.
 
-    ``base`` is the position of the segment's first byte. Raises CorgiError "unsupported-version".
+    ``base`` is the log position of the segment's first byte. Raises CorgiError "unsupported-version".
     """
     found, place = decode_sound(view, start, end, seed, base)
     items: list[LogRecord | Hole] = [record for record in found if record.kind is not RecordKind.CLOSE]
@@ -70,7 +70,7 @@ def read_stretch(
 
 
 def content_end(view: memoryview, start: int, end: int) -> int:
-    """The offset behind the last byte of [start, end) that is not zero; ``start`` if all are."""
+    """Return the offset after the last nonzero byte in [start, end), or ``start`` if all are zero."""
     while end > start:
         begin = max(start, end - len(_ZEROS))
         chunk = bytes(view[begin:end])
@@ -81,7 +81,7 @@ def content_end(view: memoryview, start: int, end: int) -> int:
 
 
 def _next_record(view: memoryview, start: int, end: int, seed: int) -> int:
-    """Where the next sound record header is, from ``start`` on; ``end`` if there is none."""
+    """Return the offset of the next intact record header from ``start`` on, or ``end``."""
     for match in _KIND_AND_VERSION.finditer(view, min(start + _KIND_AT, end), end):
         at = match.start() - _KIND_AT
         if at % ALIGNMENT or at + RECORD_HEADER_BYTES > end:

@@ -1,8 +1,9 @@
-"""Checking a sealed segment piece by piece, without holding more of it than a window.
+"""Scrubbing: verifies the checksums of a sealed segment incrementally.
 
-A coroutine without I/O: ``scrub_segment`` yields which bytes it wants next and is sent them. It tells what is damaged
-as a scan would, and leaves what that means to the node. Invariant: every batch, record and payload of the segment is
-checked, or lies in a hole that is told; behind a damaged header the rest of the segment is searched as a whole, once.
+``scrub_segment`` is a coroutine without I/O: it yields the byte range that it needs and is sent the bytes. It reports
+corruption as a recovery scan would, and the node decides what to do. An intact segment is read one window at a time.
+After a corrupt record header it reads the rest of the batch at once, and after a corrupt batch header the rest of the
+segment. Invariant: every batch, record and payload is either verified or inside a reported hole.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ from corgi.log.record import (
 )
 from corgi.log.resync import read_stretch
 
-WINDOW_BYTES = 64 * KIB  # read at once; what checking it costs may hold the loop
+WINDOW_BYTES = 64 * KIB  # bytes per read; small enough to verify without blocking the event loop
 _MAGIC = re.compile(re.escape(BATCH_MAGIC))
 
 Wanted = tuple[int, int]  # offset, length
@@ -42,9 +43,9 @@ Scrub = Generator[Wanted, bytes, None]
 
 
 def scrub_segment(number: int, segment_bytes: int, identity: LogIdentity, found: Found) -> Scrub:
-    """Check a segment that is sealed. ``found`` is told each FaultyRecord and Hole.
+    """Verify a sealed segment, calling ``found`` with each FaultyRecord and Hole.
 
-    Raises CorgiError "unsupported-version" or "wrong-cluster" for a file that is not of this log.
+    Raises CorgiError "unsupported-version" or "wrong-cluster" for a file that does not belong to this log.
     """
     page = yield 0, DATA_FROM
     try:
@@ -56,7 +57,7 @@ def scrub_segment(number: int, segment_bytes: int, identity: LogIdentity, found:
 
 
 class _Segment:
-    """One segment and the window into it."""
+    """A segment being scrubbed, and the current read window."""
 
     def __init__(self, number: int, segment_bytes: int, seed: int, found: Found) -> None:
         self._number = number
@@ -64,7 +65,7 @@ class _Segment:
         self._seed = seed
         self._found = found
         self._window = b""
-        self._start = 0  # of the window
+        self._start = 0  # offset of the window
 
     def batches(self) -> Scrub:
         at = DATA_FROM
@@ -84,7 +85,7 @@ class _Segment:
             at = end
 
     def _record(self, place: int, end: int) -> Generator[Wanted, bytes, int]:
-        """Check one record; where the next begins."""
+        """Verify one record and return the offset of the next."""
         data = yield from self._bytes(place, min(RECORD_HEADER_BYTES, end - place))
         try:
             header = decode_record_header(data, 0, end - place, self._seed)
@@ -107,7 +108,7 @@ class _Segment:
         return record
 
     def _resync(self, place: int, end: int) -> Generator[Wanted, bytes, int]:
-        """A record's header is damaged: read on behind it, to the end of its batch."""
+        """Salvage the rest of a batch after a corrupt record header."""
         data = yield place, end - place
         base = self._number * self._size + place
         stretch = read_stretch(memoryview(data), 0, len(data), self._seed, self._number, base)
@@ -119,7 +120,7 @@ class _Segment:
         return end
 
     def _search(self, at: int, what: str) -> Generator[Wanted, bytes, int]:
-        """A batch's header is damaged: where the next one is, behind a hole; the segment's end if there is none."""
+        """Report a hole after a corrupt batch header. Return the offset of the next batch, or the segment's end."""
         data = yield at, self._size - at
         for match in _MAGIC.finditer(data, ALIGNMENT):
             if match.start() % ALIGNMENT == 0:
@@ -133,7 +134,7 @@ class _Segment:
         return self._size
 
     def _bytes(self, at: int, length: int) -> Generator[Wanted, bytes, bytes]:
-        """Bytes out of the window, which is moved when they are not in it."""
+        """Return bytes from the window, moving it if necessary."""
         if at < self._start or at + length > self._start + len(self._window):
             self._window = yield at, min(max(length, WINDOW_BYTES), self._size - at)
             self._start = at

@@ -1,10 +1,10 @@
-"""Where each slot of one group lies in the log, and how many batches an index still names in it.
+"""The slot table: the log position of each slot of one group, and a reference count of its indexed batches.
 
-Sixteen bytes a slot, in typed arrays of a thousand slots. It knows positions, lengths and counts only; what the bytes
-mean is the reader's. A slot that is written again (accepted anew in a higher ballot, or moved) takes its last position.
-Old blocks in which little lives shrink to what lives.
+It uses 16 bytes per slot, in typed arrays of 1,024 slots, and does not interpret values. A slot that is rewritten
+(accepted again in a higher ballot, or moved) takes its latest position. Old blocks with few live slots are shrunk to
+those slots.
 
-Invariant: the values told to ``space`` are exactly those with a count above zero and a known position.
+Invariant: the values reported to ``space`` are exactly those with a positive count and a known position.
 """
 
 from __future__ import annotations
@@ -20,13 +20,12 @@ from corgi.log.space import Space
 BLOCK_BITS = 10
 BLOCK_SLOTS = 1 << BLOCK_BITS
 _MASK = BLOCK_SLOTS - 1
-_SPARSE = BLOCK_SLOTS // 16  # a block in which no more than this lives is kept as single slots
+_SPARSE = BLOCK_SLOTS // 16  # a block with at most this many live slots is stored as single slots
 _UNKNOWN = Position(-1)
 
 
 class _Block:
-    """Up to BLOCK_SLOTS slots from ``first`` on; ``live`` of them have a count above zero, of these ``missing`` have no
-    position."""
+    """Up to BLOCK_SLOTS slots from ``first``. ``live`` have a positive count; ``missing`` of those lack a position."""
 
     __slots__ = ("counts", "first", "lengths", "live", "missing", "positions")
 
@@ -39,9 +38,9 @@ class _Block:
         self.counts: array[int] = array("I")
 
     def reach(self, at: int) -> None:
-        """Have a cell ``at``."""
+        """Grow the arrays to include index ``at``."""
         missing = at + 1 - len(self.positions)
-        if missing == 1:  # the usual next slot
+        if missing == 1:  # the common case: the next slot
             self.positions.append(-1)
             self.lengths.append(0)
             self.counts.append(0)
@@ -52,7 +51,7 @@ class _Block:
 
 
 class Run(NamedTuple):
-    """Positions (-1: not here) and lengths of consecutive slots from ``first`` on."""
+    """Positions (-1 if not stored locally) and lengths of consecutive slots from ``first`` on."""
 
     first: Slot
     positions: array[int]
@@ -60,21 +59,21 @@ class Run(NamedTuple):
 
 
 class SlotTable:
-    """Slot to (position, length, count) for the slots of one group."""
+    """Maps each slot of one group to (position, length, count)."""
 
     __slots__ = ("_blocks", "_singles", "_space", "last", "live_bytes", "live_values", "missing")
 
     def __init__(self, space: Space | None = None) -> None:
         self._space = space or Space(1)
         self._blocks: dict[int, _Block] = {}
-        self._singles: dict[int, _Block] = {}  # slots of blocks that were let go, as blocks of one
+        self._singles: dict[int, _Block] = {}  # live slots of dropped blocks, as blocks of one
         self.last = Slot(0)  # the highest slot put or counted
-        self.missing = 0  # live slots without a position
-        self.live_values = 0  # those with one, and …
-        self.live_bytes = 0  # … their lengths
+        self.missing = 0  # number of live slots without a position
+        self.live_values = 0  # number of live slots with a position
+        self.live_bytes = 0  # their total length
 
     def put(self, slot: Slot, position: Position, length: int) -> None:
-        """Note where the value of ``slot`` lies; position -1: not written yet."""
+        """Record where the value of ``slot`` is stored. Position -1 means not yet written."""
         block, at = self._cell(slot)
         live = block.counts[at] > 0
         before = block.positions[at]
@@ -91,7 +90,7 @@ class SlotTable:
         block.lengths[at] = length
 
     def hold(self, slot: Slot, count: int) -> None:
-        """``count`` more batches of the value of ``slot`` are named by an index."""
+        """Add ``count`` references to the value of ``slot``, one per indexed batch."""
         if count <= 0:
             return
         block, at = self._cell(slot)
@@ -105,7 +104,7 @@ class SlotTable:
         block.counts[at] += count
 
     def release(self, slot: Slot, count: int) -> None:
-        """``count`` batches less."""
+        """Remove ``count`` references."""
         block, at = self._cell(slot)
         left = block.counts[at] - count
         check(left >= 0, f"slot {slot} is let go more often than it was held")
@@ -121,7 +120,7 @@ class SlotTable:
                 del self._singles[slot]
 
     def release_all(self) -> None:
-        """No index names anything."""
+        """Remove all references."""
         for block in self._everything():
             for at, count in enumerate(block.counts):
                 if count and block.positions[at] >= 0:
@@ -131,35 +130,34 @@ class SlotTable:
         self.missing = 0
 
     def clear(self) -> None:
-        """No slot is known any more."""
+        """Remove all slots."""
         self.release_all()
         self._blocks.clear()
         self._singles.clear()
         self.last = Slot(0)
 
     def position(self, slot: Slot) -> Position:
-        """Where the value begins; -1 if unknown or not yet written."""
+        """Return the position of the value, or -1 if it is unknown or not yet written."""
         found = self._find(slot)
         return _UNKNOWN if found is None else Position(found[0].positions[found[1]])
 
     def length(self, slot: Slot) -> int:
-        """Bytes of the value; 0 if unknown."""
+        """Return the length of the value, or 0 if unknown."""
         found = self._find(slot)
         return 0 if found is None else found[0].lengths[found[1]]
 
     def count(self, slot: Slot) -> int:
-        """Batches of the value that an index names."""
+        """Return the number of indexed batches in the value."""
         found = self._find(slot)
         return 0 if found is None else found[0].counts[found[1]]
 
     @property
     def memory_bytes(self) -> int:
-        """Bytes held by the table, without spare room."""
+        """The memory used by the table, excluding spare array capacity."""
         return sum(len(block.positions) * 16 for block in self._everything())
 
     def forget(self, below: Position, last: Slot) -> None:
-        """Let go of blocks of dead slots up to ``last``, all below a position, and keep what lives there as single
-        slots."""
+        """Drop sparse blocks that end by slot ``last`` and are stored before ``below``, keeping their live slots."""
         for number in [n for n in self._blocks if (n + 1) << BLOCK_BITS <= last]:
             block = self._blocks[number]
             if block.live > _SPARSE or max(block.positions) >= below:
@@ -175,7 +173,7 @@ class SlotTable:
                     single.counts.append(count)
 
     def runs(self, last: Slot) -> Iterator[Run]:
-        """What is known of the slots up to ``last``, in pieces. The table may change between two of them."""
+        """Yield the entries up to slot ``last`` as runs. The table may change between runs."""
         for blocks in (self._blocks, self._singles):
             for number in sorted(blocks):
                 block = blocks.get(number)
@@ -184,7 +182,7 @@ class SlotTable:
                     yield Run(Slot(block.first), block.positions[:size], block.lengths[:size])
 
     def load(self, run: Run) -> None:
-        """Take a run that another table told, in place of what was known of its slots."""
+        """Load a run from another table's ``runs``, replacing the entries of its slots."""
         number, at = run.first >> BLOCK_BITS, run.first & _MASK
         if not at and len(run.positions) > 1 and number not in self._blocks and not self._singles:
             block = self._blocks[number] = _Block(run.first)
@@ -197,8 +195,7 @@ class SlotTable:
                 self.put(Slot(run.first + i), Position(position), run.lengths[i])
 
     def live_within(self, start: Position, end: Position) -> Iterator[Slot]:
-        """Live slots whose value lies in [start, end). One block at a time, so that it can be done in pieces; a block
-        without any gives slot 0."""
+        """Yield the live slots stored in [start, end). Slot 0 is yielded after each block, so the caller can pause."""
         for number in sorted({*self._blocks}):
             block = self._blocks.get(number)
             if block is not None and block.live:
@@ -210,7 +207,10 @@ class SlotTable:
             yield Slot(slot)
 
     def without_position(self) -> Iterator[Slot]:
-        """Live slots whose value is not here. The table may change meanwhile; then some may be left out."""
+        """Yield the live slots that are not stored locally.
+
+        Some may be missed if the table changes during iteration.
+        """
         for block in [block for block in self._everything() if block.missing]:
             for slot in [Slot(block.first + at) for at, position in enumerate(block.positions) if position < 0]:
                 if self.count(slot) and self.position(slot) < 0:
@@ -235,7 +235,7 @@ class SlotTable:
         yield from self._blocks.values()
 
     def _cell(self, slot: Slot) -> tuple[_Block, int]:
-        """The block and cell of a slot, made if it is not there."""
+        """Return the block and index of a slot, creating them if necessary."""
         if self._singles and (single := self._singles.get(slot)) is not None:
             return single, 0
         number, at = slot >> BLOCK_BITS, slot & _MASK

@@ -1,8 +1,7 @@
-"""Bytes of a snapshot: a header and sections with checksums (docs/adr/0001-formats.md, docs/adr/0004-snapshots.md).
+"""Binary format of a snapshot: a header followed by checksummed sections (ADR 1, ADR 4).
 
-Knows layouts and checksums only: what the sections of the state mean is told in ``state.snapshot``; the one kind that
-belongs to the node, where each slot lies in its own log, is laid out here. A file is whole exactly when its last
-section says how many there are.
+``state.snapshot`` defines the sections of the replicated state. The node-local sections, such as the positions of slots
+in the node's log, are defined here. A file is complete if and only if it ends with the section count.
 """
 
 from __future__ import annotations
@@ -24,12 +23,12 @@ from corgi.log.slots import Run
 
 MAGIC = b"CORGISNP"
 FORMAT_VERSION = 1
-SLOTS = 16  # section kind: where slots lie, little-endian columns; of the node that wrote the file
-HOLDING = 17  # section kind: whether the group lies on that node, and from where on its log counts
+SLOTS = 16  # section kind: slot positions in the writing node's log, as little-endian columns
+HOLDING = 17  # section kind: whether that node hosts the group, and from which position its records are valid
 END = 0xFFFF  # section kind: the number of sections before it
 
 _HEADER = struct.Struct(">8sHHQQI")
-_SECTION = struct.Struct(">HHQI")  # kind, version, bytes of the body, CRC of these and the body
+_SECTION = struct.Struct(">HHQI")  # kind, version, body length, CRC of these fields and the body
 _SECTION_START = struct.Struct(">HHQ")
 _RUN = struct.Struct("<QII")
 _HOLDING = struct.Struct(">?Q")
@@ -38,16 +37,16 @@ _NAME = re.compile(r"([0-9a-f]{4})-([0-9a-f]{16})-([0-9a-f]{16})")
 
 HEADER_BYTES = _HEADER.size
 SECTION_HEADER_BYTES = _SECTION.size
-SECTION_BYTES_MAX = 64 * MIB  # of one body: a reader holds it until it is whole
+SECTION_BYTES_MAX = 64 * MIB  # per section body, which a reader must buffer completely
 
 
 def stem(name: SnapshotName) -> str:
-    """What its file is called, without the suffix."""
+    """Return the snapshot's file name, without the suffix."""
     return f"{name.group:04x}-{name.slot:016x}-{name.first_segment:016x}"
 
 
 def name_of(text: str) -> SnapshotName | None:
-    """The name that ``stem`` made; None if it is none."""
+    """Parse a file name produced by ``stem``. Return None if it is not one."""
     found = _NAME.fullmatch(text)
     if found is None:
         return None
@@ -56,13 +55,13 @@ def name_of(text: str) -> SnapshotName | None:
 
 
 def encode_header(group: GroupId, slot: Slot, ballot: Ballot) -> bytes:
-    """The first bytes; ``ballot`` is that of the last epoch record applied."""
+    """Encode the file header. ``ballot`` is that of the last applied epoch record."""
     fields = _HEADER.pack(MAGIC, FORMAT_VERSION, group, slot, ballot, 0)[:-4]
     return fields + crc32c.crc32c(fields).to_bytes(4, "big")
 
 
 def encode_section(kind: int, chunks: Sequence[Buffer]) -> list[Buffer]:
-    """A section's header and its body, which is not copied."""
+    """Return a section's header followed by its body chunks, which are not copied."""
     length = sum(map(len, chunks))
     start = _SECTION_START.pack(kind, 1, length)
     crc = crc32c.crc32c(start)
@@ -76,7 +75,7 @@ def encode_end(sections: int) -> list[Buffer]:
 
 
 def encode_run(run: Run) -> list[Buffer]:
-    """A section with the places of some slots."""
+    """Encode a SLOTS section."""
     columns = [run.positions, run.lengths]
     if sys.byteorder != "little":
         columns = [column[:] for column in columns]
@@ -88,13 +87,12 @@ def encode_run(run: Run) -> list[Buffer]:
 
 
 def encode_holding(void_before: Position, *, absent: bool) -> list[Buffer]:
-    """The section of a group that does not lie on this node, or once did not: its records before that position are of
-    no account."""
+    """Encode the section for a group that this node has dropped. Its records before ``void_before`` are ignored."""
     return encode_section(HOLDING, [_HOLDING.pack(absent, void_before)])
 
 
 def decode_holding(body: Buffer) -> tuple[bool, Position]:
-    """Whether the group is absent, and the position. Raises CorgiError "snapshot-damaged"."""
+    """Return (absent, void_before). Raises CorgiError "snapshot-damaged"."""
     if len(body) != _HOLDING.size:
         raise _damaged("what tells whether the group lies here has the wrong size")
     absent, void_before = _HOLDING.unpack(body)
@@ -102,7 +100,7 @@ def decode_holding(body: Buffer) -> tuple[bool, Position]:
 
 
 def decode_run(body: Buffer) -> Run:
-    """Raises CorgiError "snapshot-damaged"."""
+    """Decode a SLOTS section. Raises CorgiError "snapshot-damaged"."""
     if len(body) < _RUN.size:
         raise _damaged("a table of slots is too short")
     first, count, _ = _RUN.unpack_from(body)
@@ -118,7 +116,7 @@ def decode_run(body: Buffer) -> Run:
 
 
 def decode_header(content: Buffer) -> tuple[GroupId, Slot, Ballot]:
-    """Raises CorgiError "snapshot-damaged", "unsupported-version"."""
+    """Return (group, slot, ballot). Raises CorgiError "snapshot-damaged" or "unsupported-version"."""
     if len(content) < HEADER_BYTES:
         raise _damaged("it ends inside its header")
     magic, version, group, slot, ballot, crc = _HEADER.unpack_from(content)
@@ -130,9 +128,9 @@ def decode_header(content: Buffer) -> tuple[GroupId, Slot, Ballot]:
 
 
 class SectionReader:
-    """Takes the bytes of a snapshot as they come and gives its sections, each checked first.
+    """Incremental parser that returns the verified sections of a snapshot as its bytes arrive.
 
-    Raises CorgiError "snapshot-damaged" where a section is not whole, "unsupported-version" for one of another format.
+    Raises CorgiError "snapshot-damaged" for a corrupt section, and "unsupported-version" for an unknown format.
     """
 
     def __init__(self) -> None:
@@ -140,8 +138,7 @@ class SectionReader:
         self._number = 0
 
     def take(self, content: memoryview, at: int) -> tuple[int, memoryview, int] | None:
-        """(kind, body, where the next one begins) of the section at ``at``; None: not all of it is there, or it was
-        the end."""
+        """Return (kind, body, next offset) of the section at ``at``, or None if it is incomplete or the END section."""
         if self.ended or at + _SECTION.size > len(content):
             return None
         kind, version, length, crc = _SECTION.unpack_from(content, at)
@@ -165,7 +162,7 @@ class SectionReader:
 
 
 def read_sections(content: memoryview) -> Iterator[tuple[int, memoryview]]:
-    """(kind, body) of every section of a whole snapshot; the views are of ``content``. Raises as ``SectionReader``."""
+    """Yield (kind, body) for each section of a complete snapshot, as views. Raises like ``SectionReader``."""
     reader, at = SectionReader(), HEADER_BYTES
     while (found := reader.take(content, at)) is not None:
         kind, body, at = found

@@ -1,7 +1,7 @@
-"""What each segment of the log still holds: how many live values, of how many bytes, and which segments are gone.
+"""Per-segment accounting of live values and bytes, and of which segments exist.
 
-It counts and knows no slot. A value is live while some index names a batch in it; only its table (``log.slots``) knows
-that, and tells here of every value that begins or ceases to be live, or moves.
+A value is live while an index refers to a batch in it. The slot tables (``log.slots``) track that, and report here each
+value that becomes live, dies or moves.
 """
 
 from __future__ import annotations
@@ -21,17 +21,17 @@ class Space:
         self.segment_bytes = segment_bytes
         self._values: dict[int, int] = {}
         self._bytes: dict[int, int] = {}
-        self.oldest = 0  # the first segment that is there
-        self._gone: set[int] = set()  # segments behind it that are not
+        self.oldest = 0  # the first existing segment
+        self._gone: set[int] = set()  # later segments that no longer exist
 
     def present(self, segments: Iterable[int]) -> None:
-        """These segments are there now, at least one; those that are made later are there as well."""
+        """Set the existing segments, at least one. Segments created later are assumed to exist too."""
         numbers = set(segments)
         self.oldest = min(numbers)
         self._gone = set(range(self.oldest, max(numbers))) - numbers
 
     def freed(self, segment: int) -> None:
-        """The segment is no longer there."""
+        """Record that a segment was deleted."""
         check(not self._values.get(segment), f"segment {segment} was freed with live values in it")
         self._gone.add(segment)
         while self.oldest in self._gone:
@@ -39,13 +39,13 @@ class Space:
             self.oldest += 1
 
     def add(self, position: Position, length: int) -> None:
-        """A live value lies there."""
+        """Count a live value at ``position``."""
         segment = position // self.segment_bytes
         self._values[segment] = self._values.get(segment, 0) + 1
         self._bytes[segment] = self._bytes.get(segment, 0) + length
 
     def remove(self, position: Position, length: int) -> None:
-        """A value that was live there is so no more."""
+        """Stop counting the value at ``position``."""
         segment = position // self.segment_bytes
         left = self._values[segment] - 1
         if left:
@@ -56,14 +56,14 @@ class Space:
             del self._bytes[segment]
 
     def holds(self, position: Position) -> bool:
-        """Whether the segment of a position is there."""
+        """Return whether the segment that contains ``position`` exists."""
         return position >= 0 and self.has(position // self.segment_bytes)
 
     def has(self, segment: int) -> bool:
         return segment >= self.oldest and segment not in self._gone
 
     def lost(self) -> list[int]:
-        """Segments that live values should lie in and that are not there."""
+        """Return the missing segments that should contain live values."""
         return [segment for segment in sorted(self._values) if not self.has(segment)]
 
     def values_in(self, segment: int) -> int:
@@ -74,5 +74,5 @@ class Space:
 
     @property
     def live_bytes(self) -> int:
-        """Bytes of all live values that lie in some segment."""
+        """The total size of the live values in all segments."""
         return sum(self._bytes.values())

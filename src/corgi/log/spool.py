@@ -1,9 +1,9 @@
-"""The format of a spool's files: frames, one for each write, so that a torn write counts whole or not at all.
+"""Binary format of spool files: one frame per write, so that a torn write is discarded entirely.
 
     frame   "CSP1" | crc32c u32 | length u32 | body: batches, laid out as in a DATA command
 
-The checksum covers the cluster's id, the frame's place in its file, and the body: neither a file of another cluster nor
-a frame inside a message is taken for one. Nothing in a file names its node, so any node can drain it.
+The checksum covers the cluster id, the frame's file offset and the body, so neither another cluster's file nor a frame
+embedded in a message passes as valid. The contents do not identify the node, so any node can drain a file.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ def file_name(name: SpoolName) -> str:
 
 
 def name_of(text: str) -> SpoolName | None:
-    """What a file is called in the spool; None if it is none of its files."""
+    """Parse a spool file name. Return None if it is not one."""
     found = _NAME.fullmatch(text)
     if found is None:
         return None
@@ -39,13 +39,13 @@ def name_of(text: str) -> SpoolName | None:
 
 
 def encode_frame(cluster: bytes, at: int, entries: Sequence[Entry]) -> bytes:
-    """What is written at the offset ``at`` of a file."""
+    """Encode the frame to write at file offset ``at``."""
     body = encode_data(entries)
     return _HEADER.pack(_MAGIC, _checksum(cluster, at, body), len(body)) + body
 
 
 def decode_file(cluster: bytes, content: bytes) -> tuple[list[Entry], int]:
-    """The batches of all sound frames, also behind damage, and how many bytes belong to no such frame."""
+    """Return the batches of all intact frames, including those after corruption, and the number of bad bytes."""
     view = memoryview(content)
     entries: list[Entry] = []
     at = sound = 0

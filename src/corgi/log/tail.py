@@ -1,7 +1,6 @@
-"""Recent values kept in memory, so that followers and consumers at the end of a log cost no read.
+"""Cache of recent values, which lets followers and consumers at the end of a log avoid disk reads.
 
-One cache per node over all groups, bounded in bytes: the oldest value leaves first. A value that is not there is not
-gone; it is read from the log.
+Each node has one cache for all groups, bounded in bytes, with FIFO eviction. Evicted values are read from the log.
 """
 
 from __future__ import annotations
@@ -12,11 +11,11 @@ from corgi.base.command import Buffer
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import TAIL_BYTES_MAX
 
-ENTRY_BYTES = 300  # what an entry costs besides the value's bytes: its key, its place in the table, the object
+ENTRY_BYTES = 300  # overhead per entry: the key, the table slot and the object
 
 
 class TailCache:
-    """(group, slot) to value, first in first out."""
+    """A FIFO cache from (group, slot) to value."""
 
     __slots__ = ("_bytes", "_bytes_max", "_values")
 
@@ -26,7 +25,7 @@ class TailCache:
         self._bytes_max = bytes_max
 
     def put(self, group: GroupId, slot: Slot, value: Buffer) -> None:
-        """Keep ``value`` as the newest; another value of the same slot leaves. One above the bound is not kept."""
+        """Insert ``value`` as the newest entry, replacing any for that slot. Oversized values are not cached."""
         self.discard(group, slot)
         size = len(value) + ENTRY_BYTES
         if size > self._bytes_max:
@@ -41,13 +40,13 @@ class TailCache:
         return self._values.get((group, slot))
 
     def discard(self, group: GroupId, slot: Slot) -> None:
-        """Forget a value, if it is there."""
+        """Remove a value if it is cached."""
         value = self._values.pop((group, slot), None)
         if value is not None:
             self._bytes -= len(value) + ENTRY_BYTES
 
     def drop(self, group: GroupId) -> None:
-        """Forget all values of a group."""
+        """Remove all values of a group."""
         for key in [key for key in self._values if key[0] == group]:
             self.discard(*key)
 
@@ -56,5 +55,5 @@ class TailCache:
 
     @property
     def bytes_held(self) -> int:
-        """Bytes of all values, and what keeping them costs."""
+        """The size of all cached values, including overhead."""
         return self._bytes

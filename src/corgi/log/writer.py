@@ -1,11 +1,16 @@
-"""The plan of the write-ahead log: which bytes go where, in what order, and what is durable when.
+"""Write planning for the write-ahead log: the position and order of records, and when they become durable.
 
-A ``Journal`` knows no file and no clock. Whoever drives it (``runtime.disk``, the simulator) makes segments, writes one
-batch at a time, syncs it, and says so; the next batch is given out only then. A batch of nothing but lazy records need
-not be synced: once it is written the next one is given out. Where no segment is left for what waits, a batch of no
-records has them synced all the same. The invariants: a batch never spans segments; a segment is used only after it was
-made durable, and its last batch is synced; each batch states how far the log was synced when it was given out, so what
-it does not state, and lies before it, are batches of lazy records.
+A ``Journal`` has no files and no clock. Its driver (``runtime.disk`` or the simulator) creates segments, writes one
+batch at a time, syncs it and reports back. Only then is the next batch issued. A batch of only lazy records need not be
+synced, so the next batch is issued once it is written. If no segment is available for the queued records, an empty
+batch is issued to sync earlier lazy batches anyway.
+
+Invariants:
+
+- A batch never spans segments.
+- A segment is used only after it is durable, and its last batch is always synced.
+- Each batch declares how far the log was synced when it was issued. All batches between that position and itself
+  contain only lazy records.
 """
 
 from __future__ import annotations
@@ -34,28 +39,34 @@ from corgi.log.record import (
     segment_seed,
 )
 
-BATCH_BYTES_MAX = 4 * MIB  # of one write and sync; a single larger record makes a batch of its own
-BATCH_RECORDS_MAX = 1024  # bounds the time that planning one batch holds the loop
-COPY_BELOW = 8192  # payloads smaller than this are joined: cheaper than an entry in the vector of a write
-BUFFERS_MAX = 512  # vector entries of one batch; the kernel takes 1024 at once
-CLOSE_AFTER_S = 0.1  # quiet time after which everything is stated as synced
-LAZY_SYNC_S = 1.0  # lazy records are durable after so long, and a sync
-LAZY_BYTES_MAX = MIB  # of batches not yet synced: the next sync flushes them too, whoever waits for it
-STATES_SHARE = 4  # state records may take at most this part of a segment
+BATCH_BYTES_MAX = 4 * MIB  # per write and sync; a larger record gets a batch of its own
+BATCH_RECORDS_MAX = 1024  # bounds how long planning one batch blocks the event loop
+COPY_BELOW = 8192  # smaller payloads are joined, which is cheaper than an extra iovec entry
+BUFFERS_MAX = 512  # iovec entries per batch; the kernel accepts 1024
+CLOSE_AFTER_S = 0.1  # idle time before a CLOSE batch declares everything synced
+LAZY_SYNC_S = 1.0  # maximum age of an unsynced lazy record before a sync is started
+LAZY_BYTES_MAX = MIB  # unsynced lazy batches; bounded because they slow down the next sync
+STATES_SHARE = 4  # state records may use at most 1/STATES_SHARE of a segment
 
 
 @dataclass(frozen=True, slots=True)
 class LogEnd:
-    """Where a log ends: what a scan found, and where the journal goes on.
+    """The end of a log, as found by a scan, where the journal resumes.
 
-    ``segment`` is that of the last batch, 0 if nothing was ever written; ``offset`` lies behind it; ``batch`` is its
-    number; ``sealed``: the next batch belongs to the next segment. ``salts`` are (number, salt) of ``segment`` and of
-    the prepared ones behind it. Whoever drives the journal does two things before its first write: the bytes of
-    ``segment`` from ``unsynced`` to ``offset`` (the last batch does not state them as synced) are written again as they
-    are and synced, and the bytes of ``torn`` (segment, from, to) are zeroed and synced.
+    Before its first write, the driver must rewrite and sync the bytes of ``segment`` from ``unsynced`` to ``offset``,
+    and must zero and sync the ``torn`` range.
 
-    ``stated_max``: the last batch has lost lazy records, as the header of a batch told that is torn itself. What comes
-    in its place must state no more as synced, until it is synced itself: else they would look like damage.
+    Attributes:
+        segment: The segment of the last batch, or 0 if the log is empty.
+        offset: The offset after that batch.
+        batch: That batch's number.
+        sealed: The next batch goes into the next segment.
+        salts: (number, salt) of ``segment`` and of the prepared segments after it.
+        unsynced: The start of the bytes that the last batch does not declare synced.
+        torn: (segment, from, to) of a torn tail.
+        stated_max: Set if the last batch lost lazy records, as shown by the header of a later, torn batch. Until the
+            replacement of the torn batch is synced, no batch may declare more than this synced. Otherwise the lost
+            records would look like corruption.
     """
 
     segment: int = 0
@@ -70,11 +81,11 @@ class LogEnd:
 
 @dataclass(frozen=True, slots=True)
 class WriteBatch:
-    """One write: put ``buffers`` at ``offset`` of ``segment``, sync if ``sync`` says so, and tell the journal.
+    """One write. The driver writes ``buffers`` at ``offset`` of ``segment``, syncs if ``sync``, and reports back.
 
-    ``records`` are those that were appended, in order, with their positions; the journal's own are not among them.
-    ``early`` are those of them that count once the batch is written, ``late`` those that wait for the sync: all but
-    lazy ones, and of each group what follows such a one, so that a group sees its records in order.
+    ``records`` are the appended records in order, with their positions set, excluding the journal's own. ``early`` are
+    those that count once the batch is written. ``late`` are those that wait for the sync: all non-lazy records, and any
+    later record of the same group, so that each group sees its records in order.
     """
 
     segment: int
@@ -89,7 +100,7 @@ class WriteBatch:
 
 
 class Journal:
-    """Queue of records and layout of the log. See the module."""
+    """Queues records and lays them out in batches and segments."""
 
     def __init__(
         self,
@@ -100,9 +111,9 @@ class Journal:
         batch_bytes_max: int = BATCH_BYTES_MAX,
         close_after_s: float = CLOSE_AFTER_S,
     ) -> None:
-        """``group_states`` gives one STATE record per group; it is asked when a segment is begun.
+        """``group_states`` returns one STATE record per group, and is called at the start of each segment.
 
-        They may be ahead of records that are appended but not yet placed, never behind.
+        The states may be newer than queued records, but never older.
         """
         at = end or LogEnd()
         self._group_states = group_states
@@ -116,107 +127,107 @@ class Journal:
         self._synced = Position(at.segment * segment_bytes + at.offset)
         self._stated_max = at.stated_max
         self._synced_segment = at.segment
-        self._begun = at.segment > 0 and not at.sealed  # the current segment takes batches
+        self._begun = at.segment > 0 and not at.sealed  # the current segment is open for batches
         self._seed = segment_seed(at.segment, self._salts[at.segment]) if self._begun else 0
-        self._own: deque[LogRecord] = deque()  # states and closings, placed before what was appended
+        self._own: deque[LogRecord] = deque()  # STATE and CLOSE records, placed before appended ones
         self._pending: deque[LogRecord] = deque()
         self._pending_bytes = 0
         self._outstanding: WriteBatch | None = None
         self._closed = at.segment == 0  # nothing was written since the last CLOSE
         self._quiet_since: float | None = None
-        self._lazy_since: float | None = None  # when the first batch was given out that is not synced
-        self._lazy_bytes = 0  # of all of these
+        self._lazy_since: float | None = None  # when the oldest unsynced lazy batch was issued
+        self._lazy_bytes = 0  # total size of the unsynced lazy batches
         self._now = 0.0
 
     @property
     def record_bytes_max(self) -> int:
-        """Largest payload that a record may have."""
+        """The maximum payload size of a record."""
         room = self._segment_bytes - self._segment_bytes // STATES_SHARE - DATA_FROM
         return room - 3 * BATCH_HEADER_BYTES - RECORD_HEADER_BYTES - ALIGNMENT  # headers: states, record, seal
 
     @property
     def pending(self) -> int:
-        """Records that wait to be placed."""
+        """The number of queued records."""
         return len(self._pending)
 
     @property
     def pending_bytes(self) -> int:
-        """Bytes of the log that they will take, without batch headers."""
+        """The log space that the queued records need, excluding batch headers."""
         return self._pending_bytes
 
     @property
     def at_rest(self) -> bool:
-        """All that was appended is durable."""
+        """Whether all appended records are durable."""
         waits = self._pending or self._own or self._outstanding is not None
         return not waits and not self.lazy_waits
 
     @property
     def lazy_waits(self) -> bool:
-        """Batches are written and not yet synced: the next sync is news, whatever is in its own batch."""
+        """Whether written batches await a sync. If so, the next sync makes progress even if its own batch is empty."""
         return self._lazy_since is not None
 
     @property
     def outstanding(self) -> WriteBatch | None:
-        """The batch that was given out and is not yet synced."""
+        """The batch that was issued and is not yet complete."""
         return self._outstanding
 
     @property
     def segment(self) -> int:
-        """Number of the segment written last; 0 before the first."""
+        """The number of the last segment written, or 0 before the first."""
         return self._segment
 
     @property
     def offset(self) -> int:
-        """Where in that segment the next batch would begin."""
+        """The offset of the next batch in that segment."""
         return self._offset
 
     @property
     def synced_position(self) -> Position:
-        """Everything below is durable."""
+        """The position below which everything is durable."""
         return self._synced
 
     @property
     def synced_segment(self) -> int:
-        """Number of the last segment of which something is durable, at least the groups' states; 0: of none."""
+        """The last segment with durable data (at least the groups' states), or 0."""
         return self._synced_segment
 
     @property
     def segment_wanted(self) -> int:
-        """Number of the segment to make next: one behind the last that was told as prepared."""
+        """The number of the next segment to create: one after the last prepared one."""
         return max(self._salts, default=self._segment) + 1
 
     @property
     def segments_ahead(self) -> int:
-        """Segments that are prepared and not yet begun."""
+        """The number of segments that are prepared and not yet used."""
         return self.segment_wanted - 1 - self._segment
 
     @property
     def room(self) -> int:
-        """Bytes for records, large batches assumed, in the segments that there are, besides those that wait."""
+        """Free bytes in the existing segments after the queued records, assuming large batches."""
         here = max(0, self._room()) if self._begun else 0
         return here + self.segments_ahead * self._segment_bytes - self._pending_bytes
 
     @property
     def blocked(self) -> bool:
-        """Records wait, and the segment that they need is not prepared."""
+        """Whether queued records need a segment that is not prepared."""
         return bool(self._pending) and self._outstanding is None and not self._fits()
 
     def prepared(self, number: int, salt: int) -> None:
-        """Segment ``number`` is durable: its header (``encode_segment_header``) and zeros, under its name."""
+        """Record that segment ``number`` is durable under its name, holding its header and zeros."""
         check(number == self.segment_wanted, f"segment {number} was prepared, {self.segment_wanted} is wanted")
         self._salts[number] = salt
 
     def append(self, record: LogRecord) -> None:
-        """Queue a record; its position is set when a batch takes it."""
+        """Queue a record. Its position is set when it is placed in a batch."""
         if len(record.payload) > self.record_bytes_max:
             raise InvariantError(f"a record of {len(record.payload)} bytes does not fit a log segment")
         self._pending.append(record)
         self._pending_bytes += _size(record)
 
     def take(self, now: float, *, close: bool = False) -> WriteBatch | None:
-        """The next batch to write, or None: nothing to write, one is outstanding, or no segment is prepared.
+        """Return the next batch to write, or None if idle, a batch is outstanding, or no segment is prepared.
 
-        ``now`` in seconds, of any monotonic clock. ``close`` asks for the closing batch without waiting to be idle.
+        ``now`` is in monotonic seconds. ``close`` requests the CLOSE batch without waiting for the idle time.
         """
         if self._outstanding is not None:
             return None
@@ -234,13 +245,13 @@ class Journal:
         return self._place()
 
     def close_at(self) -> float | None:
-        """When ``take`` should be called although nothing was appended, to write the closing batch."""
+        """Return when ``take`` should be called to write the CLOSE batch, if nothing is appended before."""
         if self._closed or self._pending or self._outstanding is not None or self._quiet_since is None:
             return None
         return self._quiet_since + self._close_after_s
 
     def synced(self, batch: WriteBatch) -> None:
-        """``batch`` is durable: written and covered by a sync that succeeded."""
+        """Record that ``batch`` was written and successfully synced."""
         check(batch is self._outstanding, f"batch {batch.number} was told as synced and is not outstanding")
         self._outstanding = None
         self._synced = Position(batch.segment * self._segment_bytes + batch.offset + batch.length)
@@ -250,21 +261,21 @@ class Journal:
         self._lazy_bytes = 0
 
     def written(self, batch: WriteBatch) -> None:
-        """``batch``, which asks for no sync, is written: whoever reads the file finds it."""
+        """Record that ``batch``, which needs no sync, was written and is visible to readers of the file."""
         check(batch is self._outstanding, f"batch {batch.number} was told as written and is not outstanding")
         check(not batch.sync, f"batch {batch.number} was to be synced")
         self._outstanding = None
 
     def _fits(self) -> bool:
-        """Whether the next record has a place, here or in a segment behind."""
+        """Return whether the next record fits in this segment or the next one is prepared."""
         return self._segment + 1 in self._salts or (self._begun and _size(self._pending[0]) <= self._room())
 
     def _room(self) -> int:
-        """Bytes for records in one batch in this segment, a sealing header behind it always fitting."""
+        """Return the bytes available for one batch's records in this segment, reserving a sealing header."""
         return self._segment_bytes - self._offset - 2 * BATCH_HEADER_BYTES
 
     def _begin(self) -> bool:
-        """Go to the next segment, if it is prepared; its first records are the groups' states."""
+        """Open the next segment if it is prepared, and queue the groups' states as its first records."""
         number = self._segment + 1
         salt = self._salts.get(number)
         if salt is None:
@@ -280,18 +291,18 @@ class Journal:
         return True
 
     def _place(self) -> WriteBatch | None:
-        """Lay out as much of the queue as one batch may hold; seal the segment when the next record doesn't fit."""
+        """Fill one batch from the queue. Seal the segment if the next record does not fit in it."""
         layout = _Layout(self._segment * self._segment_bytes + self._offset, self._seed)
         crowded = self._fill(layout, self._own) or self._fill(layout, self._pending)
         seals = crowded and self._segment + 1 in self._salts
         if not layout.count and not seals and not (self.lazy_waits and self._room() >= 0):
-            return None  # but if lazy batches wait: they are synced now, perhaps that is what frees a segment
+            return None  # with unsynced lazy batches, issue an empty batch instead: the sync may free a segment
         return self._give_out(layout, seals)
 
     def _fill(self, layout: _Layout, queue: deque[LogRecord]) -> bool:
-        """Move records from ``queue`` until the batch is full; True if that is because the segment is.
+        """Move records from ``queue`` into the batch. Return True if it stopped because the segment is full.
 
-        All that is the journal's own goes into one batch, so that the largest record always fits behind it.
+        All of the journal's own records go into one batch, so that the largest record always fits after it.
         """
         room = self._room()
         own = queue is self._own
@@ -314,14 +325,14 @@ class Journal:
         length = BATCH_HEADER_BYTES + layout.size
         late = self._lazy_since is not None and self._now >= self._lazy_since + LAZY_SYNC_S
         many = self._lazy_bytes + length > LAZY_BYTES_MAX
-        last = layout.size + BATCH_HEADER_BYTES > self._room()  # no batch but the seal fits behind it
+        last = layout.size + BATCH_HEADER_BYTES > self._room()  # only the sealing header fits after it
         sync = seals or late or many or last or not layout.lazy or not layout.count
         told = (layout.appended, sync, *layout.told())
         batch = WriteBatch(self._segment, self._offset, length, self._number, buffers, *told)
         self._offset += length
         self._begun = not seals
         self._outstanding = batch
-        self._closed = layout.closes and self._lazy_since is None  # else another has to state what this one syncs
+        self._closed = layout.closes and self._lazy_since is None  # else another batch must declare this one's sync
         if not sync:
             self._lazy_since = self._now if self._lazy_since is None else self._lazy_since
             self._lazy_bytes += length
@@ -329,14 +340,14 @@ class Journal:
 
 
 class _Layout:
-    """The buffers of one batch: small payloads joined with the headers, large ones as they are."""
+    """The buffers of one batch. Small payloads are joined with the headers; large ones are not copied."""
 
     def __init__(self, position: int, seed: int) -> None:
         """``position`` is that of the batch header."""
         self.size = 0
         self.count = 0
         self.closes = False
-        self.lazy = True  # all of it
+        self.lazy = True  # whether all records are lazy
         self._any_lazy = False
         self.appended: list[LogRecord] = []
         self._records_at = position + BATCH_HEADER_BYTES
@@ -345,14 +356,14 @@ class _Layout:
         self._run: list[Buffer] = []
 
     def full(self, size: int, bytes_max: int) -> bool:
-        """Whether a record of ``size`` bytes, header and padding included, should wait for the next batch."""
+        """Return whether a record of ``size`` bytes, including header and padding, must wait for the next batch."""
         if not self.count:
             return False
         many = self.count >= BATCH_RECORDS_MAX or len(self._buffers) >= BUFFERS_MAX
         return many or self.size + size > bytes_max
 
     def add(self, record: LogRecord, size: int, own: bool) -> None:
-        """Place a record of ``size`` bytes; the journal's ``own`` are not told as appended."""
+        """Place a record of ``size`` bytes. The journal's ``own`` records are not listed in ``appended``."""
         payload = record.payload
         length = len(payload)
         self._run.append(encode_record_header(record, self._seed))
@@ -375,7 +386,7 @@ class _Layout:
             self.appended.append(record)
 
     def told(self) -> tuple[list[LogRecord], list[LogRecord]]:
-        """What was appended: the early ones, the late ones (``WriteBatch``)."""
+        """Split the appended records into early and late ones (see ``WriteBatch``)."""
         if self.lazy or not self._any_lazy:
             return (self.appended, []) if self.lazy else ([], self.appended)
         early: list[LogRecord] = []
@@ -390,7 +401,7 @@ class _Layout:
         return early, late
 
     def finish(self, header: bytes) -> list[Buffer]:
-        """All buffers, the batch header in front."""
+        """Return all buffers, starting with the batch header."""
         if self._run:
             self._buffers.append(b"".join(self._run))
         if self._buffers:
@@ -401,11 +412,11 @@ class _Layout:
 
 
 def _size(record: LogRecord) -> int:
-    """Bytes that a record takes in a batch."""
+    """Return the size of a record in a batch."""
     return RECORD_HEADER_BYTES + padded(len(record.payload))
 
 
-_LARGEST = COMMAND_BYTES_MAX + MIB  # one command as a value of its own, with its headers
+_LARGEST = COMMAND_BYTES_MAX + MIB  # a value with one command of maximum size, plus headers
 assert _LARGEST < SEGMENT_BYTES - SEGMENT_BYTES // STATES_SHARE - DATA_FROM
 assert BATCH_BYTES_MAX < SEGMENT_BYTES // 4
 assert BUFFERS_MAX * 2 <= 1024

@@ -1,1 +1,1 @@
-"""One Paxos group's consensus, without I/O: acceptor, leader, learner and the replica that joins them."""
+"""Multi-Paxos for one group, without I/O: acceptor, proposer, learner, and the replica that combines them."""

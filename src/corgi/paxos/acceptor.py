@@ -1,9 +1,12 @@
-"""The acceptor: promises and votes of one group.
+"""The acceptor: promises and votes of one Paxos group.
 
-Invariants (Lamport, "Paxos Made Simple", section 2.2): it answers a Prepare or an Accept only after the promise or the
-vote is durable; it never votes below its promise; promise and vote are different things (a promise per group, a
-(ballot, value) per slot). The disk keeps the order of ``persist``, so a promise that is durable covers every vote
-given before it.
+Invariants (Lamport, "Paxos Made Simple", section 2.2):
+
+- It answers a Prepare or an Accept only after the promise or the vote is durable.
+- It never votes below its promise.
+- Promises and votes are separate state: one promise per group, one (ballot, value) per slot.
+
+The disk preserves the order of ``persist`` calls, so a durable promise implies that all earlier votes are durable.
 """
 
 from __future__ import annotations
@@ -19,15 +22,15 @@ from corgi.base.replica_sets import may_change_set
 from corgi.paxos.host import Host
 from corgi.paxos.messages import Accepted, Promise
 
-UNREADABLE = -1  # the length that a promise tells of a vote whose value is damaged
+UNREADABLE = -1  # the length that a Promise reports for a vote whose value is corrupt
 
 
 class Vote:
     """The highest-ballot value accepted in one slot above the chosen prefix.
 
-    ``value`` None: a faulty vote. That it was given is known, what for is not, because its record is damaged. Then
-    ``below`` is the vote of the next lower ballot that the disk still tells, if any. ``doubtful``: records that nobody
-    can know any more lie behind it in the log, so a later vote in the same slot may be among them.
+    A vote whose ``value`` is None is faulty: its ballot is known, but the payload of its record is corrupt. ``below``
+    is then the vote of the next lower ballot found on disk, if any. ``doubtful`` means that the log has a hole after
+    this vote, which may have contained a later vote in the same slot.
     """
 
     __slots__ = ("ballot", "below", "doubtful", "durable", "value")
@@ -40,7 +43,7 @@ class Vote:
         self.doubtful = False
 
     def told(self) -> Iterator[tuple[Ballot, Buffer | None]]:
-        """What others must hear of: faulty votes from the highest on, down to the first whose value is known."""
+        """Yield the votes that a Promise must report: in descending ballot order, down to the first readable one."""
         vote: Vote | None = self
         while vote is not None:
             yield vote.ballot, vote.value
@@ -48,12 +51,14 @@ class Vote:
 
 
 class Acceptor:
-    """One group's acceptor on one node. ``voting`` is False while its state is in doubt (rule 15, doubtful
-    disks do not vote).
+    """The acceptor of one Paxos group on one node.
 
-    ``lazy``: of a memory group, whose votes count when they are written. ``lossy`` not 0: the state is in doubt, the
-    operator has accepted that, and this names the doubt; its promises count only beside those of all other members.
-    Then it takes no part in ballots up to ``floor``: a lost disk may have promised higher ones.
+    Attributes:
+        voting: False while its state is in doubt (rule 15, doubtful disks do not vote).
+        lazy: Set in a memory group, where votes count once written, before they are synced.
+        lossy: Nonzero if its state is in doubt and the operator has accepted data loss; the value identifies that
+            recovery. Its promises then count only if all other members have promised too.
+        floor: While ``lossy``, it ignores ballots up to this one, because the lost disk may have promised more.
     """
 
     def __init__(self, group: GroupId, me: NodeId, host: Host) -> None:
@@ -68,20 +73,21 @@ class Acceptor:
         self.promised_durable = Ballot(0)
         self.votes: dict[Slot, Vote] = {}
         self.highest = Slot(0)  # highest slot ever voted in
-        self.highest_ballot = Ballot(0)  # … and highest ballot, as far as the log goes back
-        self.chunk_bytes = PROMISE_CHUNK_BYTES  # of values in one Promise, or one value
-        self._answered_until = 0.0  # when the promise that was told last has arrived, by a slow link
+        self.highest_ballot = Ballot(0)  # highest ballot voted in, as far back as the log goes
+        self.chunk_bytes = PROMISE_CHUNK_BYTES  # value bytes per Promise chunk; a larger value is sent alone
+        self._answered_until = 0.0  # when the last Promise sent will have arrived over a slow link
 
     def promise(self, ballot: Ballot, prefix: Slot) -> None:
-        """Promise ``ballot`` (greater than any before); ``Replica.durable`` answers when it is on disk."""
+        """Promise ``ballot``, which exceeds all earlier ones. ``Replica.durable`` replies once it is on disk."""
         check(ballot > self.promised, "a promise never goes back")
         self.promised = ballot
         self.host.persist(LogRecord(RecordKind.PROMISE, self.group, ballot, Slot(0), prefix))
 
     def accept(self, ballot: Ballot, slot: Slot, value: Buffer, prefix: Slot) -> None:
-        """Vote for ``value``; the caller has checked that ``ballot`` is not below the promise.
+        """Vote for ``value``. The caller has checked that ``ballot`` is not below the promise.
 
-        A vote in a chosen slot is stored as well: a new leader that does not know it chosen proposes the same value.
+        A vote in an already chosen slot is stored too: a new leader that does not know the slot is chosen proposes the
+        same value again.
         """
         check(ballot >= self.promised, "no vote below the promise")
         self.promised = ballot
@@ -99,11 +105,11 @@ class Acceptor:
             self.highest = slot
         release = None if leader == self.me else (leader, Accepted(self.group, ballot, slot))
         kind = RecordKind.ACCEPT
-        lazy = self.lazy and not may_change_set(value)  # no loss of power brings a set back whose nodes have let go
+        lazy = self.lazy and not may_change_set(value)  # sync set changes: power loss must not revive an old set
         self.host.persist(LogRecord(kind, self.group, ballot, slot, prefix, value, release, lazy=lazy))
 
     def durable(self, record: LogRecord) -> None:
-        """A record of this group is on disk; its release message has left."""
+        """Handle a record of this group becoming durable. Its release message has already been sent."""
         self.promised_durable = max(self.promised_durable, record.ballot)
         if record.kind is RecordKind.ACCEPT:
             vote = self.votes.get(record.slot)
@@ -111,13 +117,14 @@ class Acceptor:
                 vote.durable = True
 
     def forget_chosen(self, slot: Slot) -> None:
-        """The slot is chosen: its vote is no longer needed."""
+        """Drop the vote of a slot that is now chosen."""
         self.votes.pop(slot, None)
 
     def send_promise(self, ballot: Ballot, prefix: Slot, readable: Slot) -> None:
         """Answer a Prepare in ``ballot`` with the chosen prefix and every vote above it, in chunks.
 
-        A faulty vote is told as one: whoever took it for absent could choose another value in a slot that is decided.
+        Faulty votes are reported as faulty. A proposer that took one for absent could choose a second value in a slot
+        that is already decided.
         """
         to = ballot_node(ballot)
         entries: list[tuple[Slot, Ballot, int]] = []
@@ -147,41 +154,41 @@ class Acceptor:
 
     @property
     def answering(self) -> bool:
-        """What it told of its votes may still be on its way."""
+        """Whether the last Promise may still be in transit."""
         return self.host.now() < self._answered_until
 
     def peer_lost(self, peer: NodeId) -> None:
-        """A link broke, and what was on its way there is lost."""
+        """Handle a broken link: any Promise in transit to ``peer`` is lost."""
         if peer == ballot_node(self.promised):
             self._answered_until = 0.0
 
     @property
     def answers(self) -> bool:
-        """Whether it takes part at all."""
+        """Whether this acceptor takes part in any ballot."""
         return self.voting or self.lossy != 0
 
     def takes(self, ballot: Ballot) -> bool:
-        """Whether it takes part in this ballot."""
+        """Return whether this acceptor takes part in ``ballot``."""
         return self.voting or (self.lossy != 0 and ballot > self.floor)
 
     def holds(self, ballot: Ballot, first: Slot, last: Slot) -> bool:
-        """Whether it has voted in ``ballot`` in each of these slots."""
+        """Return whether every slot from ``first`` to ``last`` has a readable vote in ``ballot``."""
         votes = map(self.votes.get, map(Slot, range(first, last + 1)))
         return all(vote is not None and vote.ballot == ballot and vote.value is not None for vote in votes)
 
     def forget_votes(self) -> None:
-        """Another disk was in use since they were given."""
+        """Drop all votes, because the node has run on a different disk since it cast them."""
         self.votes.clear()
         self.highest = Slot(0)
 
     def forget_faulty(self) -> None:
-        """The loss of votes whose values are damaged is accepted."""
+        """Drop the faulty votes, after their loss has been accepted."""
         self.votes = {slot: vote for slot, vote in self.votes.items() if vote.value is not None}
         for vote in self.votes.values():
             vote.doubtful = False
 
     def recover(self, record: LogRecord) -> None:
-        """Take one record of the disk scan, in order. An accept is also a promise of its ballot."""
+        """Replay one log record, in log order. An accept also counts as a promise of its ballot."""
         if record.kind in (RecordKind.PROMISE, RecordKind.ACCEPT, RecordKind.STATE):
             self.promised = max(self.promised, record.ballot)
             self.promised_durable = self.promised
@@ -191,7 +198,7 @@ class Acceptor:
             self._recover_vote(record)
 
     def recover_hole(self) -> None:
-        """Records are lost here in the log: any vote before may have been followed by another."""
+        """Handle a hole in the log: any earlier vote may have been superseded by a lost one."""
         for vote in self.votes.values():
             vote.doubtful = True
 

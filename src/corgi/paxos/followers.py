@@ -1,11 +1,12 @@
-"""What a leader has sent the other nodes in its ballot: to each in order, and no more than it keeps up with.
+"""Per-follower replication progress and flow control for a leader's ballot.
 
-A follower answers each slot when its vote is durable. One that is slower than the group, by its disk or its link, is
-sent so many bytes ahead of its answers and no more; then it goes on where it stopped, and asks for what was chosen
-without it (``paxos.learner``). Invariant: ``window_bytes`` of a group and one value at most are on their way to a node.
+A follower acknowledges each slot when its vote is durable. A follower with a slow disk or link is sent only a window of
+bytes ahead of its acknowledgements. Sending then resumes where it stopped, and the follower fetches the slots that were
+chosen without it (``paxos.learner``). Invariant: per group and follower, at most ``window_bytes`` plus one value are in
+flight.
 
-A slot is sent again only after a time in which all that is on its way could have been written by a slow disk, and then
-after twice that: links lose nothing as long as they hold, so what takes long is late, not lost.
+A slot is retransmitted only after a slow disk could have written everything in flight, with exponential backoff. A link
+loses nothing while it is up, so a missing acknowledgement is usually just late.
 """
 
 from __future__ import annotations
@@ -23,7 +24,7 @@ from corgi.paxos.quorum import Members
 
 
 class _Sent(NamedTuple):
-    """A slot without an answer: its bytes, when it was sent, and how often before."""
+    """An unacknowledged slot: its size, send time and number of retransmissions."""
 
     size: int
     at: float
@@ -31,7 +32,7 @@ class _Sent(NamedTuple):
 
 
 class _Follower:
-    """One peer: ``next`` is the first slot that it was not sent, ``bytes`` are those of its unanswered ones."""
+    """Progress of one peer. ``next`` is the first unsent slot, and ``bytes`` the size of the unacknowledged ones."""
 
     __slots__ = ("answered_at", "bit", "bytes", "next", "unanswered")
 
@@ -43,7 +44,7 @@ class _Follower:
         self.answered_at = float("-inf")
 
     def begin(self) -> None:
-        """What was on its way is lost, or of no interest any more."""
+        """Reset the progress: the slots in flight are lost or no longer relevant."""
         self.next = Slot(0)
         self.bytes = 0
         self.unanswered.clear()
@@ -53,7 +54,7 @@ class _Follower:
         self.bytes += sent.size
 
     def forget(self, slot: Slot) -> bool:
-        """The slot is no longer on its way; False if it was not."""
+        """Remove ``slot`` from the window. Return False if it was not in flight."""
         sent = self.unanswered.pop(slot, None)
         if sent is None:
             return False
@@ -61,19 +62,19 @@ class _Follower:
         return True
 
     def patience_s(self, repeats: int) -> float:
-        """How long an answer may take."""
+        """Return the retransmission timeout."""
         return min(RETRANSMIT_S * (1 << repeats), RETRANSMIT_MAX_S) + self.bytes / SLOW_BYTES_S
 
 
 class Followers:
-    """Sends the slots of a group's present tenure. ``commit`` is always the leader's chosen prefix."""
+    """Sends the slots of the current tenure to the followers. ``commit`` is always the leader's chosen prefix."""
 
     def __init__(
         self, group: GroupId, me: NodeId, members: Members, host: Host, observers: Iterable[NodeId] = ()
     ) -> None:
-        """``observers`` are sent everything as members are; their votes choose nothing."""
+        """``observers`` receive everything that members do, but their votes do not count."""
         self.window_bytes = FLIGHT_BYTES_MAX
-        self._told = Slot(0)  # everybody has heard, or will, that everything up to here is chosen
+        self._told = Slot(0)  # highest commit index sent to all followers
         self._group = group
         self._me = me
         self._host = host
@@ -82,7 +83,7 @@ class Followers:
         self._followers = {peer: _Follower(members.bit.get(peer, 0)) for peer in peers if peer != me}
 
     def hold(self, nodes: Iterable[NodeId]) -> None:
-        """The group lies on these nodes, and is to: who comes is sent what is new, and asks for what was before."""
+        """Set the nodes to replicate to. A new node is sent only new slots, and fetches the earlier ones itself."""
         peers = dict.fromkeys(nodes)
         for peer in [peer for peer in self._followers if peer not in peers]:
             del self._followers[peer]
@@ -92,7 +93,7 @@ class Followers:
                 follower.next = self._tenure.next_slot
 
     def begin(self, tenure: Tenure) -> None:
-        """This node leads: nobody has been sent anything yet."""
+        """Start a tenure, with nothing sent to any follower."""
         self._tenure = tenure
         self._told = Slot(0)
         self.hold((*self._followers, *tenure.members.nodes))
@@ -101,7 +102,7 @@ class Followers:
             follower.bit = tenure.members.bit.get(peer, 0)
 
     def proposed(self, slot: Slot, value: Buffer, commit: Slot) -> None:
-        """A new slot: send it to all who have been sent everything before."""
+        """Send a new slot to every follower that has been sent all earlier slots."""
         message = Accept(self._group, self._tenure.ballot, slot, commit)
         sent = _Sent(len(value), self._host.now(), 0)
         everybody = True
@@ -118,7 +119,7 @@ class Followers:
             self._told = commit
 
     def tell(self, commit: Slot) -> None:
-        """Tell at once what became chosen, if no new slot has told it."""
+        """Broadcast the commit index now, unless an Accept has already carried it."""
         if self._told < commit:
             self._told = commit
             message = Commit(self._group, self._tenure.ballot, commit)
@@ -126,7 +127,7 @@ class Followers:
                 self._host.send(peer, message)
 
     def answered(self, peer: NodeId, slot: Slot, commit: Slot) -> None:
-        """The peer has voted in ``slot``: there may be room for more."""
+        """Handle the peer's vote in ``slot``, and send more if that opens its window."""
         follower = self._followers.get(peer)
         if follower is None:
             return
@@ -135,7 +136,7 @@ class Followers:
             self._send(peer, follower, commit, self._tenure.next_slot)
 
     def connected(self, peer: NodeId, commit: Slot) -> None:
-        """A new link: what was on its way on the old one may be lost."""
+        """Resend the open slots over a new link, since those in flight on the old link may be lost."""
         follower = self._followers.get(peer)
         if follower is None:
             return
@@ -144,7 +145,7 @@ class Followers:
         self._host.send(peer, Commit(self._group, self._tenure.ballot, commit))
 
     def tick(self, now: float, commit: Slot) -> None:
-        """Send again what has been without an answer for too long, and what there is room for."""
+        """Retransmit slots that have timed out, and fill each follower's window."""
         for peer, follower in self._followers.items():
             behind = follower.next < self._tenure.next_slot
             if not (behind or follower.unanswered) or not self._host.linked(peer):
@@ -152,7 +153,8 @@ class Followers:
             for slot, sent in list(follower.unanswered.items()):
                 flight = self._tenure.flights.get(slot)
                 if flight is None or flight.mask & follower.bit:
-                    # Chosen without it. It may still write it down, so room for more comes when it has fallen silent.
+                    # Chosen without this follower. It may still be writing the slot, so release the window only once it
+                    # has gone silent.
                     if now - max(sent.at, follower.answered_at) > follower.patience_s(0):
                         follower.forget(slot)
                 elif now - sent.at > follower.patience_s(sent.repeats):
@@ -163,7 +165,7 @@ class Followers:
                 self._send(peer, follower, commit, self._tenure.next_slot)
 
     def _send(self, peer: NodeId, follower: _Follower, commit: Slot, end: Slot) -> None:
-        """Go on where the follower stopped, with slots below ``end``."""
+        """Resume sending to the follower, with slots below ``end``."""
         for slot, flight in self._tenure.flights.items():
             if not follower.next <= slot < end or flight.mask & follower.bit:
                 continue

@@ -1,4 +1,4 @@
-"""What a replica asks of the node it lives in."""
+"""The interface through which a Paxos replica uses its node."""
 
 from __future__ import annotations
 
@@ -11,107 +11,117 @@ from corgi.paxos.messages import PeerMessage
 
 
 class Host(Protocol):
-    """Implemented by the node. None of these calls comes back into the replica before it returns, except ``chosen``."""
+    """Implemented by the node. Only ``chosen`` may call back into the replica before it returns."""
 
     def now(self) -> float: ...
 
     def jitter(self) -> float:
-        """Uniform in [0, 1)."""
+        """Return a uniform random number in [0, 1)."""
         ...
 
     def round_s(self) -> float:
-        """How long it takes here until a vote that is asked for is written down and answered; 0.0: hardly any time."""
+        """Return the current time for a vote to be requested, written and acknowledged, or 0.0 if negligible."""
         ...
 
     def send(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None: ...
 
     def persist(self, record: LogRecord) -> None:
-        """Queue for the disk; it comes back through ``Replica.durable`` after its release message was sent."""
+        """Queue a record for the disk. Once it is durable, its release message is sent and ``Replica.durable`` runs."""
         ...
 
     def chosen(self, group: GroupId, slot: Slot, value: Buffer) -> None:
-        """Apply: slots come in order, each once."""
+        """Apply a chosen value. Slots arrive in order, exactly once."""
         ...
 
     def chosen_unread(self, group: GroupId, slot: Slot) -> None:
-        """Only during recovery: the slot is chosen and its value, once on this disk, is damaged. It comes in order with
-        ``chosen``; nothing behind it is applied before its value was fetched."""
+        """Report, during recovery, a chosen slot whose local value is corrupt.
+
+        These calls are in slot order with ``chosen``. No later slot is applied until the value has been fetched.
+        """
         ...
 
     def readable(self, group: GroupId) -> Slot:
-        """This node holds the values of all chosen slots up to here (-1: of all); the next one is damaged."""
+        """Return the last slot before the first corrupt chosen value on this node, or -1 if none is corrupt."""
         ...
 
     def epoch_value(self, group: GroupId, ballot: Ballot) -> bytes:
-        """The value with the epoch record of a new leadership."""
+        """Return the value that holds the epoch record of a new leader."""
         ...
 
     def noop_value(self) -> bytes: ...
 
     def in_memory(self, group: GroupId, slot: Slot) -> Buffer | None:
-        """A chosen value if it is in memory."""
+        """Return a chosen value if it is cached in memory."""
         ...
 
     def linked(self, peer: NodeId) -> bool:
-        """The data connection is up and the peer was heard within the suspicion time."""
+        """Return whether the data connection is up and the peer was heard within the suspicion time."""
         ...
 
     def serves(self, leader: NodeId, group: GroupId, ballot: Ballot) -> bool:
-        """The leader of ``ballot`` is linked, and does not say itself that it has been without a majority for long: it
-        may be heard and hear nobody."""
+        """Return whether the leader of ``ballot`` is linked and does not report a prolonged loss of its majority.
+
+        After a one-way partition, a leader can be heard although it hears no one.
+        """
         ...
 
     def prepares(self, group: GroupId, leader: NodeId, ballot: Ballot, *, forced: bool) -> None:
-        """This replica wants to lead: count it, and note why it does not take the leader of ``ballot`` (0: nobody) for
-        alive, unless it is ``forced``."""
+        """Record a leadership attempt.
+
+        Unless it is ``forced``, also log why the leader of ``ballot`` (0 if unknown) is presumed dead.
+        """
         ...
 
     def leader_lives(self, group: GroupId, ballot: Ballot) -> bool:
-        """This node hears the leader of ``ballot``, which recently had a quorum and whose disk moves (self
-        included)."""
+        """Return whether this node hears the leader of ``ballot``, which may be itself, and that leader is healthy.
+
+        A healthy leader recently had a quorum and its disk makes progress.
+        """
         ...
 
     def relays(self, peer: NodeId, group: GroupId, ballot: Ballot) -> bool:
-        """The peer is linked and says that it hears the leader of ``ballot``."""
+        """Return whether the peer is linked and reports that it hears the leader of ``ballot``."""
         ...
 
     def heard_all(self) -> bool:
-        """Every connected peer has sent a heartbeat since its connection came up."""
+        """Return whether every connected peer has sent a heartbeat since it connected."""
         ...
 
     def loss_accepted(self, group: GroupId, first: Slot) -> None:
-        """A majority has forgotten votes, all have promised, and the group goes on from slot ``first`` with what is
-        left: what was chosen there or behind may be lost."""
+        """Report that the group continues from slot ``first`` although a majority has lost votes.
+
+        All members have promised. Values chosen in or after ``first`` may be lost.
+        """
         ...
 
     def may_copy(self) -> bool:
-        """The log has room for values that are known chosen."""
+        """Return whether the log has space for learned values."""
         ...
 
     def writes_copies(self) -> bool:
-        """Much of what was learned waits for the disk: no more is to be asked for yet."""
+        """Return whether so many learned values await the disk that no more should be requested yet."""
         ...
 
     def may_learn(self, value: Buffer) -> bool:
-        """The log has room for this one."""
+        """Return whether the log has space for this learned value."""
         ...
 
     def may_lead(self, group: GroupId) -> bool:
-        """Clock, disk and state allow this node to lead the group; it has applied all that it knows chosen."""
+        """Return whether this node's clock, disk and state let it lead, and it has applied all known chosen slots."""
         ...
 
     def heirs(self, group: GroupId) -> list[NodeId]:
-        """The other members that are in touch and say that they may lead the group, the best one first."""
+        """Return the other reachable members that report they can lead the group, best first."""
         ...
 
     def wake_at(self, when: float) -> None:
-        """Call ``Replica.tick`` at that time at the latest."""
+        """Schedule ``Replica.tick`` for no later than ``when``."""
         ...
 
     def count(self, name: str, by: int = 1) -> None:
-        """Add to a counter."""
+        """Increment a counter."""
         ...
 
     def note(self, name: str, group: GroupId, detail: str = "") -> None:
-        """Record an event of leadership with its time."""
+        """Record a timestamped leadership event."""
         ...

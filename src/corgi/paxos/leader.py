@@ -1,6 +1,6 @@
-"""The two halves of leadership: a candidate gathers promises, a tenure proposes.
+"""The state of the two Paxos phases: a ``Candidate`` collects promises and a ``Tenure`` tracks proposals.
 
-Both belong to one ballot and are thrown away with it. Neither knows of takeover timing, forwarding or the disk.
+Both belong to one ballot and are discarded with it. Neither deals with takeover timing, forwarding or the disk.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from corgi.paxos.quorum import Members
 
 
 class _Chunks:
-    """The chunks of one acceptor's promise; links may lose and reorder them.
+    """Reassembles one acceptor's promise from chunks, which may be lost or reordered.
 
-    Asked twice, it answers twice, and what it learned to be chosen meanwhile is missing in the second answer, whose
-    chunks are cut elsewhere. So only those belong together that tell the same of the acceptor: between them no vote can
-    have come or gone. What tells something else begins anew.
+    An acceptor that receives the Prepare twice answers twice. The second answer omits slots chosen in between, so its
+    chunk boundaries differ. Chunks are therefore combined only if they report the same acceptor state, in which case no
+    vote was added or removed between them. A chunk with a different state restarts the assembly.
     """
 
     __slots__ = ("_told", "by_number", "last")
@@ -33,7 +33,7 @@ class _Chunks:
         self.last = -1
 
     def add(self, message: Promise, payload: memoryview) -> bool:
-        """True when the promise is whole."""
+        """Add a chunk. Return True when the promise is complete."""
         told = (message.prefix, message.readable, message.lossy)
         if told != self._told:
             self._told = told
@@ -46,38 +46,38 @@ class _Chunks:
 
 
 class Candidate:
-    """Phase 1 in one ballot, over all slots from the proposer's first unchosen one."""
+    """Phase 1 of one ballot, covering all slots from the proposer's first unchosen one."""
 
     def __init__(self, ballot: Ballot, first: Slot, members: Members, *, forced: bool, now: float) -> None:
         self.ballot = ballot
         self.first = first
         self.members = members
         self.forced = forced
-        self.heard_at = now  # or when it began, if nothing of a promise has come yet
+        self.heard_at = now  # time of the last promise chunk, initially the start time
         self.sent_at = now
-        self.sent = 0  # how often
+        self.sent = 0  # number of times the Prepare was sent
         self.own_durable = False
-        self.waits = False  # for further acceptors, because of votes that nobody can read
+        self.waits = False  # needs more promises, because a vote is unreadable on all acceptors so far
         self.mask = 0
-        self.lossy: dict[NodeId, int] = {}  # who may have forgotten votes
-        self.polite = 0  # who answered "the leader lives"
+        self.lossy: dict[NodeId, int] = {}  # acceptors that may have lost votes
+        self.polite = 0  # mask of the acceptors that answered LeaderLives
         self.votes: dict[Slot, dict[Ballot, _Told]] = {}
         self.prefix = Slot(0)  # highest chosen prefix among the promises
         self.prefix_holder = NodeId(0)
-        self._prefixes: dict[NodeId, tuple[Slot, Slot]] = {}  # told: chosen, and readable there
+        self._prefixes: dict[NodeId, tuple[Slot, Slot]] = {}  # each acceptor's chosen and readable prefix
         self._chunks: dict[NodeId, _Chunks] = {}
 
     def asks(self, now: float) -> None:
-        """Its Prepare leaves, perhaps once more."""
+        """Record that the Prepare is being sent or resent."""
         self.sent_at = now
         self.sent += 1
 
     def receives(self) -> bool:
-        """Some chunks of a promise are here, and others on their way."""
+        """Return whether a promise has been partly received."""
         return bool(self._chunks)
 
     def on_promise(self, sender: NodeId, message: Promise, payload: memoryview) -> None:
-        """One chunk of a promise; the acceptor counts when all of its chunks are here, and only if it is a member."""
+        """Handle one chunk of a promise. The acceptor counts once all chunks have arrived, if it is a member."""
         if sender not in self.members.bit or self.mask & self.members.bit[sender]:
             return
         chunks = self._chunks.setdefault(sender, _Chunks())
@@ -94,12 +94,12 @@ class Candidate:
             self.prefix_holder = sender
 
     def answered(self, node: NodeId, prefix: Slot, readable: Slot) -> None:
-        """All that ``node`` tells is here."""
+        """Count the complete promise of ``node``."""
         self.mask |= self.members.bit[node]
         self._prefixes[node] = (prefix, readable)
 
     def own_promise(self, me: NodeId, prefix: Slot, votes: dict[Slot, Vote], lossy: int = 0) -> None:
-        """The proposer's own acceptor has promised, durably."""
+        """Count the durable promise of the proposer's own acceptor."""
         self.own_durable = True
         if lossy:
             self.lossy[me] = lossy
@@ -110,7 +110,7 @@ class Candidate:
                     self.tell(me, slot, ballot, value)
 
     def tell(self, node: NodeId, slot: Slot, ballot: Ballot, value: Buffer | None) -> None:
-        """A vote of ``node``; None: its value is damaged there."""
+        """Record a vote of ``node``. ``value`` is None if it is corrupt on that node."""
         told = self.votes.setdefault(slot, {}).setdefault(ballot, _Told())
         told.mask |= self.members.bit[node]
         if value is not None and told.value is None:
@@ -129,17 +129,20 @@ class Candidate:
             self.tell(sender, slot, ballot, value)
 
     def has_quorum(self) -> bool:
-        """A majority that has forgotten nothing, or everybody: then nobody knows more than those who have answered."""
+        """Return whether a majority with intact state has promised, or else every member has.
+
+        If every member has promised, no other acceptor can know more.
+        """
         return self.members.has_majority(self._reliable(self.mask)) or self.unanimous
 
     @property
     def unanimous(self) -> bool:
-        """Everybody has answered, and those who have forgotten nothing are no majority."""
+        """Whether every member has promised and those with intact state are not a majority."""
         everybody = self.mask.bit_count() == len(self.members.nodes)
         return everybody and bool(self.lossy) and not self.members.has_majority(self._reliable(self.mask))
 
     def won(self, first: Slot) -> Tenure:
-        """The tenure that proposes from ``first`` on."""
+        """Return the tenure of this ballot, whose first slot is ``first``."""
         tenure = Tenure(self.ballot, self.members, first)
         tenure.lossy = self.lossy if self.unanimous else {}
         tenure.doubt = self.lossy.get(ballot_node(self.ballot), 0)
@@ -151,22 +154,25 @@ class Candidate:
         return mask
 
     def has_quorum_within(self, prefix: Slot) -> bool:
-        """Whether a majority answered even without those who know more chosen than ``prefix`` and cannot read it: what
-        they know chosen was voted for by a majority, which the others overlap."""
+        """Return whether a majority has promised, not counting acceptors that cannot serve slots after ``prefix``.
+
+        Those acceptors know later slots to be chosen but cannot read them. A majority voted for each such slot, and it
+        intersects the remaining majority.
+        """
         mask = 0
         for node, (chosen, readable) in self._prefixes.items():
             if chosen > prefix and not 0 <= readable <= prefix:
-                return False  # it can be asked
+                return False  # the values can be fetched from this node
             if chosen <= prefix:
                 mask |= self.members.bit[node]
         return self.members.has_majority(self._reliable(mask))
 
     def plan(self, prefix: Slot, noop: Callable[[], bytes]) -> list[tuple[Slot, bytes, bool]] | Undecided:
-        """What must be proposed again above ``prefix``: (slot, value, is a filled gap), consecutive, in order.
+        """Return the consecutive slots to re-propose after ``prefix``, as (slot, value, fills a gap).
 
-        Per slot the value of the highest ballot among the promises; a slot without any vote becomes a no-op. What may
-        change the replica set comes last: who decides what lies behind it is not known before it is chosen. Called when
-        the proposer itself has learned every slot up to the highest prefix among the promises that count.
+        Each slot gets the highest-ballot value among the promises, or a no-op if it has no votes. The plan ends at a
+        value that may change the replica set, because the voters of later slots are unknown until it is chosen. The
+        proposer must already have learned every slot up to the highest prefix among the promises that count.
         """
         if prefix < self.prefix and not self.has_quorum_within(prefix):
             raise CorgiError("invariant-failed", f"re-proposal below a chosen prefix ({prefix} < {self.prefix})")
@@ -182,11 +188,12 @@ class Candidate:
         return plan
 
     def _value(self, slot: Slot) -> bytes | Undecided | None:
-        """The value of the highest ballot in which the slot can have been decided.
+        """Return the value of the highest ballot in which ``slot`` may have been chosen.
 
-        A ballot whose votes are all damaged counts, unless those who voted in it and those who do not tell of this slot
-        are fewer than a majority: then nothing was chosen in it, and nothing will be, since the others have promised
-        this ballot. Each acceptor tells its faulty votes down to one that it can read, so no vote hides behind another.
+        A ballot whose votes are all corrupt is skipped only if its voters, plus the members that did not report on this
+        slot, are fewer than a majority. Nothing was chosen in such a ballot, and nothing will be, because the other
+        members have promised the current one. Each acceptor reports its faulty votes down to a readable one, so a
+        faulty vote never hides an earlier vote.
         """
         told = self.votes.get(slot, {})
         silent = len(self.members.nodes) - sum(chosen < slot for chosen, _ in self._prefixes.values())
@@ -200,7 +207,7 @@ class Candidate:
 
 
 class _Told:
-    """The votes of one ballot in one slot."""
+    """The reported votes for one slot in one ballot."""
 
     __slots__ = ("mask", "value")
 
@@ -210,7 +217,7 @@ class _Told:
 
 
 class Undecided(NamedTuple):
-    """The value of ``ballot`` in ``slot`` may be chosen, and nobody who answered can read it."""
+    """A slot whose value in ``ballot`` may be chosen, but is unreadable on every acceptor that has promised."""
 
     slot: Slot
     ballot: Ballot
@@ -222,7 +229,7 @@ class Undecided(NamedTuple):
 
 
 class Flight:
-    """One slot on its way: proposed, not yet known chosen."""
+    """A slot in flight: proposed, but not yet known to be chosen."""
 
     __slots__ = ("chosen", "mask", "on_own_disk", "value")
 
@@ -234,43 +241,46 @@ class Flight:
 
 
 class Tenure:
-    """Phase 2 in one ballot: the window of slots in flight and their votes."""
+    """Phase 2 of one ballot: the slots in flight and their votes."""
 
     def __init__(self, ballot: Ballot, members: Members, next_slot: Slot) -> None:
         self.ballot = ballot
         self.members = members
         self.next_slot = next_slot
-        self.opened_at = float("-inf")  # when the last slot was, in seconds
+        self.opened_at = float("-inf")  # when the latest slot was opened, in seconds
         self.epoch_slot = Slot(0)
         self.flights: dict[Slot, Flight] = {}
-        self.lossy: dict[NodeId, int] = {}  # whose lossy promises were needed for it
-        self.doubt = 0  # what the leader's own promise was given in, needed or not
+        self.lossy: dict[NodeId, int] = {}  # the lossy promises that were needed to win the ballot
+        self.doubt = 0  # the ``lossy`` value of the leader's own promise, whether needed or not
         self.handing_to = NodeId(0)
         self.handing_until = 0.0
-        self.change: Buffer | None = None  # of the replica set, to be proposed when no slot is open
-        self.change_until = 0.0  # … or given up
-        self.changing = False  # it is proposed, and nothing may follow in this ballot
+        self.change: Buffer | None = None  # replica set change to propose once no slot is in flight
+        self.change_until = 0.0  # deadline after which that change is abandoned
+        self.changing = False  # a set change was proposed, so nothing may follow in this ballot
 
     @property
     def proposes(self) -> bool:
-        """It opens slots for whatever comes."""
+        """Whether this tenure accepts new proposals."""
         return not self.handing_to and self.change is None and not self.changing
 
     def open(self, value: Buffer, on_own_disk: Callable[[], None] | None = None) -> Slot:
-        """Give ``value`` the next slot."""
+        """Assign the next slot to ``value``."""
         slot = self.next_slot
         self.next_slot = Slot(slot + 1)
         self.flights[slot] = Flight(value, on_own_disk)
         return slot
 
     def learned_to(self, prefix: Slot) -> bool:
-        """Slots up to ``prefix`` are known chosen from elsewhere; False: even slots that this leader has not used."""
+        """Drop the flights up to ``prefix``, which were learned from a peer.
+
+        Return False if ``prefix`` covers slots that this leader has not used.
+        """
         for slot in [slot for slot in self.flights if slot <= prefix]:
             del self.flights[slot]
         return self.next_slot > prefix
 
     def vote(self, node: NodeId, slot: Slot) -> bool:
-        """Count a durable vote in this ballot; True when it made the slot chosen."""
+        """Count a durable vote in this ballot. Return True if it completes a majority."""
         flight = self.flights.get(slot)
         if flight is None:
             return False

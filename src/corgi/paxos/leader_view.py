@@ -1,6 +1,7 @@
-"""Whom a node takes for the leader of one Paxos group, in which ballot, and how it reaches him.
+"""A node's view of one Paxos group's leader: its id, its ballot and the route to it.
 
-It is a belief: only a quorum knows who leads. Nothing is decided by it but where commands go and who tries to lead.
+The view may be stale, since only a quorum knows the leader. It affects only command routing and takeover attempts,
+never safety.
 """
 
 from __future__ import annotations
@@ -14,21 +15,21 @@ UNHEARD = float("-inf")
 
 
 class LeaderView:
-    """``leader`` 0: nobody is known. ``changes`` counts how often it was another one, or another ballot."""
+    """``leader`` is 0 if unknown. ``changes`` counts changes of leader or ballot."""
 
     __slots__ = ("_group", "_host", "_me", "_takeover", "ballot", "changes", "declined", "heard_at", "leader", "relay")
 
     def __init__(self, group: GroupId, me: NodeId, host: Host, takeover: Takeover) -> None:
         self.leader, self.ballot = NodeId(0), Ballot(0)
-        self.heard_at = UNHEARD  # when the leader first spoke as such on its present link
+        self.heard_at = UNHEARD  # when the leader first acted as leader on its current link
         self.relay = NodeId(0)  # a peer that hears the leader when this node does not
-        self.declined: tuple[NodeId, Prepare] | None = None  # who asked for a promise while the leader lived
+        self.declined: tuple[NodeId, Prepare] | None = None  # the Prepare last declined because the leader was alive
         self.changes = 0
         self._group, self._me, self._host = group, me, host
         self._takeover = takeover
 
     def set(self, leader: NodeId, ballot: Ballot) -> None:
-        """Somebody leads: nobody else needs to try."""
+        """Record the leader and cancel any planned takeover."""
         if leader != self.leader or ballot != self.ballot:
             self.changes += 1
             self.heard_at = UNHEARD
@@ -39,7 +40,7 @@ class LeaderView:
         self._takeover.drop()
 
     def route(self) -> NodeId:
-        """Where a command goes that this node cannot propose: the leader, a relay, or 0 if there is nobody."""
+        """Return the node to forward commands to: the leader, a relay, or 0 if there is neither."""
         if self.leader == 0 or self.leader == self._me:
             return NodeId(0)
         if self.heard_at > UNHEARD and self._host.serves(self.leader, self._group, self.ballot):

@@ -1,7 +1,7 @@
-"""The learner: which prefix of a group's slots is chosen, and the values on their way to apply.
+"""The learner: tracks a group's chosen prefix and passes chosen values to the state machine.
 
-A commit index makes a slot chosen here only if this node voted in that slot in the committing ballot; any other slot's
-value is fetched from a peer that knows it chosen. Slots are handed to apply in order, without gaps, each once.
+A commit index makes a slot chosen locally only if this node voted for that slot in the committing ballot. Any other
+value is fetched from a peer that knows it is chosen. Slots are applied in order, without gaps, exactly once.
 """
 
 from __future__ import annotations
@@ -18,36 +18,36 @@ from corgi.paxos.acceptor import Acceptor
 from corgi.paxos.host import Host
 from corgi.paxos.messages import Learn, Learned
 
-LEARN_RETRY_S = 0.3  # a question without an answer is asked again, each time after twice as long
-COMING_S = 0.3  # time in which a value comes by itself of which a heartbeat has told that it is chosen
-LEARN_SLOTS_MAX = 1024  # in one question: taking in the answer costs tens of microseconds a slot
-FAR_SLOTS = 4096  # behind; then a snapshot may be better
+LEARN_RETRY_S = 0.3  # initial timeout of a Learn request; doubles on each retry
+COMING_S = 0.3  # how long to wait for a value in transit after a heartbeat reports it chosen
+LEARN_SLOTS_MAX = 1024  # per request; processing the response takes tens of microseconds per slot
+FAR_SLOTS = 4096  # lag above which a snapshot may be cheaper
 
 
 class Learner:
-    """``prefix``: every slot up to it is chosen and was handed to apply."""
+    """Every slot up to ``prefix`` is chosen and has been passed to the state machine."""
 
     def __init__(self, group: GroupId, acceptor: Acceptor, host: Host) -> None:
         self.group = group
         self.acceptor = acceptor
         self.host = host
         self.prefix = Slot(0)
-        self.known = Slot(0)  # somebody knows this much chosen
-        self.claimed = Slot(0)  # a prefix that the log tells behind everything that makes it up
-        self.damaged = False  # the log of this node has lost records
-        self.no_snapshot_until = 0.0  # one could not be had: values are asked for, however many they are
+        self.known = Slot(0)  # highest chosen prefix known on any node
+        self.claimed = Slot(0)  # highest prefix recorded in the log after all the values that it covers
+        self.damaged = False  # the local log has lost records
+        self.no_snapshot_until = 0.0  # after a failed snapshot transfer, fetch values whatever the lag
         self.far_slots = FAR_SLOTS
         self._asked: NodeId | None = None
-        self._asked_from = Slot(0)  # the first slot of the last question
+        self._asked_from = Slot(0)  # first slot of the latest request
         self._ask_again_at = 0.0
         self._repeats = 0
-        self._committed = (Ballot(0), Slot(0))  # the furthest that a leader told: its ballot, and up to where
-        self._waits_in = (Slot(0), Slot(0))  # prefix and highest vote, …
-        self._waits_since = 0.0  # … since when nothing has come
-        self.set_may_change: Callable[[Slot], None] = lambda _: None  # told before the slot is handed to apply
+        self._committed = (Ballot(0), Slot(0))  # ballot and index of the highest commit index received
+        self._waits_in = (Slot(0), Slot(0))  # prefix and highest vote at the last progress
+        self._waits_since = 0.0  # time of the last progress
+        self.set_may_change: Callable[[Slot], None] = lambda _: None  # called before the slot is applied
 
     def choose(self, slot: Slot, value: Buffer) -> None:
-        """Slot ``prefix + 1`` is chosen with ``value``."""
+        """Mark slot ``prefix + 1`` as chosen with ``value``."""
         if slot != self.prefix + 1:
             raise InvariantError(f"group {self.group}: slot {slot} chosen after {self.prefix}")
         self.prefix = slot
@@ -57,20 +57,20 @@ class Learner:
         self.host.chosen(self.group, slot, value)
 
     def choose_unread(self, slot: Slot) -> None:
-        """Slot ``prefix + 1`` is chosen; its value was on the own disk and is damaged."""
+        """Mark slot ``prefix + 1`` as chosen although its local value is corrupt."""
         self.prefix = slot
         self.acceptor.forget_chosen(slot)
         self.host.chosen_unread(self.group, slot)
 
     def begin_from(self, slot: Slot) -> None:
-        """A snapshot holds the state after ``slot``: everything up to it is chosen, whatever this node voted for."""
+        """Advance to a snapshot taken at ``slot``. All slots up to it are chosen, regardless of the local votes."""
         self.prefix = max(self.prefix, slot)
         for old in [old for old in self.acceptor.votes if old <= slot]:
             self.acceptor.forget_chosen(old)
         self._asked = None
 
     def cut(self, slot: Slot) -> None:
-        """The loss of what is known chosen behind ``slot`` is accepted; votes there stay what they are."""
+        """Move the prefix back to ``slot`` after the loss of later values was accepted. Readable votes are kept."""
         self.prefix = self.known = min(self.prefix, slot)
         self.claimed = min(self.claimed, slot)
         self._committed = (Ballot(0), Slot(0))
@@ -78,9 +78,9 @@ class Learner:
         self.acceptor.forget_faulty()
 
     def commit(self, ballot: Ballot, index: Slot, source: NodeId, *, ahead: bool = False) -> None:
-        """The leader of ``ballot`` knows slots up to ``index`` chosen; choose what was voted for in that ballot.
+        """Process a commit index: choose the slots up to ``index`` that this node voted for in ``ballot``.
 
-        ``ahead``: a heartbeat tells it, which may have overtaken the values.
+        ``ahead`` means that the index came in a heartbeat, which may have overtaken the values.
         """
         if index > self._committed[1]:
             self._committed = (ballot, index)
@@ -101,9 +101,9 @@ class Learner:
             self.choose(slot, vote.value)
 
     def hear_of(self, source: NodeId, index: Slot) -> None:
-        """``source`` knows slots up to ``index`` chosen, whose values may be on their way from the leader.
+        """Note that ``source`` knows the slots up to ``index`` are chosen, whose values may still be in transit.
 
-        They are asked for when nothing has come for a while: what is asked for too early comes twice.
+        They are requested only after a period without progress, because an early request transfers them twice.
         """
         now = self.host.now()
         state = (self.prefix, self.acceptor.highest)
@@ -114,12 +114,12 @@ class Learner:
             self.ask(source, index)
 
     def ask(self, source: NodeId, index: Slot) -> None:
-        """Fetch chosen values up to ``index`` from ``source``; one question at a time, up to the next slot that this
-        node has voted for.
+        """Request chosen values up to ``index`` from ``source``, stopping at the next slot this node has voted for.
 
-        One value at a time while the disk is full: what is learned is written down, and would wait in memory for room
-        without bound. Then a snapshot, which takes little room, is better: what lies in front of it may not be needed.
-        For the same reason no question is asked while much of what was learned is not written yet.
+        Only one request is outstanding at a time. Learned values must be written, so they would accumulate in memory if
+        the disk could not take them. While the disk is full, one value is requested at a time and a snapshot is
+        preferred: it is small and may make earlier values unnecessary. For the same reason, nothing is requested while
+        many learned values are still unwritten.
         """
         self.known = max(self.known, index)
         now = self.host.now()
@@ -136,7 +136,7 @@ class Learner:
         self.host.send(source, Learn(self.group, first, last, lean, far))
 
     def _gap_end(self, first: Slot, last: Slot) -> Slot:
-        """The last slot of the gap at ``first``: what lies behind it is known here as soon as the gap is filled."""
+        """Return the last slot of the gap that starts at ``first``. Local votes cover the slots just after it."""
         ballot, index = self._committed
         votes = self.acceptor.votes
         for slot in range(first + 1, min(last, index) + 1):
@@ -146,9 +146,9 @@ class Learner:
         return last
 
     def on_learned(self, source: NodeId, message: Learned, payload: memoryview) -> Ballot:
-        """Chosen values from a peer. They are written as LEARNED records: knowledge, not votes.
+        """Process chosen values from a peer. They are stored as LEARNED records, which do not count as votes.
 
-        Returns the highest ballot in which this node had voted against one of them; 0 if it had not.
+        Return the highest ballot in which this node had voted for a different value in one of the slots, or 0.
         """
         lost = Ballot(0)
         if sum(message.lengths) != len(payload):
@@ -162,7 +162,7 @@ class Learner:
             if slot == self.prefix + 1:
                 check_value(value)
                 if not self.host.may_learn(value):
-                    refused = True  # the disk is full: the same question would have the same answer for a while
+                    refused = True  # the disk is full, so an immediate retry would fail too
                     break
                 lost = max(lost, self._take(slot, bytes(value)))
             slot = Slot(slot + 1)
@@ -170,7 +170,7 @@ class Learner:
         self._repeats = 0
         self.known = max(self.known, message.prefix)
         if source != self._asked or message.first != self._asked_from or refused:
-            return lost  # a second answer to a question that was asked again: it would lead to two more
+            return lost  # following up a duplicate response would double the requests
         self._asked = None
         if message.lengths and self.prefix < message.prefix:
             self.ask(source, message.prefix)
@@ -195,11 +195,11 @@ class Learner:
         return against
 
     def recover(self, record: LogRecord) -> None:
-        """Take one record of the disk scan: ``commit`` is the prefix that this node knew when it wrote the record.
+        """Replay one log record. Its ``commit`` field is this node's chosen prefix when the record was written.
 
-        What is known chosen has, for each slot, the value of the last record written before: a chosen slot's value
-        never changes, and a learned value was written before the prefix moved past it. If that record is damaged, or
-        may be lost in a hole, the slot is chosen all the same; its value must come from a peer.
+        The value of each chosen slot is that of the last earlier record for the slot: a chosen value never changes, and
+        a learned value is written before the prefix passes it. If that record is corrupt or may be in a hole, the slot
+        is still chosen, but its value must be fetched from a peer.
         """
         bound = record.slot if record.kind is RecordKind.STATE else record.commit
         self._recover_to(bound)
@@ -211,7 +211,10 @@ class Learner:
                 self.choose(record.slot, record.payload)
 
     def recover_hole(self, *, alone: bool = False) -> None:
-        """Records are lost here in the log. A member that is ``alone`` proposed nothing else where it had voted."""
+        """Handle a hole in the log.
+
+        The votes of a sole member (``alone``) stay valid: it never proposes another value.
+        """
         self.damaged = True
         if not alone:
             self.acceptor.recover_hole()

@@ -1,6 +1,7 @@
-"""Messages between nodes. Each is a msgpack array in the frame's header; values travel raw behind it.
+"""Messages between nodes.
 
-Frame types 64-127 are the peers'. Fields are only ever added at the end, with a default.
+Each is a msgpack array in the frame header. Values follow as the raw payload. Peer messages use frame types 64-127. New
+fields may only be appended, and need a default.
 """
 
 from __future__ import annotations
@@ -15,14 +16,16 @@ from corgi.base.replica_sets import ReplicaSet
 
 
 class PeerMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Base of all peer messages."""
+    """Base class of all peer messages."""
 
     TYPE: ClassVar[int] = 0
 
 
 class Prepare(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Phase 1a for all slots from ``first`` on. ``forced``: asked by the leader itself (handover, rejoin), so not
-    polite."""
+    """Phase 1a for all slots from ``first`` on.
+
+    ``forced`` means that the leader requested it (handover, rejoin), so acceptors promise even if the leader is alive.
+    """
 
     TYPE: ClassVar[int] = 64
     group: GroupId
@@ -32,12 +35,15 @@ class Prepare(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Promise(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Phase 1b, one chunk. ``entries`` are (slot, accepted ballot, length); their values are the payload, in order.
+    """Phase 1b, one chunk.
 
-    Length -1: a vote whose value is damaged on the acceptor's disk; the next lower vote in the slot follows, if known.
-    ``prefix`` is the acceptor's chosen prefix: "absent" means "no vote" only above it. It can tell the values of slots
-    up to ``readable`` (-1: of all up to the prefix); the others of its prefix are damaged. ``lossy`` not 0: the
-    acceptor may have forgotten votes, and the operator has accepted that; the number is the nonce of its Rejoin.
+    Attributes:
+        prefix: The acceptor's chosen prefix. A missing entry means "no vote" only above it.
+        entries: (slot, accepted ballot, length) of each vote. The values form the payload, in order. Length -1 marks a
+            value that is corrupt on disk; the next lower vote in that slot follows, if known.
+        readable: The acceptor can serve chosen values up to this slot, or all of them if -1. The rest are corrupt.
+        lossy: Nonzero if the acceptor may have lost votes and the operator has accepted that. It is the nonce of the
+            acceptor's Rejoin.
     """
 
     TYPE: ClassVar[int] = 65
@@ -52,7 +58,7 @@ class Promise(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Refuse(PeerMessage, frozen=True, array_like=True, gc=False):
-    """A Prepare or Accept in ``ballot`` came too late: ``promised`` is higher."""
+    """Rejects a Prepare or Accept in ``ballot``, because the acceptor has promised the higher ballot ``promised``."""
 
     TYPE: ClassVar[int] = 66
     group: GroupId
@@ -62,7 +68,7 @@ class Refuse(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class LeaderLives(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Polite refusal: the leader of ``leader_ballot`` is alive here and I relay to it."""
+    """Declines a Prepare: the sender still hears the leader of ``leader_ballot`` and can relay to it."""
 
     TYPE: ClassVar[int] = 67
     group: GroupId
@@ -72,7 +78,7 @@ class LeaderLives(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Accept(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Phase 2a; the payload is the value. Slots up to ``commit`` are chosen, as far as accepted in this ballot."""
+    """Phase 2a. The payload is the value. Slots up to ``commit`` that were accepted in this ballot are chosen."""
 
     TYPE: ClassVar[int] = 68
     group: GroupId
@@ -91,7 +97,7 @@ class Accepted(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Commit(PeerMessage, frozen=True, array_like=True, gc=False):
-    """A commit index without an Accept to ride on."""
+    """A commit index, sent when there is no Accept to piggyback it on."""
 
     TYPE: ClassVar[int] = 70
     group: GroupId
@@ -100,8 +106,10 @@ class Commit(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Forward(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Commands (payload, concatenated) that only the leader of ``ballot`` may propose. ``hops`` bounds relaying.
-    ``tell``: their origin does not hold the group, and has to be told what became of them."""
+    """Commands, concatenated in the payload, that only the leader of ``ballot`` may propose.
+
+    ``hops`` bounds relaying. ``tell`` requests ``Outcomes``, because the origin has no replica of the group.
+    """
 
     TYPE: ClassVar[int] = 71
     group: GroupId
@@ -111,7 +119,7 @@ class Forward(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class ForwardRefused(PeerMessage, frozen=True, array_like=True, gc=False):
-    """The receiver does not lead in the ballot that the forward named; it was not proposed."""
+    """Rejects a Forward: the sender is not the leader of the named ballot and did not propose the commands."""
 
     TYPE: ClassVar[int] = 72
     group: GroupId
@@ -121,9 +129,13 @@ class ForwardRefused(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Outcomes(PeerMessage, frozen=True, array_like=True, gc=False):
-    """What became of forwarded commands, as the group's state has it: of each its counter, error, appends (error,
-    offset), log time and detail. ``origin`` is the last one that the group knows of the receiver;
-    ``meta_end``: so far the receiver has to know `__meta/0` before it tells anybody."""
+    """The results of forwarded commands, from the group's state.
+
+    Attributes:
+        origin: The receiver's latest origin known to the group.
+        outcomes: For each command: counter, error, appends as (error, offset), log time and detail.
+        meta_end: The receiver must know `__meta/0` up to this offset before it reports the results.
+    """
 
     TYPE: ClassVar[int] = 94
     group: GroupId
@@ -133,10 +145,14 @@ class Outcomes(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Announcement(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The sender has begun to lead ``group`` in ``ballot``, with these ``members``; ``learners`` are to copy it.
+    """Announces that the sender leads ``group`` in ``ballot``.
 
-    ``lives``: it still leads, with a majority. ``whole``: a majority of the members holds all of the group, so that
-    others may give it up. ``restricted``: too few of them have room for messages.
+    Attributes:
+        members: The replica set.
+        learners: Nodes that should copy the group.
+        lives: The sender still leads and has a majority.
+        whole: A majority of the members has all of the group's data, so other nodes may drop it.
+        restricted: Too few members have disk space for messages.
     """
 
     group: GroupId
@@ -150,7 +166,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Announce(PeerMessage, frozen=True, array_like=True, gc=False):
-    """What the sender leads, and how far it knows `__meta/0`."""
+    """The groups that the sender leads, and the offset up to which it knows `__meta/0`."""
 
     TYPE: ClassVar[int] = 81
     groups: tuple[Announcement, ...]
@@ -158,24 +174,25 @@ class Announce(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class AskMeta(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Ask for what has changed in `__meta/0` from offset ``end`` on."""
+    """Requests the changes in `__meta/0` from offset ``end`` on."""
 
     TYPE: ClassVar[int] = 82
     end: Offset
 
 
 class MetaUpdate(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Changes of topics and nodes (payload: ``state.catalog.Update``)."""
+    """Changes to topics and nodes. The payload is a ``state.catalog.Update``."""
 
     TYPE: ClassVar[int] = 83
 
 
 class Learn(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Ask for chosen values from ``first`` on, at most up to ``last``.
+    """Requests the chosen values from ``first`` up to at most ``last``.
 
-    ``lean``: the asker has hardly room, and takes a snapshot of a later slot as well. ``far``: it lags so much that a
-    snapshot may be less work for both. ``arrives``: it has nothing of the group, and takes only a snapshot that covers
-    ``first``.
+    Attributes:
+        lean: The sender is short of disk space and also accepts a snapshot of a later slot.
+        far: The sender lags so far that a snapshot may be cheaper for both nodes.
+        arrives: The sender has no data of the group and accepts only a snapshot that covers ``first``.
     """
 
     TYPE: ClassVar[int] = 73
@@ -188,7 +205,7 @@ class Learn(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Learned(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Chosen values of consecutive slots from ``first``; ``lengths`` cut the payload. ``prefix`` is the sender's."""
+    """Chosen values of consecutive slots from ``first``. ``lengths`` splits the payload; ``prefix`` is the sender's."""
 
     TYPE: ClassVar[int] = 74
     group: GroupId
@@ -198,14 +215,14 @@ class Learned(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class WantLeader(PeerMessage, frozen=True, array_like=True, gc=False):
-    """A node that does not hold the group has a command for it, and knows no leader."""
+    """Sent by a node without a replica of the group that has a command for it and knows no leader."""
 
     TYPE: ClassVar[int] = 100
     group: GroupId
 
 
 class Handover(PeerMessage, frozen=True, array_like=True, gc=False):
-    """The leader of ``ballot`` asks the receiver to take the group over; it has stopped proposing."""
+    """The leader of ``ballot`` has stopped proposing and asks the receiver to take over."""
 
     TYPE: ClassVar[int] = 75
     group: GroupId
@@ -213,10 +230,12 @@ class Handover(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Recall(PeerMessage, frozen=True, array_like=True, gc=False):
-    """After a restart: what do you remember of me? ``marks`` are (group, promised ballot, highest accepted slot).
+    """Asks a peer, after a restart, what it remembers of the sender's state.
 
-    ``durable_to`` is the position of the last record that was found on the disk, ``voted`` the highest ballot of which
-    it holds a vote, group by group.
+    Attributes:
+        marks: (group, promised ballot, highest accepted slot) for each group.
+        durable_to: Position of the last record found on disk.
+        voted: For each group, the highest ballot in which the disk has a vote.
     """
 
     TYPE: ClassVar[int] = 76
@@ -227,13 +246,19 @@ class Recall(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Remembered(PeerMessage, frozen=True, array_like=True, gc=False):
-    """``trusted``: nothing I remember is above what you told. Otherwise you must recover before you vote.
+    """The response to ``Recall``.
 
-    ``another``: because I know another disk of yours. Then not ``sure``: it may be mine that is old, and I do not know
-    yet; ask again. Neither trusted nor a ``reason``: my disk is in doubt, so I cannot tell. ``promised``: what I have
-    promised, group by group; ballots that I prepare are among it. ``latest``: I know of no vote in a higher ballot than
-    those you have, so no later disk of yours has voted. ``sets``: the last replica set that I know, group by group.
-    ``absent``: of these groups I hold nothing, and remember no vote.
+    Attributes:
+        trusted: The sender remembers nothing beyond what the Recall reported. Otherwise the requester must recover
+            before it votes.
+        reason: Why the requester is not trusted. Empty if the sender's own disk is in doubt, so it cannot judge.
+        promised: The sender's promise in each group, including ballots that it is preparing.
+        sure: False if ``another`` is set but the sender's own disk may be the stale one. The requester should retry.
+        another: The sender knows a different disk of the requester.
+        latest: The sender knows of no vote in a ballot above the requester's, so no later disk of the requester has
+            voted.
+        sets: The latest replica set that the sender knows for each group.
+        absent: Groups for which the sender has no data and no votes.
     """
 
     TYPE: ClassVar[int] = 77
@@ -248,8 +273,10 @@ class Remembered(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Rejoin(PeerMessage, frozen=True, array_like=True, gc=False):
-    """An acceptor in doubt asks for a fresh ballot above ``above`` that it takes no part in; ``nonce`` names this
-    question. ``arrives``: its disk is sound, and the group comes to it."""
+    """Sent by an acceptor in doubt to request a fresh ballot above ``above``, prepared without it.
+
+    ``nonce`` identifies the request. ``arrives`` means that the disk is intact and the group is moving to this node.
+    """
 
     TYPE: ClassVar[int] = 78
     group: GroupId
@@ -259,9 +286,10 @@ class Rejoin(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Rejoined(PeerMessage, frozen=True, array_like=True, gc=False):
-    """``ballot`` was prepared after the Rejoin without the asker; its epoch record is in ``slot``.
+    """The response to ``Rejoin``: ``ballot`` was prepared after the request, without the requester.
 
-    The asker may vote once it has learned everything up to ``slot``, in ballots from ``ballot`` on.
+    Its epoch record is in ``slot``. Once the requester has learned everything up to ``slot``, it may vote in ``ballot``
+    and higher ballots.
     """
 
     TYPE: ClassVar[int] = 79
@@ -272,8 +300,10 @@ class Rejoined(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class ReadSlot(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Ask for the value of a chosen slot that is damaged on the asker's disk; ``ballot`` is that of its record, if
-    known. Who only voted in the slot tells what for."""
+    """Requests the value of a chosen slot that is corrupt on the sender's disk.
+
+    ``ballot`` is that of the corrupt record, if known. A peer that has only a vote in the slot returns that vote.
+    """
 
     TYPE: ClassVar[int] = 84
     group: GroupId
@@ -282,8 +312,11 @@ class ReadSlot(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class SlotRead(PeerMessage, frozen=True, array_like=True, gc=False):
-    """The value of a slot as payload; not ``found``: the sender cannot read it either. ``ballot`` 0: it is chosen; else
-    the sender has voted for it in that ballot, and does not know the slot chosen."""
+    """The response to ``ReadSlot``, with the value as payload.
+
+    ``found`` is False if the sender cannot read the value either. ``ballot`` is 0 for a chosen value. Otherwise the
+    sender voted for the value in that ballot and does not know whether it is chosen.
+    """
 
     TYPE: ClassVar[int] = 85
     group: GroupId
@@ -293,7 +326,7 @@ class SlotRead(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class ReadSlots(PeerMessage, frozen=True, array_like=True, gc=False):
-    """As ``ReadSlot`` of several slots; ``ballots`` are theirs."""
+    """``ReadSlot`` for several slots, with one ballot per slot."""
 
     TYPE: ClassVar[int] = 89
     group: GroupId
@@ -302,7 +335,7 @@ class ReadSlots(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class SlotsRead(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Values of slots that are chosen; ``lengths`` cut the payload. Others that were asked for come one by one."""
+    """Values of chosen slots; ``lengths`` splits the payload. Other requested slots are answered individually."""
 
     TYPE: ClassVar[int] = 90
     group: GroupId
@@ -311,8 +344,7 @@ class SlotsRead(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class SnapshotOffer(PeerMessage, frozen=True, array_like=True, gc=False):
-    """What was asked for is no longer in the sender's log, or is very much; it has a snapshot of the group after
-    ``slot``."""
+    """Offers a snapshot taken at ``slot``, because the requested values are too many or no longer in the log."""
 
     TYPE: ClassVar[int] = 86
     group: GroupId
@@ -321,7 +353,7 @@ class SnapshotOffer(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class AskSnapshot(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Ask for the bytes of a snapshot from ``offset`` on; a few questions at a time."""
+    """Requests snapshot bytes from ``offset`` on. A few requests may be outstanding at once."""
 
     TYPE: ClassVar[int] = 87
     group: GroupId
@@ -330,7 +362,7 @@ class AskSnapshot(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class SnapshotPart(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Bytes of a snapshot as payload."""
+    """A part of a snapshot, as the payload."""
 
     TYPE: ClassVar[int] = 88
     group: GroupId
@@ -339,8 +371,10 @@ class SnapshotPart(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class FeatureLevel(PeerMessage, frozen=True, array_like=True, gc=False):
-    """The feature level that the sender has noted in its folder; ``gone`` are members that nobody waits for. On the
-    ``founders`` the groups lay at first."""
+    """The feature level recorded in the sender's data folder.
+
+    ``gone`` lists members that upgrades no longer wait for. ``founders`` are the nodes that first hosted the groups.
+    """
 
     TYPE: ClassVar[int] = 91
     level: int
@@ -349,8 +383,11 @@ class FeatureLevel(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Question(PeerMessage, frozen=True, array_like=True, gc=False):
-    """Ask the group's leader for a part of its state. The payload is what is asked, in the words of its ``kind``;
-    ``number`` is the asker's. Not ``current``: what the leader has applied will do."""
+    """Queries the leader of a group for part of its state.
+
+    The payload is the query, encoded according to ``kind``. ``number`` is the sender's request id. If ``current`` is
+    False, the leader may answer from its applied state without a barrier.
+    """
 
     TYPE: ClassVar[int] = 92
     number: int
@@ -361,8 +398,10 @@ class Question(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Answer(PeerMessage, frozen=True, array_like=True, gc=False):
-    """One part of an answer; its rows are the payload. ``error``: why there is none, "not-leader" with who leads
-    instead, as far as the sender knows."""
+    """One part of the response to a ``Question``, with the rows as payload.
+
+    ``error`` is nonzero on failure. For "not-leader", ``leader`` is the leader that the sender knows.
+    """
 
     TYPE: ClassVar[int] = 93
     number: int
@@ -373,9 +412,14 @@ class Answer(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Lead(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What a heartbeat tells of one group: the ballot that its sender leads or follows, its chosen prefix, and how long
-    ago that ballot's leader last had a majority, as far as the sender knows (ms; -1: no live leader is seen here).
-    ``learner``: the sender is not of the replica set."""
+    """The per-group entry of a heartbeat.
+
+    Attributes:
+        ballot: The ballot that the sender leads or follows.
+        prefix: The sender's chosen prefix.
+        quorum_age_ms: Time since that ballot's leader last had a majority, or -1 if the sender sees no live leader.
+        learner: The sender is not in the replica set.
+    """
 
     group: GroupId
     ballot: Ballot
@@ -385,10 +429,10 @@ class Lead(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Heartbeat(PeerMessage, frozen=True, array_like=True, gc=False):
-    """One per node pair for all groups, on its own connection. ``echo`` returns the highest number received.
+    """A heartbeat, shared by all groups of a node pair and sent on a separate connection.
 
-    ``disk_age_ms`` is how long the sender's oldest unsynced record has waited: a leader whose disk is stuck is not
-    alive.
+    ``echo`` is the highest ``number`` received. ``disk_age_ms`` is the age of the sender's oldest unsynced record: a
+    leader with a stalled disk counts as dead.
     """
 
     TYPE: ClassVar[int] = 80
@@ -397,24 +441,24 @@ class Heartbeat(PeerMessage, frozen=True, array_like=True, gc=False):
     wall_ms: int
     disk_age_ms: int
     leads: tuple[Lead, ...]
-    unfit: bool = False  # the sender may not lead: it stops, does not vote, its disk is full or its clock is off
-    durable_to: int = 0  # position of its last record known durable; 0 while it may not vote
-    full: bool = False  # there is no room for the next segment of its log
-    barred: bool = False  # the sender may not lead, and not because of its clock
-    asks: bool = False  # somebody waits for the echo: it is to come at once
-    memory_unfit: bool = False  # as ``unfit``, of memory groups: also while they are in doubt
-    memory_barred: bool = False  # as ``barred``, of memory groups
-    lacking: tuple[GroupId, ...] = ()  # groups of which values are on their way to the sender
+    unfit: bool = False  # the sender cannot lead: it is stopping, not voting, out of space or has a bad clock
+    durable_to: int = 0  # position of its last durable record; 0 while it may not vote
+    full: bool = False  # it has no disk space for the next log segment
+    barred: bool = False  # it cannot lead, for a reason other than its clock
+    asks: bool = False  # requests an immediate echo
+    memory_unfit: bool = False  # ``unfit`` for memory groups; also set while they are in doubt
+    memory_barred: bool = False  # ``barred`` for memory groups
+    lacking: tuple[GroupId, ...] = ()  # groups whose values the sender is still fetching
 
 
 class HeartbeatReply(Heartbeat, frozen=True, array_like=True, gc=False):
-    """A heartbeat that is sent only because the receiver sends some, and that asks for none in return."""
+    """A heartbeat sent only in response to the receiver's heartbeats. It does not solicit further ones."""
 
     TYPE: ClassVar[int] = 98
 
 
 class Gossip(PeerMessage, frozen=True, array_like=True, gc=False):
-    """A packet of gossip, with what a heartbeat would tell of its sender's clock and disk."""
+    """A gossip packet, plus the clock and disk fields of a heartbeat."""
 
     TYPE: ClassVar[int] = 97
     packet: Packet
@@ -424,7 +468,7 @@ class Gossip(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class PeerHello(PeerMessage, frozen=True, array_like=True, gc=False):
-    """First frame of a connection between nodes, both ways. ``purpose``: "data", "beat" or "knock"."""
+    """The first frame that each side sends on a peer connection. ``purpose`` is "data", "beat" or "knock"."""
 
     TYPE: ClassVar[int] = 96
     version_min: int
@@ -439,7 +483,7 @@ class PeerHello(PeerMessage, frozen=True, array_like=True, gc=False):
 
 
 class Knock(PeerMessage, frozen=True, array_like=True, gc=False):
-    """The sender, whose id is the higher one, waits to be dialled here."""
+    """Asks the receiver to dial the sender, which has the higher node id, at this address."""
 
     TYPE: ClassVar[int] = 99
     host: Annotated[str, msgspec.Meta(pattern=r"^[\w.:%-]{1,253}\Z")]

@@ -1,7 +1,7 @@
-"""A node as the proposer of one Paxos group: it prepares a ballot, and while it leads it proposes in it.
+"""The proposer of one Paxos group: prepares a ballot and, once it leads, proposes values in it.
 
-``leader`` has the state of both phases; here they meet the acceptor, the learner and the peers. When to try is not
-decided here (``replica``, ``takeover``).
+This module connects the phase state in ``leader`` to the acceptor, the learner and the peers. ``replica`` and
+``takeover`` decide when to attempt leadership.
 """
 
 from __future__ import annotations
@@ -23,13 +23,13 @@ from corgi.paxos.quorum import Members
 from corgi.paxos.takeover import Takeover
 
 PREPARE_RETRY_S = 0.100
-RENEWAL_S = 0.15  # for so long the others leave it to a leader, or its heir, to win the next ballot
+RENEWAL_S = 0.15  # how long other nodes let a leader or its successor try to win the next ballot
 HANDOVER_PATIENCE_S = 0.5
-CHANGE_PATIENCE_S = 0.5  # for what is in flight before a change of the replica set
+CHANGE_PATIENCE_S = 0.5  # how long a replica set change waits for the slots in flight
 
 
 class Proposer:
-    """``candidate`` is there in phase 1, ``tenure`` in phase 2, and never both."""
+    """``candidate`` is set during phase 1 and ``tenure`` during phase 2, never both."""
 
     def __init__(
         self,
@@ -45,7 +45,7 @@ class Proposer:
     ) -> None:
         self.candidate: Candidate | None = None
         self.tenure: Tenure | None = None
-        self.members = members  # from the next ballot on
+        self.members = members  # takes effect with the next ballot
         self.followers = Followers(group, me, members, host, observers)
         self.highest_seen = Ballot(0)
         self._renews_until = 0.0
@@ -56,16 +56,16 @@ class Proposer:
         self._takeover = takeover
 
     def saw(self, ballot: Ballot) -> None:
-        """The next ballot of this node is above it."""
+        """Record a ballot that this node's next ballot must exceed."""
         self.highest_seen = max(self.highest_seen, ballot)
 
     @property
     def renewing(self) -> bool:
-        """This node has led until just now, and prepares its next ballot."""
+        """Whether this node was the leader a moment ago and is preparing its next ballot."""
         return self.candidate is not None and self._host.now() < self._renews_until
 
     def step_down(self, why: str) -> None:
-        """End both phases."""
+        """Abandon the current ballot, in either phase."""
         if self.tenure is not None:
             self._host.note("stepped-down", self._group, why)
             self._host.count("step_downs")
@@ -76,8 +76,10 @@ class Proposer:
     # -- phase 1 --------------------------------------------------------------------------------------------------
 
     def prepare(self, *, forced: bool, renews: bool = False) -> None:
-        """Try to lead in a new ballot. ``forced``: acceptors promise even if they hear a leader. ``renews``: this node
-        has led until now."""
+        """Start phase 1 in a new ballot.
+
+        ``forced`` makes acceptors promise even if they hear a leader. ``renews`` is set by the current leader.
+        """
         ballot = make_ballot(ballot_round(max(self.highest_seen, self._acceptor.promised)) + 1, self._me)
         self.saw(ballot)
         self.step_down("prepares anew")
@@ -85,7 +87,7 @@ class Proposer:
         self._renews_until = now + RENEWAL_S if renews else 0.0
         self.candidate = Candidate(ballot, Slot(self._learner.prefix + 1), self.members, forced=forced, now=now)
         self._host.prepares(self._group, self._view.leader, self._view.ballot, forced=forced)
-        self._acceptor.promise(ballot, self._learner.prefix)  # its Prepare leaves when this is durable
+        self._acceptor.promise(ballot, self._learner.prefix)  # the Prepare is sent once this is durable
         self._host.wake_at(now + PREPARE_RETRY_S)
 
     def own_promise_durable(self, ballot: Ballot) -> None:
@@ -104,13 +106,13 @@ class Proposer:
             self.try_to_lead()
 
     def try_to_lead(self) -> None:
-        """Go on to phase 2 if a quorum has promised and all that it knows chosen is known here."""
+        """Enter phase 2 once a quorum has promised and this node has learned its highest chosen prefix."""
         candidate = self.candidate
         if candidate is None or not candidate.own_durable or not candidate.has_quorum():
             return
         prefix = self._learner.prefix
         if prefix < candidate.prefix:
-            # No slot at or below the highest prefix among the promises is ever proposed in: learn up to it first.
+            # Never propose at or below the highest prefix among the promises. Learn those slots first.
             self._learner.ask(candidate.prefix_holder, candidate.prefix)
             if not candidate.has_quorum_within(prefix):
                 return
@@ -150,7 +152,7 @@ class Proposer:
     # -- phase 2 --------------------------------------------------------------------------------------------------
 
     def propose(self, value: Buffer, on_own_disk: Callable[[], None] | None = None) -> Slot:
-        """Give ``value`` the next slot of the tenure, which there is."""
+        """Propose ``value`` in the next slot. Requires a tenure."""
         assert self.tenure is not None
         return self._propose(self.tenure, value, on_own_disk)
 
@@ -162,8 +164,10 @@ class Proposer:
         return slot
 
     def change_set(self, value: Buffer) -> bool:
-        """Propose a value that changes the replica set, when no slot is open any more; False: not now. It ends the
-        tenure when it is chosen."""
+        """Propose a replica set change once no slot is in flight. Return False if it cannot be accepted now.
+
+        The tenure ends when the change is chosen.
+        """
         tenure = self.tenure
         if tenure is None or not tenure.proposes or not 0 < tenure.epoch_slot <= self._learner.prefix:
             return False
@@ -201,7 +205,7 @@ class Proposer:
             slot = Slot(learner.prefix + 1)
             del tenure.flights[slot]
             if may_change_set(flight.value):
-                self.followers.tell(slot)  # this ballot ends with it
+                self.followers.tell(slot)  # this value ends the ballot
             learner.choose(slot, flight.value)
             if slot == tenure.epoch_slot:
                 self._host.note("leading", self._group, f"ballot {ballot_round(tenure.ballot)}.{self._me}")
@@ -210,22 +214,25 @@ class Proposer:
         self._propose_change(tenure)
 
     def learned(self, lost: Ballot) -> None:
-        """Slots were chosen elsewhere; in ``lost`` this node had voted for something else. A leader that was cut off
-        then leads no more: its commit index would make followers choose what they voted for in its ballot."""
+        """Handle slots learned from a peer. ``lost`` is the ballot in which this node voted for a different value.
+
+        If that is its own ballot, the leader was partitioned and must step down: its commit index would make followers
+        choose the values they voted for in that ballot.
+        """
         tenure = self.tenure
         if tenure is not None and (lost == tenure.ballot or not tenure.learned_to(self._learner.prefix)):
             self.step_down("slots were chosen past this leader")
         elif tenure is not None:
-            self._choose_in_order(tenure)  # later slots may have waited for what was learned
+            self._choose_in_order(tenure)  # later slots may have been waiting for the learned ones
         self.try_to_lead()
 
     def send_commit(self) -> None:
-        """End of a turn: tell what became chosen if no Accept told it."""
+        """Broadcast the commit index at the end of a loop iteration, unless an Accept has carried it."""
         if self.tenure is not None:
             self.followers.tell(self._learner.prefix)
 
     def hand_over(self, to: NodeId) -> None:
-        """Stop proposing and, when nothing is in flight any more, ask ``to`` to take over."""
+        """Stop proposing, and ask ``to`` to take over once no slot is in flight."""
         tenure = self.tenure
         if tenure is None or not tenure.proposes:
             return
@@ -241,33 +248,33 @@ class Proposer:
     # -- links and time -------------------------------------------------------------------------------------------
 
     def peer_connected(self, peer: NodeId) -> None:
-        """Send again what the peer may have missed."""
+        """Resend the messages that the peer may have missed."""
         if self.candidate is not None and self.candidate.own_durable:
             self._send_prepare(self.candidate)
         if self.tenure is not None:
             self.followers.connected(peer, self._learner.prefix)
 
     def peer_lost(self, peer: NodeId) -> None:
-        """Go on proposing if it was to take over."""
+        """Cancel a handover to ``peer`` and resume proposing."""
         if self.tenure is not None and self.tenure.handing_to == peer:
             self.tenure.handing_to = NodeId(0)
 
     def tick(self, now: float) -> None:
-        """Send again what was not answered, and give up what has no prospect."""
+        """Retransmit unanswered messages and expire stalled attempts."""
         if self.candidate is not None:
             self._tick_candidate(self.candidate, now)
         if self.tenure is not None:
             if self.tenure.handing_to and now > self.tenure.handing_until:
-                self.tenure.handing_to = NodeId(0)  # it did not take over: go on
+                self.tenure.handing_to = NodeId(0)  # the handover timed out: resume proposing
             if self.tenure.change is not None and now > self.tenure.change_until:
-                self.tenure.change = None  # what is in flight takes too long: whoever asked for it asks again
+                self.tenure.change = None  # slots stayed in flight too long; the caller will retry
             self.followers.tick(now, self._learner.prefix)
 
     def _tick_candidate(self, candidate: Candidate, now: float) -> None:
         if now - max(candidate.sent_at, candidate.heard_at) < PREPARE_RETRY_S * max(1, candidate.sent):
             return
         if candidate.polite and self._view.route() != 0:
-            self.candidate = None  # the leader lives elsewhere and is relayed to
+            self.candidate = None  # the leader is alive and reachable through a relay
             return
         if now - candidate.heard_at > max(10 * PREPARE_RETRY_S, 4 * self._takeover.turn_s):
             self.candidate = None

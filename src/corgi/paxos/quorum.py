@@ -1,6 +1,6 @@
 """Replica sets and majorities.
 
-Votes are bit masks over the members' indexes, so that counting is one instruction and a vote counts once.
+Votes are bit masks over member indexes, so counting is one instruction and duplicate votes count once.
 """
 
 from __future__ import annotations
@@ -14,10 +14,11 @@ NOBODY = NodeId(0)
 
 
 class Members:
-    """The replica set of a group, in ring order. ``home`` leads it if everything is in order; 0: as ``preferred``
-    spreads it, in a set that was never changed.
+    """The replica set of a group, in ring order.
 
-    ``fewest`` of its members may have chosen something: where the set was changed by one node, in a ballot from before.
+    ``home`` is the preferred leader. It is 0 in a set that has never changed, where ``preferred`` derives one from the
+    group id. ``fewest`` is the smallest number of members that may have chosen a value. After a change by one node it
+    is below ``majority``, because the value may come from a ballot of the previous set.
     """
 
     __slots__ = ("bit", "fewest", "home", "majority", "nodes")
@@ -37,19 +38,19 @@ class Members:
         return tuple(node for node in self.nodes if node != me)
 
     def succession(self, after: NodeId) -> tuple[NodeId, ...]:
-        """Who takes over from ``after``, first in line first; ``after`` itself comes last."""
+        """Return the members in the order in which they take over from ``after``, which comes last."""
         at = self.nodes.index(after) + 1 if after in self.bit else 0
         return self.nodes[at:] + self.nodes[:at]
 
     def before(self, node: NodeId) -> NodeId:
-        """The member whose first successor is ``node``."""
+        """Return the member whose first successor is ``node``."""
         return self.nodes[self.nodes.index(node) - 1]
 
     def preferred(self, group: GroupId) -> NodeId:
-        """The node that leads ``group`` when everything is in order: spreads leaders over the nodes."""
+        """Return the preferred leader of ``group``. This spreads leadership over the nodes."""
         return self.home or self.nodes[group % len(self.nodes)]
 
     def order(self, group: GroupId) -> tuple[NodeId, ...]:
-        """All of them in the order in which they lead ``group``: the preferred one, then around the ring."""
+        """Return the members in ring order, starting with the preferred leader of ``group``."""
         at = self.nodes.index(self.preferred(group))
         return self.nodes[at:] + self.nodes[:at]

@@ -1,13 +1,16 @@
-"""One Paxos group on one node: acceptor, learner and proposer behind one dispatch, and when to try to lead.
+"""One node's replica of a Paxos group: dispatches to acceptor, learner and proposer, and decides when to take over.
 
-It knows neither commands nor offsets. Facts come in as calls, requests go out through ``Host``. Sources: Lamport,
-"Paxos Made Simple"; van Renesse and Altinbuken, "Paxos Made Moderately Complex"; Ongaro's thesis (leadership transfer);
-docs/consensus.md.
+It knows nothing of commands or offsets. Events arrive as method calls, and effects go out through ``Host``. Sources:
+Lamport, "Paxos Made Simple"; van Renesse and Altinbuken, "Paxos Made Moderately Complex"; Ongaro's thesis (leadership
+transfer). The consensus page of the manual lists the rules.
 
-Takeover on write, as a story: (1) the link to the leader breaks, or it was silent for the suspicion time; (2) the first
-in the line of succession prepares at once, the others only if they hold a command and their turn has come; (3) an
-acceptor that still hears a living leader with a quorum says so instead of promising, and relays; (4) if that acceptor
-loses the leader a moment later, it answers the Prepare that it declined.
+Takeover on write:
+
+1. The link to the leader breaks, or the leader is silent for the suspicion time.
+2. The first node in the order of succession prepares at once. The others prepare only if they have a command and their
+   rank's delay has passed.
+3. An acceptor that still hears a leader with a quorum answers LeaderLives instead of promising, and relays.
+4. If that acceptor loses the leader a moment later, it answers the Prepare that it declined.
 """
 
 from __future__ import annotations
@@ -27,20 +30,20 @@ from corgi.paxos.proposer import PREPARE_RETRY_S, RENEWAL_S, Proposer
 from corgi.paxos.quorum import Members
 from corgi.paxos.takeover import Takeover
 
-IDLE_TAKEOVER_S = 0.25  # so long waits each rank in a group without writes
+IDLE_TAKEOVER_S = 0.25  # takeover delay per rank in a group without writes
 
 
 class Replica:
-    """See the module."""
+    """The acceptor, learner and proposer of one Paxos group on one node."""
 
     def __init__(
         self, group: GroupId, me: NodeId, members: Members, host: Host, observers: Iterable[NodeId] = ()
     ) -> None:
         self.group, self.me, self.host = group, me, host
         self.members = members
-        self._undecided = Slot(0)  # it may have changed the set, and is not applied yet
-        self._leads_on: bool | None = None  # with the new set: True if it led until then, False if it was about to
-        self._heir_until = 0.0  # whom it has promised was asked to lead by the leader, and has until then
+        self._undecided = Slot(0)  # a chosen but unapplied slot that may change the replica set
+        self._leads_on: bool | None = None  # role to resume after a set change: True leader, False candidate
+        self._heir_until = 0.0  # grace period of the forced ballot that this node last promised
         self.acceptor = Acceptor(group, me, host)
         self.learner = Learner(group, self.acceptor, host)
         self.takeover = Takeover(group, me, members, host)
@@ -50,26 +53,26 @@ class Replica:
         )
         self.learner.set_may_change = self._set_may_change
 
-    # -- what others ask ------------------------------------------------------------------------------------------
+    # -- queries --------------------------------------------------------------------------------------------------
 
     @property
     def prefix(self) -> Slot:
-        """Everything up to here is chosen."""
+        """The chosen prefix: every slot up to it is chosen."""
         return self.learner.prefix
 
     @property
     def leader(self) -> NodeId:
-        """Who leads, as far as this node knows; 0: nobody."""
+        """The leader known to this node, or 0."""
         return self.view.leader
 
     @property
     def ballot(self) -> Ballot:
-        """In which ballot the leader leads."""
+        """The leader's ballot."""
         return self.view.ballot
 
     @property
     def leader_heard_at(self) -> float:
-        """When the leader first spoke as such on its present link, in seconds; minus infinity if it has not."""
+        """When the leader first acted as leader on its current link, in seconds, or minus infinity."""
         return self.view.heard_at
 
     @property
@@ -78,29 +81,29 @@ class Replica:
 
     @property
     def tenure(self) -> Tenure | None:
-        """Of this node, while it leads: that is certain for its ballot."""
+        """This node's tenure, if it has won a ballot. Unlike ``leader``, this is certain for that ballot."""
         return self.proposer.tenure
 
     @property
     def leading(self) -> bool:
-        """This node won its ballot and has applied its own epoch record."""
+        """Whether this node has won its ballot and applied its own epoch record."""
         tenure = self.proposer.tenure
         return tenure is not None and 0 < tenure.epoch_slot <= self.learner.prefix
 
     @property
     def proposing(self) -> bool:
-        """This node may propose now (its epoch record may still be in flight)."""
+        """Whether this node may propose now. Its epoch record may still be in flight."""
         tenure = self.proposer.tenure
         return tenure is not None and tenure.proposes
 
     @property
     def replicas(self) -> tuple[NodeId, ...]:
-        """Who votes, in the order in which they lead."""
+        """The voting members, in order of preference as leader."""
         return self.members.order(self.group)
 
     @property
     def votes(self) -> bool:
-        """This node is one of the replica set, as far as it knows."""
+        """Whether this node is in the latest replica set that it knows."""
         return self.me in self.members.bit
 
     @property
@@ -117,14 +120,16 @@ class Replica:
         return "follower" if self.proposer.candidate is None else "candidate"
 
     def route(self) -> NodeId:
-        """Where a command goes now: this node, the leader, a relay, or 0 if there is nobody."""
+        """Return the node to send a command to: this node, the leader, a relay, or 0 if there is none."""
         return self.me if self.proposer.tenure is not None else self.view.route()
 
-    # -- who votes ------------------------------------------------------------------------------------------------
+    # -- replica set changes --------------------------------------------------------------------------------------
 
     def _set_may_change(self, slot: Slot) -> None:
-        """The slot is chosen, and what it says of the replica set is known when it is applied. Each ballot has one set:
-        whoever led, or was about to, prepares anew with the next one (rule 25, one replica set a ballot)."""
+        """End the current ballot, because the chosen ``slot`` may change the replica set when it is applied.
+
+        A leader or candidate prepares again with the new set (rule 25, one replica set a ballot).
+        """
         self._undecided = slot
         self._begin_again()
 
@@ -137,9 +142,9 @@ class Replica:
         proposer.step_down("the replica set changes")
 
     def set_decided(self, members: Members, slot: Slot) -> None:
-        """What is chosen up to ``slot`` is applied, and makes this the replica set."""
+        """Install ``members``, the replica set after applying everything up to ``slot``."""
         if members.nodes != self.members.nodes:
-            self._begin_again()  # unless the change was seen: a snapshot tells only what came of it
+            self._begin_again()  # needed after a snapshot, which shows only the result of a change
         self.members = self.takeover.members = self.proposer.members = members
         if slot < self._undecided:
             return
@@ -154,7 +159,7 @@ class Replica:
                 self.host.send(heir, Handover(self.group, self.acceptor.promised))
 
     def _look_at_leader(self) -> None:
-        """Who led may have been taken out."""
+        """Forget the leader if it has been removed from the replica set."""
         gone = self.view.leader and self.view.leader not in self.members.bit
         if gone and self.learner.known <= self.prefix:
             self.view.leader = NodeId(0)
@@ -164,13 +169,13 @@ class Replica:
         return self.votes and not self._undecided and self.host.may_lead(self.group)
 
     def change_set(self, value: Buffer) -> bool:
-        """As the proposer's."""
+        """See ``Proposer.change_set``."""
         return self.proposer.change_set(value)
 
     # -- recovery and durability ----------------------------------------------------------------------------------
 
     def recover(self, record: LogRecord) -> None:
-        """Take one record of the disk scan, in order."""
+        """Replay one log record, in log order."""
         self.learner.recover(record)
         if record.kind is not RecordKind.ACCEPT or record.slot > self.prefix:
             self.acceptor.recover(record)
@@ -181,25 +186,25 @@ class Replica:
         self.learner.claimed = self.prefix
 
     def recover_promise(self, record: LogRecord) -> None:
-        """Of a record from before the group was given up only this counts."""
+        """Replay only the promise of a record that was written before this node dropped the group."""
         self.acceptor.promised = self.acceptor.promised_durable = max(self.acceptor.promised, record.ballot)
         self.proposer.saw(self.acceptor.promised)
 
     def give_up(self) -> None:
-        """The group goes from this node, which is about to forget what it knows chosen."""
+        """Step down, because this node is about to drop the group and its chosen values."""
         self.proposer.step_down("the group lies elsewhere")
         self._undecided, self._leads_on = Slot(0), None
 
     def state_record(self) -> LogRecord:
-        """What a new segment must know of this group before anything else in it.
+        """Return the STATE record that precedes this group's other records in a new segment.
 
-        The promise may run ahead of records that wait for their place behind this one; the prefix may not, because a
-        scan takes the last value before a claim for the chosen one.
+        Its promise may be ahead of records that are queued after it. Its prefix must not be, because recovery takes the
+        last value written before a claimed prefix to be the chosen one.
         """
         return LogRecord(RecordKind.STATE, self.group, self.acceptor.promised, *(self.learner.claimed,) * 2)
 
     def durable(self, record: LogRecord) -> None:
-        """A record of this group is on disk."""
+        """Handle a record of this group becoming durable."""
         self.learner.claimed = max(self.learner.claimed, record.commit)
         self.acceptor.durable(record)
         if record.kind is RecordKind.PROMISE:
@@ -209,7 +214,7 @@ class Replica:
 
     def _promise_durable(self, ballot: Ballot) -> None:
         if ballot != self.acceptor.promised or not self.acceptor.takes(ballot):
-            return  # in doubt, or overtaken: an answer now would tell votes above its own ballot
+            return  # in doubt, or superseded: a Promise now would report votes above its own ballot
         if ballot_node(ballot) != self.me:
             self.acceptor.send_promise(ballot, self.prefix, self.host.readable(self.group))
         else:
@@ -220,7 +225,7 @@ class Replica:
     def on_prepare(self, sender: NodeId, message: Prepare) -> None:
         acceptor = self.acceptor
         if sender not in self.members.bit:
-            self.host.count("strangers_prepares")  # it was taken out, or put in, and one of the two has yet to hear it
+            self.host.count("strangers_prepares")  # the replica set changed, and one of the two nodes does not know yet
             self.host.send(sender, Refuse(self.group, message.ballot, acceptor.promised, self.prefix))
             return
         self.proposer.saw(message.ballot)
@@ -232,13 +237,13 @@ class Replica:
             self.host.send(sender, Refuse(self.group, message.ballot, acceptor.promised, self.prefix))
         elif message.ballot == acceptor.promised:
             if acceptor.promised_durable >= message.ballot and not acceptor.answering:
-                acceptor.send_promise(message.ballot, self.prefix, self.host.readable(self.group))  # asked again
+                acceptor.send_promise(message.ballot, self.prefix, self.host.readable(self.group))  # a repeated Prepare
         elif not message.forced and sender != self.view.leader and self._leader_lives():
             self.view.declined = (sender, message)
             self.host.count("polite_refusals")
             self.host.send(sender, LeaderLives(self.group, message.ballot, self.view.ballot, self.prefix))
         elif not message.forced and self._awaits_candidate(sender):
-            self.host.count("polite_refusals")  # it asks again
+            self.host.count("polite_refusals")  # the sender will retry
         else:
             self.view.declined = None
             self._heir_until = self.host.now() + RENEWAL_S if message.forced else 0.0
@@ -247,12 +252,15 @@ class Replica:
             acceptor.promise(message.ballot, self.prefix)
 
     def _leader_lives(self) -> bool:
-        """Somebody leads, and was not taken out of the set."""
+        """Return whether the leader is alive and still in the replica set."""
         ballot = self.view.ballot
         return ballot_node(ballot) in self.members.bit and self.host.leader_lives(self.group, ballot)
 
     def _awaits_candidate(self, other: NodeId) -> bool:
-        """Many bytes of a promise are on their way, from here or to here: another ballot would have them sent again."""
+        """Return whether a large promise is in transit to or from this node.
+
+        A new ballot would restart the transfer.
+        """
         asker = ballot_node(self.acceptor.promised)
         if asker == self.me:
             return self.proposer.candidate is not None and self.proposer.candidate.receives()
@@ -262,26 +270,32 @@ class Replica:
         self.proposer.on_promise(sender, message, payload)
 
     def on_refuse(self, sender: NodeId, message: Refuse) -> None:
-        """Somebody promised higher. A leader falls back to Prepare, a candidate backs off and tries again (rule 5,
-        prepare is skipped only by the owner)."""
+        """Handle a refusal. A leader falls back to phase 1; a candidate backs off and retries.
+
+        See rule 5, prepare is skipped only by the owner.
+        """
         proposer = self.proposer
         proposer.saw(message.promised)
         self.host.count("refusals")
         if sender not in self.members.bit:
-            return  # whatever an observer has promised, nobody needs its vote
+            return  # an observer's promise is irrelevant, since its vote is not needed
         if proposer.tenure is not None and proposer.tenure.ballot == message.ballot:
             proposer.step_down("refused")
-            # A refuser that holds its own ballot was cut off and came back: nobody else is about to lead.
+            # A node that refuses because of its own ballot is returning from a partition. No other node is about to
+            # lead.
             forced = ballot_node(message.promised) == sender
             self._takeover_in(0.0 if forced else 2 * self.takeover.turn_s, forced=forced)
         elif proposer.candidate is not None and proposer.candidate.ballot == message.ballot:
             if message.promised < message.ballot and message.prefix < self.prefix:
-                return  # it has yet to learn that this node is a member, and is asked again
+                return  # the sender has not yet learned that this node is a member; the Prepare will be resent
             proposer.candidate = None
             self.takeover.back_off()
 
     def on_leader_lives(self, sender: NodeId, message: LeaderLives) -> None:
-        """A polite refusal. The candidate stays for a moment: the sender may be about to lose the leader as well."""
+        """Handle a declined Prepare.
+
+        The candidate is kept briefly, since the sender may be about to lose the leader.
+        """
         candidate = self.proposer.candidate
         if candidate is None or candidate.ballot != message.ballot:
             return
@@ -296,14 +310,14 @@ class Replica:
     # -- phase 2 --------------------------------------------------------------------------------------------------
 
     def propose(self, value: Buffer, on_own_disk: Callable[[], None] | None = None) -> Slot:
-        """Give ``value`` the next slot; the caller has checked ``proposing``."""
+        """Propose ``value`` in the next slot. The caller has checked ``proposing``."""
         return self.proposer.propose(value, on_own_disk)
 
     def on_accepted(self, sender: NodeId, message: Accepted) -> None:
         self.proposer.on_accepted(sender, message)
 
     def send_commit(self) -> None:
-        """End of a turn: tell what became chosen if no Accept told it."""
+        """Broadcast the commit index at the end of a loop iteration, unless an Accept has carried it."""
         self.proposer.send_commit()
 
     def on_accept(self, sender: NodeId, message: Accept, value: Buffer) -> None:
@@ -319,8 +333,8 @@ class Replica:
             return
         known = self.host.in_memory(self.group, message.slot) if message.slot <= self.prefix else value
         if known is None or not same_bytes(known, value):
-            # A leader that was cut off proposes in a slot that a higher ballot has chosen since, by a majority without
-            # this node. No vote is needed or stored: the next heartbeat tells the leader how far the others are.
+            # A partitioned leader is proposing in a slot that a higher ballot has since chosen, with a majority that
+            # excluded this node. Do not vote. The next heartbeat shows the leader how far the others are.
             self.host.count("stale_accepts")
             return
         self.acceptor.accept(message.ballot, message.slot, value, self.prefix)
@@ -328,7 +342,7 @@ class Replica:
     def on_commit(self, sender: NodeId, message: Commit) -> None:
         if message.ballot < self.acceptor.promised:
             if message.commit > self.prefix:
-                self.learner.ask(sender, message.commit)  # chosen is chosen, whoever leads now
+                self.learner.ask(sender, message.commit)  # chosen values are valid regardless of the current leader
             return
         self._follow(message.ballot)
         self.learner.commit(message.ballot, message.commit, sender)
@@ -337,24 +351,26 @@ class Replica:
         self.learned(self.learner.on_learned(sender, message, payload))
 
     def learned(self, lost: Ballot) -> None:
-        """Slots were chosen elsewhere; in ``lost`` this node had voted for something else."""
+        """See ``Proposer.learned``."""
         self.proposer.learned(lost)
 
-    # -- who leads ------------------------------------------------------------------------------------------------
+    # -- leadership -----------------------------------------------------------------------------------------------
 
     def heard_of(self, sender: NodeId, ballot: Ballot, prefix: Slot, *, lives: bool) -> bool:
-        """A heartbeat's line on this group; ``lives``: the sender leads in ``ballot`` or hears its leader. False if it
-        told nothing new."""
+        """Process a heartbeat's entry for this group. Return False if it contained nothing new.
+
+        ``lives`` means that the sender leads in ``ballot`` or hears its leader.
+        """
         if ballot_node(ballot) in self.members.bit or not ballot:
             return self._hears(sender, ballot, prefix, lives=lives)
         if prefix > self.prefix:
-            self.learner.ask(sender, prefix)  # why it leads, or leads no more
+            self.learner.ask(sender, prefix)  # learn the set change that added or removed that leader
         return prefix > self.prefix
 
     def _hears(self, sender: NodeId, ballot: Ballot, prefix: Slot, *, lives: bool) -> bool:
-        """The same of a ballot of a member."""
+        """Implement ``heard_of`` for a ballot that belongs to a member."""
         view, proposer = self.view, self.proposer
-        if ballot == view.ballot and prefix <= self.learner.prefix:  # nothing new, nearly always
+        if ballot == view.ballot and prefix <= self.learner.prefix:  # the common case: nothing new
             if proposer.tenure is not None:
                 return False
             follows = view.heard_at > UNHEARD and proposer.candidate is None
@@ -362,17 +378,17 @@ class Replica:
                 return False
         proposer.saw(ballot)
         leader = ballot_node(ballot)
-        if proposer.tenure is not None and ballot > proposer.tenure.ballot:  # a majority refuses its Accepts by now
+        if proposer.tenure is not None and ballot > proposer.tenure.ballot:  # a majority now refuses our Accepts
             proposer.step_down("a higher ballot was won")
             if not lives:
                 self._takeover_in(2 * self.takeover.turn_s)
         if lives and leader == sender and (ballot >= self.acceptor.promised or not self.votes):
-            self._follow(ballot)  # who does not vote has nothing to keep from it
+            self._follow(ballot)  # a non-voter has no promise to protect
             self.learner.commit(ballot, prefix, sender, ahead=True)
             return True
         stands = view.leader == 0 and self.acceptor.voting and not self.host.may_lead(self.group)
         if lives and leader == sender and stands:
-            self.host.send(sender, Refuse(self.group, ballot, self.acceptor.promised))  # it can neither follow nor lead
+            self.host.send(sender, Refuse(self.group, ballot, self.acceptor.promised))  # we can neither follow nor lead
         if lives and leader not in (self.me, sender) and ballot >= view.ballot and not self.host.linked(leader):
             if proposer.tenure is None and (view.leader == 0 or ballot > view.ballot):
                 view.set(leader, ballot)
@@ -384,7 +400,7 @@ class Replica:
         return True
 
     def peer_connected(self, peer: NodeId) -> None:
-        """Send again what the peer may have missed."""
+        """Resend the messages that the peer may have missed."""
         self.proposer.peer_connected(peer)
 
     def peer_lost(self, peer: NodeId) -> None:
@@ -398,18 +414,18 @@ class Replica:
             self._leader_lost()
 
     def want_leader(self) -> None:
-        """There is a command and nobody to give it to: take over when this node's turn has come."""
+        """Schedule a takeover by rank, because a command is waiting and there is no route to a leader."""
         if self.proposer.tenure is None and self.proposer.candidate is None and self.view.route() == 0:
             self._takeover_in(self.takeover.rank(self.view.leader) * self.takeover.turn_s)
 
     def leader_denies(self, sender: NodeId, ballot: Ballot) -> None:
-        """The node believed to lead in ``ballot`` says that it does not."""
+        """Handle the presumed leader of ``ballot`` reporting that it does not lead."""
         if sender == self.view.leader and ballot == self.view.ballot and self.proposer.tenure is None:
             self.view.leader = NodeId(0)
             self._leader_lost()
 
     def handover(self, to: NodeId) -> None:
-        """Stop proposing and, when nothing is in flight any more, ask ``to`` to take over."""
+        """Stop proposing, and ask ``to`` to take over once no slot is in flight."""
         self.proposer.hand_over(to)
 
     def on_handover(self, sender: NodeId, message: Handover) -> None:
@@ -417,12 +433,12 @@ class Replica:
             self.proposer.prepare(forced=True)
 
     def prepare_anew(self) -> None:
-        """The leader takes a fresh ballot, for an acceptor that recovers and must not be part of it."""
+        """Prepare a fresh ballot as the leader, for a recovering acceptor that must not take part in it."""
         if self.proposer.tenure is not None:
             self.proposer.prepare(forced=True, renews=True)
 
     def tick(self, now: float) -> None:
-        """Run what is due. Called at every heartbeat and when ``Host.wake_at`` asked for it."""
+        """Run due timers. Called on every heartbeat and at the times requested through ``Host.wake_at``."""
         if self.takeover.at is not None and self.takeover.due(now):
             self._takeover()
         proposer, view = self.proposer, self.view
@@ -435,7 +451,7 @@ class Replica:
             self.learner.hear_of(view.relay or view.leader, self.learner.known)
 
     def _follow(self, ballot: Ballot) -> None:
-        """The node of ``ballot`` leads: nothing higher was promised, or nobody asks this node."""
+        """Follow the leader of ``ballot``. This node has promised nothing higher, or is not a voter."""
         view, proposer = self.view, self.proposer
         proposer.saw(ballot)
         if ballot == view.ballot and view.leader and view.heard_at > UNHEARD and proposer.candidate is None:
@@ -451,7 +467,7 @@ class Replica:
             view.heard_at = self.host.now()
 
     def _leader_lost(self) -> None:
-        """Nobody leads as far as this node sees: the first in line prepares at once, the others wait for a write."""
+        """Handle the loss of the leader. The first successor prepares at once; the others wait, or act on a write."""
         declined, self.view.declined = self.view.declined, None
         if declined is not None:
             self.on_prepare(*declined)
@@ -477,7 +493,7 @@ class Replica:
         if not forced and self.host.now() < self._heir_until and self.host.linked(ballot_node(self.acceptor.promised)):
             self._takeover_in(self.takeover.turn_s)
             return
-        # Without a quorum it is tried again at a later tick. Somebody just met may know a leader: its beat will tell.
+        # Without a quorum, retry at a later tick. A newly connected peer may know a leader, so wait for its heartbeat.
         reached = self.takeover.quorum_in_reach(everybody=self.acceptor.lossy != 0)
         if reached and (self.view.leader or self.host.heard_all()):
             proposer.prepare(forced=forced)

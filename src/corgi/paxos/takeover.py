@@ -1,4 +1,4 @@
-"""When a replica tries to lead: its place in the line of succession, jitter, and a back-off that grows in duels."""
+"""Takeover timing: delay by rank in the order of succession, jitter, and backoff between duelling proposers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ BACKOFF_MAX_S = 0.500
 
 
 class Takeover:
-    """The plan of one replica. ``at`` is when it will try (monotonic seconds), None without a plan."""
+    """One replica's planned takeover. ``at`` is its time in monotonic seconds, or None if none is planned."""
 
     __slots__ = ("_backoff", "_group", "_host", "_me", "_not_before", "at", "forced", "members")
 
@@ -28,7 +28,7 @@ class Takeover:
         self.forced = False
 
     def plan(self, delay: float, *, forced: bool = False) -> bool:
-        """Try after ``delay`` seconds, or sooner if that was planned; True: now."""
+        """Schedule an attempt after ``delay`` seconds, keeping an earlier one. Return True if it is due now."""
         if delay > 0:
             delay += self._host.jitter() * self.turn_s
         now = self._host.now()
@@ -43,29 +43,31 @@ class Takeover:
 
     @property
     def turn_s(self) -> float:
-        """For how long a rank leaves the lead to the one before it: until it would have heard of that one's Prepare.
-        Where messages or disks take longer than a turn everybody's turn comes at once, and nobody wins."""
+        """The delay per rank: long enough to receive the Prepare of the preceding rank.
+
+        If messages or disks took longer than this, all ranks would prepare at once and none would win.
+        """
         return max(RANK_DELAY_S, self._host.round_s())
 
     def due(self, now: float) -> bool:
-        """Whether the time has come; else this is asked again then."""
+        """Return whether the planned attempt is due. If it is not yet due, schedule a wake-up."""
         if self.at is not None and now < self.at:
             self._host.wake_at(self.at)
         return self.at is not None and now >= self.at
 
     def take(self) -> bool:
-        """The time has come: end the plan and tell whether it is forced (not polite)."""
+        """Clear the plan that is due, and return whether it is forced."""
         forced = self.forced
         self.drop()
         return forced
 
     def drop(self) -> None:
-        """Somebody leads."""
+        """Cancel the planned attempt."""
         self.at = None
         self.forced = False
 
     def settled(self) -> None:
-        """A ballot has been won: nobody is left time for that any more."""
+        """End the waiting period, because a ballot has been won."""
         self._not_before = 0.0
 
     def won(self) -> None:
@@ -73,13 +75,15 @@ class Takeover:
         self.settled()
 
     def back_off(self) -> None:
-        """Duelling proposers part by growing random delays (rule 8, takeover on write)."""
+        """Separate duelling proposers with a growing random delay (rule 8, takeover on write)."""
         self._backoff = min(self._backoff * 2, BACKOFF_MAX_S)
         self._wait(max(self._backoff, self.turn_s) * (0.5 + self._host.jitter()))
 
     def overtaken(self, candidate: Candidate | None) -> None:
-        """A higher ballot is being prepared. Whoever was about to lead lets it, for as long as it takes to win: two who
-        each believe that it is their turn, and that every promise comes too late, would never end."""
+        """Give a higher ballot that is being prepared enough time to win.
+
+        Otherwise two candidates whose promises always arrive too late would pre-empt each other forever.
+        """
         self._wait(2 * self.turn_s)
         if candidate is not None:
             self.back_off()
@@ -90,7 +94,7 @@ class Takeover:
             self.at = max(self.at, self._not_before)
 
     def rank(self, leader: NodeId) -> int:
-        """How many linked members stand before this node in the line after ``leader`` (0: none was known)."""
+        """Return how many linked members precede this node in the succession after ``leader`` (0 if unknown)."""
         after = leader or self.members.before(self.members.preferred(self._group))
         rank = 0
         for node in self.members.succession(after):
@@ -101,7 +105,7 @@ class Takeover:
         return rank
 
     def quorum_in_reach(self, *, everybody: bool = False) -> bool:
-        """Enough members are linked for a promise quorum, or everybody is; else a Prepare would only disturb."""
+        """Return whether a majority is linked, or all members if ``everybody``. Otherwise a Prepare only disrupts."""
         members = self.members
         mask = members.bit[self._me]
         for peer in members.others(self._me):

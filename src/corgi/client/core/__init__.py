@@ -1,5 +1,5 @@
-"""The client without I/O: routing, batching, retries, positions. The simulator runs it as the shell does.
+"""The I/O-free core of the client: routing, batching, retries and consumer positions.
 
-Facts come in as method calls, requests go out through the ports of ``links``; time comes from a clock, and
-the next deadline is an output. Nothing here blocks, sleeps or knows of sockets.
+Both the asyncio shell and the simulator drive it. Events arrive as method calls, and effects leave through the ports in
+``links``. Time comes from a clock port, and the next deadline is an output. Nothing here blocks or opens a socket.
 """

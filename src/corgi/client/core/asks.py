@@ -1,7 +1,7 @@
-"""Requests with one answer: sent to a fitting node, and again to another when it is lost or refused for the moment.
+"""Request-response calls with retries: each goes to a suitable node, and to another after a loss or retryable error.
 
-Only for requests that may be carried out twice; what a repetition could spoil (creating, deleting) is
-judged by the caller, who is told that an earlier sending may have been carried out.
+Requests must be safe to repeat. For one that is not idempotent, such as a create or delete, the caller uses
+``repeated`` to see whether an earlier attempt may have taken effect.
 """
 
 from __future__ import annotations
@@ -19,16 +19,16 @@ from corgi.client.core.routing import NO_NODE, Routing
 from corgi.wire.delay_messages import CancelTimer, PublishLater
 from corgi.wire.messages import InitProducer, Metadata, WireMessage
 
-Judge = Callable[[WireMessage], CorgiError | None]  # the error inside an answer, if there is one
-_NO_LEADER = frozenset(("not-leader", "outcome-unknown", "recovering", "timeout"))  # where there is no majority
-ANY_GROUP = 0  # what concerns no partition goes where topics are kept
+Judge = Callable[[WireMessage], CorgiError | None]  # extracts the error from a response, if any
+_NO_LEADER = frozenset(("not-leader", "outcome-unknown", "recovering", "timeout"))  # errors that a lost quorum causes
+ANY_GROUP = 0  # requests that concern no partition go to the metadata group
 # Requests that a publish waits for and that leave no state on their connection. When their node is silent and another
 # has replaced it as leader, they are sent again without waiting for the connection to time out.
 _HEDGED = (PublishLater, CancelTimer, Metadata, InitProducer)
 
 
 class Ask:
-    """One question. ``repeated``: an earlier sending was lost, so the cluster may have acted on it."""
+    """One request. ``repeated`` means that an earlier attempt was lost, so the cluster may have acted on it."""
 
     __slots__ = (
         "backoff",
@@ -66,7 +66,7 @@ class Ask:
         self.judge = judge
         self.done = done
         self.backoff = backoff
-        self.node = NO_NODE  # asked last
+        self.node = NO_NODE  # the node of the latest attempt
         self.repeated = False
         self.retry_at = 0.0
         self.sent_at = 0.0
@@ -75,16 +75,16 @@ class Ask:
 
 
 class Asks:
-    """All open questions of a client."""
+    """All pending requests of a client."""
 
     def __init__(self, options: ClientOptions, routing: Routing, clock: Clock, chance: Chance) -> None:
         self._options = options
         self._routing = routing
         self._clock = clock
         self._chance = chance
-        self._waiting: dict[Ask, None] = {}  # to be sent
+        self._waiting: dict[Ask, None] = {}  # not yet sent, or awaiting a retry
         self._out: dict[Ask, None] = {}
-        self._refusal: CorgiError | None = None  # of a client that is closed or broken
+        self._refusal: CorgiError | None = None  # set once the client is closed or has failed
 
     def ask(
         self,
@@ -97,8 +97,10 @@ class Asks:
         payload: Sequence[Buffer] = (),
         beside: Sequence[int] = (),
     ) -> None:
-        """Send at the next flush; ``done`` is called once, with the answer or with an error that no retry helped.
-        ``beside``: other groups in which the node has as much to do for it as in ``group``."""
+        """Queue a request for the next flush. ``done`` is called once, with the response or the final error.
+
+        ``beside`` lists other Paxos groups that the request involves as much as ``group``, to choose a coordinator.
+        """
         backoff = Backoff(self._options.retry_min_s, self._options.retry_max_s, self._chance)
         deadline = self._clock.now() + (timeout_s or self._options.request_timeout_s)
         ask = Ask(message, group, deadline, judge, done, backoff, payload, beside)
@@ -108,7 +110,7 @@ class Asks:
             self._waiting[ask] = None
 
     def flush(self, now: float) -> None:
-        """Send what is due and can be sent."""
+        """Send the requests that are due and have a link."""
         for ask in [ask for ask in self._waiting if ask.retry_at <= now]:
             if ask.beside:
                 node = self._routing.coordinator((ask.group, *ask.beside))
@@ -135,14 +137,14 @@ class Asks:
             self._waiting[ask] = None
 
     def next_deadline(self, now: float) -> float | None:
-        """What is due already waits for a link, not for the time."""
+        """Return the next retry or timeout. Retries that are already due are waiting for a link and need no timer."""
         times = [ask.retry_at for ask in self._waiting if ask.retry_at > now]
         times += [ask.deadline for ask in self._waiting]
         times += [min(ask.deadline, self._hedge_at(ask)) for ask in self._out]
         return min(times, default=None)
 
     def close(self, error: CorgiError) -> None:
-        """Answer everything with ``error``, from now on at once."""
+        """Fail all pending and future requests with ``error``."""
         self._refusal = error
         for ask in (*self._waiting, *self._out):
             self._finish(ask, error.copy(), memoryview(b""))

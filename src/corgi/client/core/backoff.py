@@ -1,4 +1,4 @@
-"""Waiting times that double from one refusal to the next, with chance in them so that clients do not march in step."""
+"""Exponential backoff with jitter, so that clients do not retry in lockstep."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from corgi.client.core.links import Chance
 
 
 class Backoff:
-    """``next()`` gives the seconds to wait; ``reset()`` after a success."""
+    """``next()`` returns the seconds to wait. Call ``reset()`` after a success."""
 
     __slots__ = ("_chance", "_max_s", "_min_s", "failures")
 

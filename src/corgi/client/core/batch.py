@@ -1,11 +1,11 @@
-"""A batch on its way from the publisher to its acknowledgement, and the queue of one partition.
+"""The state of an outgoing batch from publish to acknowledgement, and the per-partition send queue.
 
     filling -> sealed -> in flight -> gone
                            | ^
-                           v |   lost, or refused for now: every batch in flight of the queue again, in order
+                           v |   lost or retryable error: resend all in-flight batches of the queue, in order
                           stale
 
-A record's outcome is its batch's outcome: nothing is kept per record.
+A record shares the outcome of its batch, so no state is kept per record.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ _SPENT = BatchBuilder(0)
 
 
 class Identity:
-    """What makes retries safe: a producer id with its epoch, told by the cluster."""
+    """The producer id and epoch, assigned by the cluster, that make retries idempotent."""
 
     __slots__ = ("epoch", "producer_id")
 
@@ -38,21 +38,21 @@ class Identity:
         self.epoch = epoch
 
 
-NOBODY = Identity(-1, -1)  # of a queue that doesn't need safe retries
+NOBODY = Identity(-1, -1)  # for queues that do not need idempotence
 
 
 class Waiter(Protocol):
-    """Somebody who waits for an outcome, as an ``asyncio.Future`` does; ``done`` if he has given up."""
+    """A waiter for an outcome, such as an ``asyncio.Future``. ``done`` is true if it was cancelled."""
 
     def done(self) -> bool: ...
     def set_result(self, result: None, /) -> None: ...
 
 
 class Outcome:
-    """What became of some records: ``done``, and then either ``error`` or the offset of the first of them.
+    """The result of publishing some records: once ``done``, either ``error`` or the offset of the first record.
 
-    ``base_offset`` -1: stored, but the offset was not told (acks none and leader). ``timestamp_ms``: log
-    time. ``unobserved`` is called with an outcome whose error nobody has seen, when nobody can any more.
+    ``base_offset`` is -1 if the offset was not reported (acks none and leader). ``timestamp_ms`` is the log time.
+    ``unobserved`` is called when an outcome is garbage-collected with an error that was never retrieved.
     """
 
     __slots__ = (
@@ -74,32 +74,32 @@ class Outcome:
         self.partition = partition
         self.base_offset = UNKNOWN_OFFSET
         self.timestamp_ms = -1
-        self.spooled_on = 0  # the node that keeps the records until there is a majority
+        self.spooled_on = 0  # the node that holds the records until there is a quorum
         self.error: CorgiError | None = None
         self.done = False
-        self.given_up = 0  # publishers who were told that their time is over
+        self.given_up = 0  # number of publishers that have timed out
         self.unobserved: Callable[[Outcome], None] | None = None
         self._callbacks: list[Callable[[], None]] | None = None
         self._waiters: list[Waiter] | None = None
 
     @property
     def count(self) -> int:
-        """How many records it is the outcome of."""
+        """The number of records that share this outcome."""
         return 1
 
     @property
     def awaited(self) -> bool:
-        """Somebody may still want to know it."""
+        """Whether any publisher may still be waiting for the result."""
         return self.given_up < self.count
 
     def give_up(self) -> None:
-        """The publisher of one of the records was told that the time is over."""
+        """Record that the publisher of one record has timed out."""
         self.given_up += 1
         if not self.awaited:
             self.unobserved = None
 
     def hear(self) -> CorgiError | None:
-        """The error, for somebody who tells it to the user."""
+        """Return the error and mark it as observed."""
         self.unobserved = None
         return self.error
 
@@ -108,7 +108,7 @@ class Outcome:
             self.unobserved(self)
 
     def when_done(self, callback: Callable[[], None]) -> None:
-        """Call back once, now if it is done already."""
+        """Call ``callback`` once the outcome is known, immediately if it already is."""
         if self.done:
             callback()
         elif self._callbacks is None:
@@ -117,7 +117,7 @@ class Outcome:
             self._callbacks.append(callback)
 
     def wake(self, waiter: Waiter) -> None:
-        """Give the waiter a result when the outcome is known, which it is not yet. Cheaper than a callback."""
+        """Resolve ``waiter`` when this still pending outcome completes. Cheaper than a callback."""
         if self._waiters is None:
             self._waiters = [waiter]
         else:
@@ -144,7 +144,7 @@ class Outcome:
 
 
 class OutgoingBatch(Outcome):
-    """Records of one partition. It may stay in flight after its publisher was told of a time-out."""
+    """A batch of one partition's records. It may stay in flight after its publisher has timed out."""
 
     __slots__ = (
         "attempt",
@@ -166,38 +166,38 @@ class OutgoingBatch(Outcome):
         super().__init__(queue.topic_name, queue.partition)
         self.queue = queue
         self.builder = builder
-        self.bytes = 0  # of keys, values and their overhead
+        self.bytes = 0  # keys, values and per-record overhead
         self.deadline = deadline
         self.encoded: Buffer = b""
         self.sequence = -1
-        self.attempt = 0  # counts sendings; an answer to an older one decides nothing but success
-        self.live = False  # the latest sending has not been answered
-        self.unknown = False  # some sending ended without telling whether the batch was stored
+        self.attempt = 0  # number of attempts; a response to an earlier one counts only if it is a success
+        self.live = False  # the latest attempt is unanswered
+        self.unknown = False  # an attempt ended with an unknown outcome
         self.refusals = 0
-        self.held = False  # its sequence number is spent: it waits for a new identity
-        self.gone = False  # out of its queue, for good
-        self.record_count = 0  # told when encoded
+        self.held = False  # its sequence number is unusable; it waits for a new identity
+        self.gone = False  # permanently removed from its queue
+        self.record_count = 0  # set when encoded
 
     @property
     def count(self) -> int:
         return self.record_count or self.builder.count
 
     def encode(self, identity: Identity, sequence: int) -> None:
-        """Give the batch its bytes, or, when it has some, another identity."""
+        """Encode the batch, or restamp it with a new identity and sequence if it is already encoded."""
         self.sequence = sequence
         if self.builder is _SPENT:
             self.encoded = restamped(self.encoded, identity.producer_id, identity.epoch, sequence)
             return
         self.record_count = self.builder.count
         self.encoded = self.builder.build(identity.producer_id, identity.epoch, sequence)
-        self.builder = _SPENT  # lets go of its buffer
+        self.builder = _SPENT  # releases the builder's buffer
 
 
 class PartitionQueue:
-    """The batches of one partition under one acknowledgement mode, in the order of publishing.
+    """The batches of one partition and acknowledgement mode, in publishing order.
 
-    Invariants: at most five batches fly (KIP-98); all of them through the node ``via``; sequence numbers are
-    given when a batch first flies, without gaps, and never to another batch.
+    Invariants: at most five batches are in flight (KIP-98), all through the node ``via``. Sequence numbers are assigned
+    at the first attempt, have no gaps, and are never reused for another batch.
     """
 
     __slots__ = (
@@ -233,43 +233,43 @@ class PartitionQueue:
         self.acks = acks
         self.group = group
         self.backoff = backoff
-        self.safe = acks == QUORUM  # may be sent again without doubling
+        self.safe = acks == QUORUM  # retries cannot create duplicates
         self.identity = NOBODY
         self.next_sequence = 0
         self.filling: OutgoingBatch | None = None
         self.sealed: deque[OutgoingBatch] = deque()
         self.in_flight: list[OutgoingBatch] = []
         self.via = NO_NODE
-        self.stale = False  # some in-flight batch must be sent again
+        self.stale = False  # an in-flight batch must be resent
         self.retry_at = 0.0
-        self.refused = False  # ... after a pause, because a node said so
-        self.renew = acks == QUORUM  # an identity is needed; the held batches get it when those before are answered
+        self.refused = False  # a node rejected it, so back off first
+        self.renew = acks == QUORUM  # needs a new identity, given to held batches once earlier ones are answered
         self.last_error: CorgiError | None = None
-        self.spooling = False  # its batches go to a node's spool (``spooling``), …
-        self.has_spooled = False  # … or did so once
-        self.doubtful = False  # a batch was refused for good that an earlier sending may have stored
+        self.spooling = False  # batches currently go to a node's spool (``spooling``)
+        self.has_spooled = False  # batches have been spooled at some point
+        self.doubtful = False  # a batch was permanently rejected, but an earlier attempt may have stored it
 
     def __bool__(self) -> bool:
         return self.filling is not None or bool(self.sealed) or bool(self.in_flight)
 
     @property
     def waiting(self) -> bool:
-        """Is there anything to send, for the first time or again?"""
+        """Whether there is anything to send or resend."""
         return self.stale or self.renew or self.filling is not None or bool(self.sealed)
 
     @property
     def settled(self) -> bool:
-        """Has every sending been answered?"""
+        """Whether every attempt has been answered."""
         return not any(batch.live for batch in self.in_flight)
 
     def unfinished(self) -> list[OutgoingBatch]:
-        """Every batch in publishing order."""
+        """Return all batches in publishing order."""
         filling = [] if self.filling is None else [self.filling]
         return [*self.in_flight, *self.sealed, *filling]
 
 
 class GroupQueue:
-    """The queues whose partitions one Paxos group decides, and the produce requests that are out for it."""
+    """The partition queues of one Paxos group, and its in-flight produce requests."""
 
     __slots__ = ("acks", "group", "ready", "refused_by", "requests", "sent_at")
 
@@ -277,13 +277,13 @@ class GroupQueue:
         self.group = group
         self.acks = acks
         self.requests = 0
-        self.sent_at = float("-inf")  # when the last of them left
-        self.refused_by: set[NodeId] = set()  # cut off or not able to, each since the last success
-        self.ready: dict[PartitionQueue, None] = {}  # those that may have something to send, longest waiting first
+        self.sent_at = float("-inf")  # when the latest request was sent
+        self.refused_by: set[NodeId] = set()  # nodes that could not serve the group since the last success
+        self.ready: dict[PartitionQueue, None] = {}  # queues that may have data, longest waiting first
 
 
 class Sending:
-    """One produce request that is out."""
+    """One in-flight produce request."""
 
     __slots__ = ("abandoned", "attempts", "batches", "group", "node", "sent_at", "term")
 
@@ -296,4 +296,4 @@ class Sending:
         self.attempts = [batch.attempt for batch in batches]
         self.sent_at = sent_at
         self.term = term  # of the Paxos group, as known when the request was sent
-        self.abandoned = False  # hedged: another node was asked meanwhile
+        self.abandoned = False  # hedged: its batches were resent to another node

@@ -1,13 +1,13 @@
-"""The whole client without I/O: facts in, requests out through links, one deadline, one flush at a turn's end.
+"""The top level of the I/O-free client: dispatches events to its components and combines their deadlines.
 
     shell or simulator                               Client
     link_up, link_lost, dial_failed, link_drained ->  peers     links to all nodes
-    pushed, answers of requests                   ->  routing   nodes, leaders, topics
+    pushed, responses                             ->  routing   nodes, leaders, topics
     publish, subscribe, ask                       ->  producer -> sender      consumer -> subscriber      asks
     advance(), flush(), next_deadline()           ->  all of them
 
-The shell calls ``flush`` after any facts of a turn and when ``wake`` was called, and ``advance`` (then
-``flush``) when ``next_deadline`` has come.
+The shell calls ``flush`` at the end of each loop iteration that delivered an event or called ``wake``. It calls
+``advance`` and then ``flush`` when ``next_deadline`` is reached.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ from corgi.wire.transaction_messages import CheckBack
 
 
 class Client:
-    """One client of one cluster. ``wake``: a flush is wanted at the end of the turn."""
+    """A client of one cluster. It calls ``wake`` to request a flush at the end of the loop iteration."""
 
     def __init__(
         self,
@@ -61,11 +61,11 @@ class Client:
         wake: Callable[[], None],
         name: str = "",
     ) -> None:
-        """``name``: under which people know the program."""
+        """``name`` is a human-readable name of the program."""
         self.options = options
         self.name = name
         self.routing = Routing()
-        self._refusal: CorgiError | None = None  # of a client that is closed or broken
+        self._refusal: CorgiError | None = None  # set once the client is closed or has failed
         self._broken = False
         self.clock = clock
         self._wake = wake
@@ -77,24 +77,24 @@ class Client:
         self.memberships = Memberships()
         self.works = Works(options, self.routing, clock, chance, self.asks, wake)
         self.on_check: Callable[[CheckBack], None] = lambda _: None
-        self._topics_wanted: dict[str, None] = {}  # names to ask for
-        self._topics_asked: dict[str, None] = {}  # names whose answer is on its way
-        self._topics_used: dict[str, None] = {}  # names to ask for again after being cut off
+        self._topics_wanted: dict[str, None] = {}  # topics whose metadata must be requested
+        self._topics_asked: dict[str, None] = {}  # topics with a metadata request in flight
+        self._topics_used: dict[str, None] = {}  # topics to refresh after a reconnect
         self._topic_waiters: dict[str, list[Callable[[CorgiError | None], None]]] = {}
         self._identity_wanted = False
         self._ready_waiters: list[Callable[[], None]] = []
         self._seeds_waiters: list[Callable[[], None]] = []
 
-    # The user's side; publishing and consuming are the producer's and the consumer's
+    # User calls (publishing and consuming go to the producer and the consumer)
 
     @property
     def ready(self) -> bool:
-        """Is a node connected and the cluster known?"""
+        """Whether a node is connected and the cluster metadata is known."""
         return bool(self.routing.links) and bool(self.routing.leaders)
 
     @property
     def refusal(self) -> CorgiError | None:
-        """Why a closed or broken client takes no more calls."""
+        """The error with which a closed or failed client rejects calls."""
         return None if self._refusal is None else self._refusal.copy()
 
     @property
@@ -103,24 +103,27 @@ class Client:
 
     @property
     def hopeless(self) -> bool:
-        """Has every node that is known refused us for a reason that no patience mends, or for any if there is no
-        patience, or do the seeds disagree?"""
+        """Whether connecting should fail now instead of at the timeout.
+
+        That is so if all known nodes have failed and one error is permanent, if the seeds belong to different clusters,
+        or if the client is not ``patient`` and every address is unreachable.
+        """
         if self._broken or self._peers.disagreement is not None or self._peers.worst_error() is not None:
             return True
         return not self.options.patient and self._peers.out_of_reach()
 
     @property
     def disagreement(self) -> CorgiError | None:
-        """The "wrong-cluster" of seeds that belong to different clusters; only one of the clusters is ever used."""
+        """A "wrong-cluster" error if the seeds belong to different clusters. Only one cluster is ever used."""
         return self._peers.disagreement
 
     def when_ready(self, callback: Callable[[], None]) -> None:
-        """Call back once, when it is ``ready`` or ``hopeless``."""
+        """Call ``callback`` once the client is ``ready`` or ``hopeless``."""
         self._ready_waiters.append(callback)
         self._tell_ready()
 
     def when_seeds_told(self, callback: Callable[[], None]) -> None:
-        """Call back once, when every seed has greeted or said why not."""
+        """Call ``callback`` once every seed has completed its handshake or failed."""
         self._seeds_waiters.append(callback)
         self._tell_ready()
 
@@ -135,17 +138,17 @@ class Client:
         payload: Sequence[Buffer] = (),
         beside: Sequence[int] = (),
     ) -> None:
-        """Ask a fitting node, with retries; see ``asks``."""
+        """Send a request to a suitable node, with retries. See ``asks``."""
         self.asks.ask(message, done, group=group, judge=judge, timeout_s=timeout_s, payload=payload, beside=beside)
         self._wake()
 
     def need_topic(self, name: str) -> None:
-        """Have the metadata of a topic fetched; the producer and the consumer are told."""
+        """Request a topic's metadata. The producer and the consumer are notified of the result."""
         self._topics_wanted[name] = None
         self._wake()
 
     def when_topic(self, name: str, callback: Callable[[CorgiError | None], None]) -> None:
-        """Call back once the topic is known (None), or with why it is not."""
+        """Call ``callback`` with None once the topic is known, or with the error of the lookup."""
         if name in self.routing.topics:
             callback(None)
             return
@@ -156,25 +159,25 @@ class Client:
         self.need_topic(name)
 
     def topic_told(self, info: TopicInfo) -> None:
-        """An answer to an administrative request told a topic."""
+        """Update the routing table with a topic returned by an admin request."""
         if self.routing.learn_topic(info):
             self._topic_changed(info.name, info.error)
 
     def unreachable(self) -> CorgiError:
-        """Why ``ready`` is not reached."""
+        """Return the reason why the client is not ``ready``."""
         told = self._refusal if self._broken else self._peers.disagreement or self._peers.worst_error()
         if told is not None:
             return told
         reasons = "; ".join(self._peers.errors()) or "no node has answered yet"
         return CorgiError("unreachable", f"no node can be reached: {reasons}")
 
-    # Facts
+    # Events
 
     def start(self) -> None:
         self.advance()
 
     def link_up(self, link: Link, hello: HelloReply, address: Address) -> None:
-        """A connection's handshake is done."""
+        """Handle a completed handshake."""
         first = not self.routing.links
         if not self._peers.link_up(link, hello, address):
             self._tell_ready()
@@ -191,7 +194,7 @@ class Client:
         self.producer.sender.stir()
 
     def link_lost(self, link: Link, error: CorgiError) -> None:
-        """A connection broke; its open requests end with "outcome-unknown" right after this."""
+        """Handle a broken connection. Its pending requests fail with "outcome-unknown" right after this call."""
         node = self._peers.link_lost(link, error)
         if node != NO_NODE:
             self.consumer.link_lost(node)
@@ -204,11 +207,11 @@ class Client:
         self._tell_ready()
 
     def link_drained(self, link: Link) -> None:
-        """A socket has room again."""
+        """Handle a socket's send buffer draining."""
         self.producer.sender.stir()
 
     def pushed(self, link: Link, message: WireMessage, payload: memoryview) -> None:
-        """A node says something without being asked."""
+        """Handle an unsolicited message from a node."""
         try:
             if isinstance(message, (Deliver, SubscriptionEnded)):
                 self.consumer.pushed(message, payload)
@@ -223,10 +226,10 @@ class Client:
             elif isinstance(message, TopicsChanged):
                 self._changes_told(link, message.names)
         except CorgiError:
-            link.close()  # it contradicts itself: what follows on this connection is not to be trusted
+            link.close()  # a malformed push: the rest of this connection cannot be trusted
 
     def advance(self) -> None:
-        """Do what is due; ``flush`` follows."""
+        """Run due timers. The caller then calls ``flush``."""
         if self.closed:
             return
         now = self.clock.now()
@@ -237,7 +240,7 @@ class Client:
         self.producer.advance(now)
 
     def flush(self) -> None:
-        """The turn is over: send what there is to send."""
+        """Send everything that is ready, at the end of a loop iteration."""
         if self.closed:
             return
         now = self.clock.now()
@@ -249,7 +252,7 @@ class Client:
         self.asks.flush(now)
 
     def next_deadline(self) -> float | None:
-        """When ``advance`` is wanted, in the clock's seconds."""
+        """Return when ``advance`` is next due, in the clock's seconds."""
         now = self.clock.now()
         times = [
             time
@@ -266,7 +269,7 @@ class Client:
         return min(times, default=None)
 
     def close(self, error: CorgiError | None = None) -> None:
-        """Give every open matter an end and close the links. ``error``: what every later call ends with."""
+        """Fail all pending operations and close the links. Later calls fail with ``error``."""
         if self._refusal is not None:
             self._peers.close()
             return
@@ -280,9 +283,9 @@ class Client:
         self._peers.close()
 
     def fail(self, error: CorgiError) -> None:
-        """A fault of the client itself was met: every open matter ends with ``error``, and so does every later call.
+        """Shut down after an internal error. All pending operations and later calls fail with ``error``.
 
-        Each part ends for itself, whatever state the fault has left another in.
+        Each component is closed independently, since the error may have left any of them inconsistent.
         """
         if self._refusal is not None:
             return
@@ -323,7 +326,7 @@ class Client:
         self._tell_ready()
 
     def _changes_told(self, link: Link, names: Sequence[str]) -> None:
-        if SYSTEM_TOPIC_NAMES[META] in names:  # nodes or replica sets: other nodes may not know yet
+        if SYSTEM_TOPIC_NAMES[META] in names:  # nodes or replica sets changed; other nodes may not know yet
             link.request(Metadata((), False), (), self._metadata_told)
         for name in names:
             if name in self._topics_used:
@@ -364,7 +367,7 @@ class Client:
                 error = error_from_number(number) if number in BY_NUMBER else CorgiError("unknown-topic")
                 self._topic_missing(name, CorgiError(error.code, f"the topic {name!r}: {error.message}"))
             elif route is known[name]:
-                self._topic_changed(name, 0)  # nothing new, but somebody waits for it
+                self._topic_changed(name, 0)  # unchanged, but a caller is waiting for it
 
     def _topic_changed(self, name: str, error: int) -> None:
         self._topics_used[name] = None
@@ -376,7 +379,10 @@ class Client:
             self._topic_missing(name, CorgiError("unknown-topic", f"the topic {name!r} does not exist"))
 
     def _topic_unheard(self, name: str, error: CorgiError) -> None:
-        """Nobody told of it. While that may change, records wait for their own deadlines, subscriptions for ever."""
+        """Handle a failed metadata request.
+
+        After a retryable error, records keep waiting until their deadlines, and subscriptions indefinitely.
+        """
         if self.closed or not error.retryable:
             self._topic_missing(name, error)
             return
@@ -429,4 +435,4 @@ class Client:
         if isinstance(answer, InitProducerReply):
             self.producer.identity_known(Identity(answer.producer_id, answer.producer_epoch))
         else:
-            self.producer.sender.stir()  # batches still wait for it: they ask again
+            self.producer.sender.stir()  # batches that still need an identity will request it again

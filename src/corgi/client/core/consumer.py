@@ -1,4 +1,4 @@
-"""Keeps every subscription's streams attached to a node that lives, preferably each partition's leader."""
+"""Keeps each subscription's streams attached to a live node, preferably the partition's leader."""
 
 from __future__ import annotations
 
@@ -26,15 +26,15 @@ from corgi.wire.messages import (
     WireMessage,
 )
 
-START, END = -2, -1  # questions of ListOffsets
-GRANTS_MAX = 500  # in one Credit
-OFFSETS_AT_ONCE = 500  # partitions in one ListOffsets
-LOOK_AGAIN_S = 1.0  # for a place on a connection
+START, END = -2, -1  # special timestamps of ListOffsets
+GRANTS_MAX = 500  # per Credit message
+OFFSETS_AT_ONCE = 500  # partitions per ListOffsets request
+LOOK_AGAIN_S = 1.0  # retry interval when a connection is at its subscription limit
 _FROM_THE_START = Start("earliest")
 
 
 class Consumer:
-    """``need_topic`` is told a name whose metadata is missing, ``wake`` that a flush is due at the turn's end."""
+    """Calls ``need_topic`` when a topic's metadata is missing, and ``wake`` to request a flush."""
 
     def __init__(
         self,
@@ -58,9 +58,9 @@ class Consumer:
         self._detached: dict[Stream, None] = {}
         self._owing: dict[Stream, None] = {}
         self._last_id = 0
-        self._refusal: CorgiError | None = None  # of a client that is closed or broken
+        self._refusal: CorgiError | None = None  # set once the client is closed or has failed
 
-    # The user's side
+    # User calls
 
     def subscribe(
         self,
@@ -73,7 +73,7 @@ class Consumer:
         labels: tuple[str, str] = ("", ""),
         committed: bool = True,
     ) -> Subscription:
-        """Begin to consume; batches can be taken from the subscription after ``notify``."""
+        """Start a subscription. ``notify`` is called when batches can be taken from it."""
         subscription = Subscription(
             topic,
             partitions,
@@ -100,7 +100,7 @@ class Consumer:
         return subscription
 
     def unsubscribe(self, subscription: Subscription) -> None:
-        """End it; nothing is pushed for it any more."""
+        """End a subscription and stop its pushes."""
         if subscription.closed:
             return
         subscription.closed = True
@@ -110,7 +110,7 @@ class Consumer:
             self._end(stream)
         self._wake()
 
-    # Facts
+    # Events
 
     def topic_known(self, name: str) -> None:
         for subscription in self._subscriptions:
@@ -118,7 +118,7 @@ class Consumer:
                 self._populate(subscription, self._routing.topics[name])
 
     def waits_for(self, name: str) -> bool:
-        """Does a subscription need to know this topic?"""
+        """Return whether a subscription needs this topic's metadata."""
         return any(subscription.topic == name for subscription in self._subscriptions)
 
     def topic_failed(self, name: str, error: CorgiError) -> None:
@@ -131,13 +131,13 @@ class Consumer:
             stream.detach()
 
     def leaders_changed(self, groups: set[int]) -> None:
-        """Streams follow the leader, who is the first to have applied what is new."""
+        """Move streams to the new leaders, which apply new batches first."""
         for stream in list(self._attachments.values()):
             if stream.group in groups and stream.node != self._routing.preferred(stream.group):
                 self._leave(stream)
 
     def pushed(self, message: WireMessage, payload: memoryview) -> None:
-        """Deliver or SubscriptionEnded. Raises "malformed-frame" for a push that contradicts itself."""
+        """Handle Deliver or SubscriptionEnded. Raises "malformed-frame" for an inconsistent push."""
         if isinstance(message, Deliver):
             stream = self._attachments.get(message.subscription)
             if stream is not None:
@@ -148,7 +148,7 @@ class Consumer:
                 self._refused(stream, error_from_number(message.error, message.message))
 
     def flush(self, now: float) -> None:
-        """Attach what is detached, grant what was consumed."""
+        """Attach detached streams, and grant credit for consumed bytes."""
         if self._detached:
             for stream in [stream for stream in self._detached if stream.retry_at <= now]:
                 self._attach(stream)
@@ -156,11 +156,11 @@ class Consumer:
             self._grant()
 
     def next_deadline(self, now: float) -> float | None:
-        """What is due already waits for a link, not for the time."""
+        """Return the next retry. Retries that are already due are waiting for a link and need no timer."""
         return min([stream.retry_at for stream in self._detached if stream.retry_at > now], default=None)
 
     def close(self, error: CorgiError) -> None:
-        """Every subscription ends with ``error``, later ones at once."""
+        """Fail all current and future subscriptions with ``error``."""
         self._refusal = error
         for subscription in list(self._subscriptions):
             subscription.fail(error.copy())
@@ -168,7 +168,7 @@ class Consumer:
     # Streams
 
     def _populate(self, subscription: Subscription, route: TopicRoute) -> None:
-        """Make the streams that are missing: all at first, later those of added partitions, from their start."""
+        """Create the missing streams. Partitions added to the topic later are read from their beginning."""
         first = not subscription.streams
         wanted = subscription.wanted
         if wanted is None and isinstance(subscription.start, dict):
@@ -192,7 +192,7 @@ class Consumer:
             self._look_up(subscription.streams.values())
 
     def _look_up(self, streams: Iterable[Stream]) -> None:
-        """Ask where the start, the end or a time is, of those that have no place yet: of each Paxos group together."""
+        """Resolve the start offsets of streams that have none yet, batching the requests by Paxos group."""
         by_group: dict[int, list[Stream]] = {}
         for stream in streams:
             if stream.state is StreamState.UNPLACED:
@@ -229,7 +229,7 @@ class Consumer:
             node = self._routing.other_than(stream.group, (stream.avoid,))
         link = self._routing.links.get(node)
         if link is None:
-            return  # flushed again when one is up
+            return  # retried when a link comes up
         del self._detached[stream]
         self._last_id += 1
         stream.id = self._last_id
@@ -265,20 +265,20 @@ class Consumer:
                 return
             lags = self._routing.lags(answer.error, stream.subscription.topic, stream.topic, stream.partition)
             if lags:
-                self._need_topic(stream.subscription.topic)  # tells the consumer if the topic is gone after all
+                self._need_topic(stream.subscription.topic)  # fails the subscription if the topic was deleted
             self._refused(stream, error, lags=lags)
         else:
             error = answer if isinstance(answer, CorgiError) else CorgiError("timeout")
             self._refused(stream, error)
 
     def _look_up_start(self, stream: Stream) -> None:
-        """Earliest was taken for 0, which mostly saves a question; this log starts later."""
+        """Look up the log start. "earliest" first tries offset 0, which usually saves a request."""
         self._attachments.pop(stream.id, None)
         stream.state = StreamState.UNPLACED
         self._look_up((stream,))
 
     def _refused(self, stream: Stream, error: CorgiError, *, lags: bool = False) -> None:
-        """A node does not serve the stream, or no longer: try again, or tell the consumer."""
+        """Handle a node rejecting or ending a stream: retry, or fail the subscription."""
         node = stream.node
         full = error.code == "too-many-subscriptions"
         again = lags or error.retryable or error.code in ("outcome-unknown", "closed")
@@ -290,14 +290,16 @@ class Consumer:
         stream.subscription.fail(error)
 
     def _gives_up(self, stream: Stream) -> bool:
-        """Has no connection had a place for the stream for long, or has its subscription failed anyway?"""
+        """Return whether to stop retrying at the subscription limit: it has lasted too long, or the subscription
+        failed.
+        """
         now = self._clock.now()
         if stream.full_at < 0:
             stream.full_at = now
         return now - stream.full_at >= PLACE_S or stream.subscription.error is not None
 
     def _leave(self, stream: Stream) -> None:
-        """Tell the node that the stream goes elsewhere."""
+        """Unsubscribe the stream from its node and detach it."""
         link = self._routing.links.get(stream.node)
         if link is not None and stream.id in self._attachments:
             link.request(Unsubscribe(stream.id), (), _ignore)
@@ -321,7 +323,7 @@ class Consumer:
         stream.state = StreamState.ENDED
 
     def _grant(self) -> None:
-        """One Credit for each link, for all of its streams that consumed enough."""
+        """Send one Credit message per link, covering all of its streams that have consumed enough."""
         grants: dict[Link, list[tuple[int, int]]] = {}
         for stream in self._owing:
             link = self._routing.links.get(stream.node)
@@ -339,7 +341,7 @@ def _question(start: Start) -> int:
 
 
 def _offsets_error(count: int, answer: WireMessage) -> CorgiError | None:
-    """Why ``count`` partitions have to be asked for again."""
+    """Return the retryable error in a ListOffsets response for ``count`` partitions, if any."""
     if not isinstance(answer, ListOffsetsReply) or len(answer.partitions) != count:
         return CorgiError("timeout", "the answer was no answer")
     errors = [error_from_number(number) for number, _, _ in answer.partitions if number]
@@ -347,4 +349,4 @@ def _offsets_error(count: int, answer: WireMessage) -> CorgiError | None:
 
 
 def _ignore(_: Answer, __: memoryview) -> None:
-    """Nothing depends on the answer."""
+    """Discard a response."""

@@ -1,4 +1,4 @@
-"""A record that waits for its topic to be known: as it was published, until it gets into a batch."""
+"""Records held back until their topic's metadata is known."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from corgi.client.core.batch import Outcome
 
 
 class Deferred(Outcome):
-    """A record of a topic that is not known yet; its outcome follows the batch that it gets into."""
+    """A record for a topic that is not yet known. It takes the outcome of the batch that it later joins."""
 
     __slots__ = (
         "acks", "batch", "bytes", "deadline", "headers", "key", "timeout_s", "timestamp", "told", "value", "wanted",
@@ -36,7 +36,7 @@ class Deferred(Outcome):
         self.timeout_s = timeout_s
         self.deadline = 0.0
         self.bytes = size
-        self.told: CorgiError | None = None  # why nobody could tell of the topic
+        self.told: CorgiError | None = None  # the latest error of the metadata lookup
         self.batch: Outcome | None = None
 
     def give_up(self) -> None:

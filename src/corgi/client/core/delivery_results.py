@@ -1,4 +1,4 @@
-"""What becomes of batches when their sendings end: stored, again, or refused; and what their queue does next."""
+"""Handles the result of each produce attempt (stored, retry or rejected) and schedules the queue's next step."""
 
 from __future__ import annotations
 
@@ -22,14 +22,14 @@ from corgi.client.core.batch import OutgoingBatch, PartitionQueue
 from corgi.client.core.routing import Routing
 
 OUTCOME_UNKNOWN = BY_CODE["outcome-unknown"].number
-UNSURE = frozenset((TIMEOUT, NO_QUORUM, OUTCOME_UNKNOWN))  # the batch may be stored, or be stored later
-NODE_TROUBLE = frozenset((NOT_LEADER, NO_QUORUM, TIMEOUT, RECOVERING))  # another node may be able to
+UNSURE = frozenset((TIMEOUT, NO_QUORUM, OUTCOME_UNKNOWN))  # the batch may have been stored, or may be stored later
+NODE_TROUBLE = frozenset((NOT_LEADER, NO_QUORUM, TIMEOUT, RECOVERING))  # another node may succeed
 SEQUENCE_TROUBLE = frozenset((OUT_OF_ORDER_SEQUENCE, PRODUCER_FENCED))
-REFUSALS_MAX = 3  # of the sequence of the first batch in flight, before its identity is taken for forgotten
+REFUSALS_MAX = 3  # sequence errors on the first in-flight batch before the producer id is presumed expired
 
 
 class SenderCounters:
-    """Sums since the client was made."""
+    """Totals since the client was created."""
 
     __slots__ = ("batches", "bytes", "hedges", "lost", "refused", "requests", "resent", "stored")
 
@@ -45,8 +45,10 @@ class SenderCounters:
 
 
 class DeliveryResults:
-    """``removed`` is told of each batch that left its queue, ``offer`` of each queue that has something to send,
-    ``doubt_topic`` of each topic that a node says it does not know.
+    """Applies produce results to the queues.
+
+    Calls ``removed`` for each batch that leaves its queue, ``offer`` for each queue that has something to send, and
+    ``doubt_topic`` for each topic that a node reports as unknown.
     """
 
     def __init__(
@@ -57,7 +59,7 @@ class DeliveryResults:
         offer: Callable[[PartitionQueue], None],
         doubt_topic: Callable[[str], None],
     ) -> None:
-        self.active: dict[PartitionQueue, None] = {}  # those that hold batches
+        self.active: dict[PartitionQueue, None] = {}  # queues that hold batches
         self._routing = routing
         self._counters = counters
         self._removed = removed
@@ -66,10 +68,10 @@ class DeliveryResults:
         self._retries: list[tuple[float, int, PartitionQueue]] = []  # heap
         self._retry_count = 0
 
-    # Verdicts
+    # Results
 
     def succeed(self, batch: OutgoingBatch, base_offset: int, timestamp_ms: int) -> None:
-        """It is stored."""
+        """Complete a batch that was stored."""
         self._counters.stored += 1
         batch.queue.backoff.reset()
         batch.queue.group.refused_by.clear()
@@ -78,7 +80,7 @@ class DeliveryResults:
             batch.succeed(base_offset, timestamp_ms)
 
     def failed(self, batch: OutgoingBatch, node: NodeId, number: int, message: str) -> None:
-        """The latest sending of a batch, to ``node``, was lost or refused."""
+        """Handle the latest attempt of a batch, sent to ``node``, being lost or rejected."""
         queue = batch.queue
         if number in NODE_TROUBLE:
             queue.group.refused_by.add(node)
@@ -101,13 +103,13 @@ class DeliveryResults:
         elif BY_NUMBER.get(number, error.kind).retryable:
             queue.stale = True
         elif self._routing.lags(number, queue.topic_name, queue.topic, queue.partition):
-            self._doubt_topic(queue.topic_name)  # if it is gone after all, the next refusal is for good
+            self._doubt_topic(queue.topic_name)  # if the topic was deleted, the next rejection is final
             queue.stale = True
         else:
             self._refuse_for_good(batch, error)
 
     def _sequence_trouble(self, batch: OutgoingBatch, error: CorgiError) -> None:
-        """A gap before this batch: usually its predecessor was lost and comes again, or the cluster forgot us."""
+        """Handle a sequence gap: usually the previous batch was lost and will be resent, or the producer id expired."""
         queue = batch.queue
         queue.stale = True
         if queue.in_flight[0] is not batch:
@@ -122,7 +124,7 @@ class DeliveryResults:
 
     def _refuse_for_good(self, batch: OutgoingBatch, error: CorgiError) -> None:
         queue = batch.queue
-        if queue.safe and not queue.spooling:  # a spool takes what follows in spite of the gap
+        if queue.safe and not queue.spooling:  # a spool accepts later batches despite the gap
             self._hold_from(queue, queue.in_flight.index(batch) + 1)
             queue.doubtful |= batch.unknown
         if batch.unknown:
@@ -130,13 +132,13 @@ class DeliveryResults:
         self.end(batch, error)
 
     def _hold_from(self, queue: PartitionQueue, place: int) -> None:
-        """The batches from ``place`` on cannot have been stored under their sequence numbers, and never will be."""
+        """Hold the batches from index ``place`` on: they were not, and never will be, stored under their sequences."""
         queue.renew = True
         for batch in queue.in_flight[place:]:
             batch.held = True
 
     def settle(self, queue: PartitionQueue, now: float) -> None:
-        """After answers: plan the queue's next step once every sending of it is answered."""
+        """Schedule the queue's next step. A resend waits until all of its attempts are answered."""
         if (queue.stale or queue.renew) and not queue.settled:
             return
         if queue.doubtful:
@@ -150,7 +152,7 @@ class DeliveryResults:
             self._retry_count += 1
             heapq.heappush(self._retries, (queue.retry_at, self._retry_count, queue))
         elif queue.stale:
-            queue.retry_at = 0.0  # lost with its link: another one gets it at once
+            queue.retry_at = 0.0  # the link broke: retry on another without backoff
         if not queue:
             self.active.pop(queue, None)
         elif queue.waiting:
@@ -169,15 +171,15 @@ class DeliveryResults:
         self._removed(batch)
 
     def end(self, batch: OutgoingBatch, error: CorgiError) -> None:
-        """It is not stored, or nobody will ever know."""
+        """Fail a batch that was not stored, or whose outcome will never be known."""
         self._remove(batch)
         if not batch.done:
             batch.fail(error)
 
-    # Time
+    # Timers
 
     def advance(self, now: float) -> None:
-        """Queues whose pause is over may send again."""
+        """Resume the queues whose backoff has ended."""
         while self._retries and self._retries[0][0] <= now:
             queue = heapq.heappop(self._retries)[2]
             if queue.waiting:
@@ -187,7 +189,7 @@ class DeliveryResults:
         return self._retries[0][0] if self._retries else None
 
     def expire(self, queue: PartitionQueue, now: float) -> None:
-        """Tell publishers whose time is up; what is in flight stays there (``sender``, 4)."""
+        """Fail the batches whose deadline has passed. Idempotent ones stay in flight (``sender``, rule 4)."""
         for batch in queue.unfinished():
             if batch.done or batch.deadline > now:
                 continue
@@ -209,7 +211,7 @@ class DeliveryResults:
             return alone
         if told is None and not self._routing.links:
             return CorgiError("unreachable", f"no node can be reached; the time for publishing is up: {fate}")
-        if told is None or not told.retryable:  # what is final ends a batch at once, unless the node that says it lags
+        if told is None or not told.retryable:  # a permanent error gets here only if it came from a lagging node
             said = "" if told is None else f"; a node that lags said: {told.message}"
             return CorgiError("timeout", f"no definite answer in time; {fate}{said}")
         return CorgiError(told.code, f"{told.message} (the time for publishing is up: {fate})", hint=told.hint)

@@ -1,20 +1,20 @@
-"""How long a produce may take before another node is asked too.
+"""The hedging timeout: how long a produce request may take before it is also sent to another node.
 
-A killed node's connection breaks and needs no such patience; a stopped process, a lost machine or a one-way
-partition keeps it open. The patience follows what answers usually take (as TCP's retransmission time does,
-RFC 6298), so that a loaded cluster is not loaded twice, and doubles each time it was in vain.
+A killed node's connection breaks at once, but a paused process, a lost machine or a one-way partition leaves it open.
+The timeout adapts to observed response times, like TCP's retransmission timer (RFC 6298), so that hedging does not
+double the load on a busy cluster. It doubles each time it expires without a response.
 """
 
 from __future__ import annotations
 
 _GAIN = 1 / 8
 _VARIATION_GAIN = 1 / 4
-_VARIATIONS = 8  # asking twice is dearer than a TCP segment: be more patient than TCP's 4
+_VARIATIONS = 8  # TCP uses 4, but a duplicate request costs more than a duplicate segment
 _DOUBLINGS_MAX = 5
 
 
 class ResponseTimes:
-    """``patience_s`` in seconds; never below ``min_s``."""
+    """Estimates the timeout ``patience_s``, which is never below ``min_s``."""
 
     __slots__ = ("_doublings", "_mean_s", "_min_s", "_variation_s", "patience_s")
 
@@ -26,7 +26,7 @@ class ResponseTimes:
         self.patience_s = min_s
 
     def note(self, seconds: float) -> None:
-        """An answer came after that long."""
+        """Record a response time."""
         self._variation_s += _VARIATION_GAIN * (abs(seconds - self._mean_s) - self._variation_s)
         self._mean_s += _GAIN * (seconds - self._mean_s)
         self._doublings = 0

@@ -1,6 +1,6 @@
-"""One at a time per key: a lane is a key that has something running, and what waits behind it.
+"""Per-key serialisation: a lane is a key with one running item and a queue of waiting ones.
 
-Invariant: of each key at most one item has been let in and has not left, and items are let in as they came.
+Invariant: at most one item per key is running, and items start in arrival order.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ T = TypeVar("T")
 
 
 class Lanes(Generic[T]):
-    """``waiting``: items kept aside in all lanes."""
+    """``waiting`` is the number of queued items in all lanes."""
 
     __slots__ = ("_lanes", "waiting")
 
@@ -22,7 +22,7 @@ class Lanes(Generic[T]):
         self.waiting = 0
 
     def enter(self, key: Hashable, item: T) -> bool:
-        """True: the item may run, and ``leave`` has to follow. False: it waits until its predecessor has left."""
+        """Return True if the item may run now, in which case ``leave`` must follow. Otherwise queue it."""
         lanes = self._lanes
         if key not in lanes:
             lanes[key] = None
@@ -35,7 +35,7 @@ class Lanes(Generic[T]):
         return False
 
     def leave(self, key: Hashable) -> T | None:
-        """The one that ran is finished; returns the next of its key, which may run now."""
+        """Finish the running item of ``key``. Return the next one, which may run now."""
         queue = self._lanes[key]
         if queue:
             self.waiting -= 1
@@ -44,7 +44,7 @@ class Lanes(Generic[T]):
         return None
 
     def take_waiting(self) -> list[T]:
-        """Take out what waits; what runs keeps its lane."""
+        """Remove and return all queued items. Running items keep their lanes."""
         found: list[T] = []
         for queue in self._lanes.values():
             if queue:
@@ -54,5 +54,5 @@ class Lanes(Generic[T]):
         return found
 
     def __len__(self) -> int:
-        """Keys of which something runs."""
+        """Return the number of keys with a running item."""
         return len(self._lanes)

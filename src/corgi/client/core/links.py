@@ -1,4 +1,4 @@
-"""The ports of the client: what its core needs from the world."""
+"""Ports: the I/O interfaces that the client core depends on."""
 
 from __future__ import annotations
 
@@ -10,11 +10,11 @@ from corgi.base.errors import CorgiError
 from corgi.wire.messages import WireMessage
 
 Answer = WireMessage | CorgiError
-Done = Callable[[Answer, memoryview], None]  # the answer and its payload
+Done = Callable[[Answer, memoryview], None]  # receives the response and its payload
 
 
 class Address(NamedTuple):
-    """Where a node listens for clients."""
+    """The address on which a node listens for clients."""
 
     host: str
     port: int
@@ -24,41 +24,40 @@ class Address(NamedTuple):
 
 
 class Link(Protocol):
-    """One connection to a node, its handshake done; hashable. What is sent leaves at the end of the loop's turn.
+    """A hashable connection to a node, after the handshake. Output is sent at the end of the loop iteration.
 
-    ``request`` calls ``done`` once: with the answer, with the node's ErrorReply turned into a CorgiError,
-    or, when the link is lost, with CorgiError "outcome-unknown" after ``Client.link_lost`` returned. It is
-    never called before ``request`` returns.
+    ``request`` calls ``done`` exactly once, never before it returns. The argument is the response, the node's
+    ErrorReply as a CorgiError, or CorgiError "outcome-unknown" if the link is lost (after ``Client.link_lost``).
     """
 
     def request(self, message: WireMessage, payload: Sequence[Buffer], done: Done) -> None: ...
 
     def tell(self, message: WireMessage, payload: Sequence[Buffer] = ()) -> None:
-        """Send what is not answered."""
+        """Send a message that has no response."""
         ...
 
     def buffered(self) -> int:
-        """Bytes sent and not yet taken by the kernel; ``Client.link_drained`` follows when few are left."""
+        """Return the bytes not yet accepted by the kernel. ``Client.link_drained`` is called when few remain."""
         ...
 
     def heard_at(self) -> float:
-        """When bytes last arrived, in the clock's seconds."""
+        """Return when data last arrived, in the clock's seconds."""
         ...
 
     def close(self) -> None:
-        """Close the connection; ``Client.link_lost`` follows."""
+        """Close the connection. ``Client.link_lost`` follows."""
         ...
 
 
 class Dialer(Protocol):
     def dial(self, address: Address) -> None:
-        """Try to connect; ``Client.link_up`` or ``Client.dial_failed`` follows, never before this returns."""
+        """Start connecting. ``Client.link_up`` or ``Client.dial_failed`` follows, never before this returns."""
         ...
 
 
 class Clock(Protocol):
     def now(self) -> float:
-        """Monotonic seconds."""
+        """Return monotonic seconds."""
         ...
 
 

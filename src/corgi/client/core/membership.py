@@ -1,13 +1,14 @@
-"""A consumer's membership of its group: heartbeats, what it holds, and when it must take itself for dead.
+"""Client side of consumer group membership: heartbeats, assigned units, and self-fencing.
 
-The coordinator tells which units the member should hold. What is gained is told to the listener with its cursor; what
-has to go is wound down by the listener and ``released``; only then the next heartbeat leaves it out, and another member
-gets it. A member that had no answer for its session time has lost everything: the others take it for dead by then.
+A unit is a partition or a slice of one. The coordinator sends the member its assignment. Each new unit goes to the
+listener with its cursor. The listener drains each revoked unit and calls ``released``; only then does the next
+heartbeat omit it, so that another member can get it. A member without a response for the session timeout drops all its
+units, because the coordinator considers it dead by then.
 
-    not joined --(answered)--> member --(unknown-member, silence for the session time)--> not joined, under a new name
+    not joined --(response)--> member --(unknown-member, or session timeout)--> not joined, with a new member id
 
-Invariants: a heartbeat that names an assignment tells every unit that is still held; a unit is gained once, and not
-again before it was released or lost.
+Invariants: a heartbeat that lists units lists every unit still held. A unit is not gained again until it has been
+released or lost.
 """
 
 from __future__ import annotations
@@ -25,14 +26,14 @@ from corgi.client.core.routing import Routing
 from corgi.wire.group_messages import Assigned, GroupChanged, GroupHeartbeat, GroupHeartbeatReply, Unit
 from corgi.wire.messages import WireMessage
 
-CUT_S = 2.5  # a coordinator gives a member whose connection closed 3 s: by then this one must know
+CUT_S = 2.5  # self-fencing delay after a disconnect; the coordinator waits 3 s
 FULL = "too-many-members"
-ASK_S_MAX = 3.0  # one heartbeat, retries included; the next one tells what is true then
+ASK_S_MAX = 3.0  # timeout of one heartbeat, including retries; the next one carries fresh state
 
 
 @dataclass(frozen=True, slots=True)
 class MemberOptions:
-    """What a member wants of its group."""
+    """A member's settings for joining its group."""
 
     group: str
     topics: tuple[str, ...]
@@ -44,35 +45,38 @@ class MemberOptions:
 
 
 class Listener(Protocol):
-    """Who consumes; nothing here is called while it calls the membership, but from ``released``."""
+    """The consumer's callbacks. Only ``released`` invokes one while the listener is calling the membership."""
 
     def joined(self, missing: tuple[str, ...]) -> None:
-        """It is a member; told again when other topics than before are ``missing``."""
+        """The member has joined. Called again when the set of ``missing`` topics changes."""
         ...
 
     def gained(self, unit: Unit, assigned: Assigned) -> None:
-        """The unit is this member's, from the cursor on that is told with it."""
+        """The unit was assigned to this member, starting at the cursor in ``assigned``."""
         ...
 
     def given_back(self, unit: Unit, assigned: Assigned) -> None:
-        """As ``gained``, of a unit that was just released: checkpoints that were stored meanwhile are not told."""
+        """Like ``gained``, for a unit that was just released.
+
+        The cursor omits checkpoints stored since its assignment.
+        """
         ...
 
     def revoked(self, unit: Unit) -> None:
-        """Finish it and call ``released``, within the rebalance time."""
+        """The unit must be drained and ``released`` within the rebalance timeout."""
         ...
 
     def lost(self, unit: Unit) -> None:
-        """It belongs to somebody else already."""
+        """The unit already belongs to another member."""
         ...
 
     def failed(self, error: CorgiError) -> None:
-        """The membership cannot go on."""
+        """The membership has ended with an error."""
         ...
 
 
 class Membership:
-    """One member. ``held``: its units with their owner epochs, those that are wound down too."""
+    """One group member. ``held`` maps its units, including those being drained, to their owner epochs."""
 
     def __init__(
         self,
@@ -102,17 +106,17 @@ class Membership:
         self._epoch = 0
         self._assigned: dict[Unit, Assigned] = {}
         self._leaving: dict[Unit, None] = {}
-        self._told: dict[Unit, int] | None = None  # what the coordinator surely knows to be held
+        self._told: dict[Unit, int] | None = None  # the held units that the coordinator is certain to know
         self._asking = False
         self._next_at: float | None = clock.now()
-        self._heard_at = clock.now()  # when the last heartbeat that was answered left
-        self._full_at: float | None = None  # since when the group has no place for it
-        self._cut_at: float | None = None  # since when a connection is broken that may have been the coordinator's
+        self._heard_at = clock.now()  # send time of the last answered heartbeat
+        self._full_at: float | None = None  # since when the group has been at its member limit
+        self._cut_at: float | None = None  # when a connection broke that may have been the coordinator's
 
-    # The consumer's side
+    # Consumer calls
 
     def released(self, unit: Unit) -> None:
-        """A revoked unit is finished and its checkpoint is stored, or given up."""
+        """Release a revoked unit, after it was drained and its checkpoint stored or abandoned."""
         if self.ended or unit not in self._leaving:
             return
         del self._leaving[unit]
@@ -124,7 +128,7 @@ class Membership:
         self._soon()
 
     def leave(self, done: Callable[[], None]) -> None:
-        """Say goodbye; ``done`` follows, whatever becomes of it."""
+        """Leave the group. ``done`` is called whether or not the request succeeds."""
         if self.ended:
             done()
             return
@@ -142,20 +146,20 @@ class Membership:
         )
         self._wake()
 
-    # Facts
+    # Events
 
     def changed(self) -> None:
-        """The coordinator, or a broken connection, asks for a heartbeat."""
+        """Send a heartbeat now, at the coordinator's request."""
         self._soon()
 
     def link_lost(self) -> None:
-        """A connection broke. If it was the coordinator's, there is less time than otherwise to be heard on another."""
+        """Handle a broken connection. If it was the coordinator's, the deadline for the next heartbeat is shorter."""
         if self._cut_at is None and not self.options.instance:
             self._cut_at = self._clock.now()
         self._soon()
 
     def advance(self, now: float) -> None:
-        """Heartbeats that are due, and the end of a membership that nobody confirms any more."""
+        """Send a heartbeat if one is due, and fence the member if its session has expired."""
         if self.ended:
             return
         if self.joined and now >= self._fenced_at:
@@ -232,13 +236,13 @@ class Membership:
         self._heard_at = asked_at
         if self._cut_at is not None and asked_at >= self._cut_at:
             self._cut_at = None
-        self._told = owned if answer.assignment is None else None  # another coordinator knows nothing of it
+        self._told = owned if answer.assignment is None else None  # a new coordinator would not know it
         if self._next_at is None:
             self._next_at = self._clock.now() + answer.interval_ms / 1000
         if answer.assignment is not None and answer.epoch != self._epoch:
             self._epoch = answer.epoch
             self._assign({(one.topic, one.partition, one.slice): one for one in answer.assignment})
-            self._soon()  # the coordinator waits to hear that this one is known
+            self._soon()  # the coordinator waits for this assignment to be acknowledged
         if not self.joined or answer.missing != self.missing:
             self.joined = True
             self.missing = answer.missing
@@ -248,7 +252,7 @@ class Membership:
     def _refused(self, error: CorgiError, asked_at: float) -> None:
         if error.code == "unknown-member":
             if self.options.instance and self.joined:
-                # Silence would have ended it before: somebody else has taken the name of its instance.
+                # A session timeout would have fenced us first, so another process has taken our instance id.
                 self.end(CorgiError("consumer-fenced", f"another consumer is instance {self.options.instance!r} now"))
                 return
             self._begin_anew()
@@ -261,13 +265,13 @@ class Membership:
             self.end(error)
 
     def _gives_up(self, asked_at: float) -> bool:
-        """Has the group had no place for it for long?"""
+        """Return whether the group has been at its member limit for too long."""
         if self._full_at is None:
             self._full_at = asked_at
         return self._clock.now() - self._full_at >= PLACE_S
 
     def end(self, error: CorgiError) -> None:
-        """It cannot go on; what it holds is lost."""
+        """End the membership with an error. All held units are lost."""
         if self.ended:
             return
         self.ended = True
@@ -275,7 +279,7 @@ class Membership:
         self._listener.failed(error)
 
     def _begin_anew(self) -> None:
-        """Under another name: the old one is dead, whatever was on its way."""
+        """Rejoin with a new member id, so that in-flight messages for the old one are ignored."""
         self.member = self._name()
         self.lives += 1
         self.joined = False
@@ -328,7 +332,7 @@ class Memberships:
                 one.changed()
 
     def link_lost(self) -> None:
-        """The coordinator may have been there: it wants to hear of its members on another connection soon."""
+        """Make all members send a heartbeat soon, since the connection may have led to their coordinator."""
         for one in self._members:
             one.link_lost()
 
@@ -337,7 +341,7 @@ class Memberships:
             one.advance(now)
 
     def close(self, error: CorgiError) -> None:
-        """The client is closed or broken."""
+        """End all memberships, because the client is closed or has failed."""
         for one in list(self._members):
             one.end(error.copy())
 
@@ -346,7 +350,7 @@ class Memberships:
 
 
 def _error_of(answer: WireMessage) -> CorgiError | None:
-    """What is asked again for the moment; how long to wait for a place is the membership's own matter."""
+    """Return the error in a heartbeat response, for retrying. ``Membership`` handles a full group itself."""
     if not isinstance(answer, GroupHeartbeatReply):
         return CorgiError("malformed-frame", "the answer to a heartbeat was another")
     error = error_from_number(answer.error, answer.message) if answer.error else None

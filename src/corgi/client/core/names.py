@@ -1,7 +1,7 @@
-"""Which topic names can be asked for at all: what no frame can hold must not reach one, where it would spoil the
-requests beside it.
+"""Client-side check of topic names.
 
-It does not know the cluster's whole rule for names; the cluster tells that itself.
+It rejects only names that cannot be encoded in a frame, since one of those would fail the other requests batched with
+it. The cluster enforces the full naming rules.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ from corgi.base.limits import TOPIC_NAME_MAX
 
 
 def name_error(name: object) -> CorgiError | None:
-    """Why this cannot name a topic, or None."""
+    """Return the reason why ``name`` cannot be a topic name, or None."""
     if not isinstance(name, str):
         return CorgiError("invalid-topic-name", f"a topic's name is a str, not {type(name).__name__}")
     if not 1 <= len(name) <= TOPIC_NAME_MAX:

@@ -1,4 +1,4 @@
-"""How a client behaves: one frozen object, with the reason of each default."""
+"""Client options and their defaults."""
 
 from __future__ import annotations
 
@@ -11,43 +11,43 @@ from corgi.base.limits import BATCH_BYTES_MAX, KIB, MIB, PRODUCER_WINDOW, VALUE_
 
 ACKS: dict[str, int] = {"none": 0, "leader": 1, "quorum": 2}
 QUORUM = ACKS["quorum"]
-PLACE_S = 5.0  # that a consumer waits where all places are taken: whoever ends just now leaves one
+PLACE_S = 5.0  # how long a consumer retries at a member or subscription limit, in case another is just leaving
 BATCH_BYTES = 256 * KIB
 BUFFER_BYTES = 32 * MIB
-BUFFER_BYTES_MIN = 256 * KIB  # unless batches are smaller; larger ones are no larger than the buffer
+BUFFER_BYTES_MIN = 256 * KIB  # unless batches are smaller; a batch never exceeds the buffer
 PREFETCH_BYTES = 16 * MIB
-PREFETCH_BYTES_MAX = 1024 * MIB  # what nodes grant at once
+PREFETCH_BYTES_MAX = 1024 * MIB  # the most credit that a node accepts
 _CLUSTER = re.compile(r"[0-9a-f]{32}", re.ASCII)
 
 
 @dataclass(frozen=True, slots=True)
 class ClientOptions:
-    """Sizes in bytes, times in seconds."""
+    """Immutable client settings. Sizes are in bytes and times in seconds."""
 
     compression: str = "none"
-    batch_bytes: int = BATCH_BYTES  # of one batch: large enough to hide the cost per batch
-    request_bytes: int = VALUE_BYTES_MAX // 2  # of one produce request: two of them make one Paxos value
-    buffer_bytes: int = BUFFER_BYTES  # published and not yet acknowledged; more is refused or waited for
-    link_bytes: int = 4 * MIB  # waiting for one socket; more stays with the batches
-    requests_in_flight: int = 2  # per Paxos group: more hides round trips, fewer make larger batches
-    batches_in_flight: int = PRODUCER_WINDOW  # per partition: what the brokers remember
-    publish_timeout_s: float = 30.0  # from publish to a definite answer, retries included
-    request_timeout_s: float = 10.0  # the same for administration and metadata
+    batch_bytes: int = BATCH_BYTES  # large enough to amortise the per-batch cost
+    request_bytes: int = VALUE_BYTES_MAX // 2  # per produce request; two of them fill one Paxos value
+    buffer_bytes: int = BUFFER_BYTES  # unacknowledged data; beyond it, publishing waits or fails
+    link_bytes: int = 4 * MIB  # unsent data per socket; more stays in the batch queues
+    requests_in_flight: int = 2  # per Paxos group: more hides latency, fewer gives larger batches
+    batches_in_flight: int = PRODUCER_WINDOW  # per partition: the brokers' deduplication window
+    publish_timeout_s: float = 30.0  # from publish to the final result, including retries
+    request_timeout_s: float = 10.0  # the same for admin and metadata requests
     connect_timeout_s: float = 10.0
-    patient: bool = True  # False: not even that long, once every address has refused
-    retry_min_s: float = 0.005  # back-off after the first refusal; it doubles
+    patient: bool = True  # False: fail as soon as every address is unreachable
+    retry_min_s: float = 0.005  # initial backoff; doubles on each retry
     retry_max_s: float = 0.500
     redial_min_s: float = 0.050
     redial_max_s: float = 1.0
-    hedge_s: float = 0.250  # a produce that waits longer, and much longer than usual, is sent to another node too
-    ping_s: float = 1.0  # a connection silent for so long is asked whether it lives
-    silence_s: float = 4.0  # and given up after that
-    prefetch_bytes: int = PREFETCH_BYTES  # delivered ahead of the consumer, over all partitions of a subscription
+    hedge_s: float = 0.250  # minimum wait before an unusually slow produce request is also sent to another node
+    ping_s: float = 1.0  # idle time before a connection is pinged
+    silence_s: float = 4.0  # idle time before a connection is closed
+    prefetch_bytes: int = PREFETCH_BYTES  # per subscription, shared by all its partitions
     software: str = "corgi-python"
-    cluster: str = ""  # the cluster id expected, 32 hex digits; empty for any
+    cluster: str = ""  # expected cluster id, 32 hex digits; empty accepts any
 
     def __post_init__(self) -> None:
-        """Raises CorgiError "invalid-argument" for what cannot work."""
+        """Validate the options. Raises CorgiError "invalid-argument"."""
         for name in ("batch_bytes", "buffer_bytes", "prefetch_bytes", "batches_in_flight", "requests_in_flight"):
             if type(getattr(self, name)) is not int:
                 raise CorgiError("invalid-argument", f"{name} is a whole number, not {getattr(self, name)!r}")

@@ -1,9 +1,9 @@
-"""When the next produce request of a group may leave: so that few carry much, and a far node is no reason to wait.
+"""Pacing of produce requests per Paxos group: keeps batches large without limiting throughput to distant nodes.
 
-Two at once hide the way to a node that is near, and while they are out the next ones grow. To a far one that would be
-two batches a round trip, however many messages come. So there another request leaves whenever a part of the round trip
-has passed since the last one. What counts as the round trip is the fastest answer that a node ever gave: a busy node is
-not far.
+Two requests in flight hide the latency to a nearby node, and the next batches grow in the meantime. To a distant node
+that would allow only two batches per round trip at any load. So there, another request is sent after each fraction of
+the round trip. The round trip is the node's fastest response so far, so that a busy node is not mistaken for a distant
+one.
 """
 
 from __future__ import annotations
@@ -12,34 +12,34 @@ from corgi.base.ids import NodeId
 from corgi.base.limits import PRODUCER_WINDOW
 from corgi.client.core.batch import GroupQueue
 
-FAR_S = 0.004  # a node that answers faster is near
-APART_MIN_S = 0.002  # between two requests for a group: each costs the nodes something
-REQUESTS_MAX = 16  # out for one group, however slow the answers have become
+FAR_S = 0.004  # a node that responds faster than this is nearby
+APART_MIN_S = 0.002  # minimum interval between a group's requests, since each has a cost on the nodes
+REQUESTS_MAX = 16  # in flight per group, however slow the responses are
 
 
 class Pace:
-    """``at_once``: the requests of a group that may be out without regard to the time; 1 stays 1."""
+    """``at_once`` requests per group may always be in flight. A value of 1 is a strict limit."""
 
     __slots__ = ("_at_once", "_fastest_s", "_waiting")
 
     def __init__(self, at_once: int) -> None:
         self._at_once = at_once
         self._fastest_s: dict[NodeId, float] = {}
-        self._waiting: dict[GroupQueue, float] = {}  # groups that have something to send, and when they may
+        self._waiting: dict[GroupQueue, float] = {}  # groups with data to send, and when they may send it
 
     def answered(self, node: NodeId, seconds: float) -> None:
-        """A request to ``node`` was answered after so long."""
+        """Record a response time of ``node``."""
         if seconds < self._fastest_s.get(node, float("inf")):
             self._fastest_s[node] = seconds
 
     def allows(self, group: GroupQueue, node: NodeId, now: float) -> bool:
-        """Whether a request of the group may go to ``node`` now; if only later, the group becomes ``due`` then."""
+        """Return whether the group may send to ``node`` now. If it only has to wait, ``due`` returns it later."""
         if group.requests < self._at_once:
             return True
         trip_s = self._fastest_s.get(node, 0.0)
         if trip_s < FAR_S or self._at_once == 1 or group.requests >= REQUESTS_MAX:
             return False
-        # Two leave at once when answers come; with the others that makes as many a trip as a partition may have out.
+        # Two are sent when responses arrive. With the paced ones, that fills a partition's window in each round trip.
         at = group.sent_at + max(APART_MIN_S, trip_s / (PRODUCER_WINDOW - 1))
         if now < at:
             self._waiting[group] = at
@@ -47,7 +47,7 @@ class Pace:
         return True
 
     def due(self, now: float) -> dict[GroupQueue, None]:
-        """The groups that have waited long enough."""
+        """Remove and return the groups whose wait is over."""
         due = dict.fromkeys([group for group, at in self._waiting.items() if at <= now])
         for group in due:
             del self._waiting[group]
@@ -57,5 +57,5 @@ class Pace:
         return min(self._waiting.values(), default=None)
 
     def forget(self) -> None:
-        """Nobody has anything to send any more."""
+        """Drop all waiting groups."""
         self._waiting.clear()

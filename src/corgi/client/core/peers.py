@@ -1,8 +1,8 @@
-"""The links to the nodes: all of them are kept open, so that failing over needs no connecting.
+"""Connections to the nodes. All are kept open, so that failover needs no new connection.
 
-A node may be known by several addresses (a seed and what the cluster advertises); it gets one link. A link
-that is silent is asked whether it lives, and given up if it says nothing. All links lead to one cluster: the
-one that the first node to greet belongs to stays the client's, and ``disagreement`` tells when a seed is of another.
+A node gets one link, even if it is known by several addresses (a seed and its advertised address). An idle link is
+pinged, and closed if it stays silent. All links go to one cluster, that of the first node to complete a handshake.
+``disagreement`` is set if a seed belongs to another.
 """
 
 from __future__ import annotations
@@ -17,11 +17,11 @@ from corgi.client.core.options import ClientOptions
 from corgi.client.core.routing import NO_NODE, Routing
 from corgi.wire.messages import HelloReply, Ping
 
-LAG_S = 0.5  # if we ourselves were away for so long, silence says nothing about the others
+LAG_S = 0.5  # after a local stall this long, silence says nothing about the nodes
 
 
 class Peer:
-    """One address, with the node behind it as far as known."""
+    """One address, and its node if known."""
 
     __slots__ = ("address", "backoff", "cluster", "dial_at", "dialing", "error", "node", "seed")
 
@@ -29,7 +29,7 @@ class Peer:
         self.address = address
         self.backoff = backoff
         self.seed = seed
-        self.cluster = ""  # that it told of last
+        self.cluster = ""  # the cluster id from its last handshake
         self.node = NO_NODE
         self.dialing = False
         self.dial_at = 0.0
@@ -37,19 +37,19 @@ class Peer:
 
 
 class Watch:
-    """When an open link was last asked whether it lives, and since when it was suspected as it was asked last."""
+    """Liveness state of an open link: when it was last pinged, and which suspicion was last followed up."""
 
     __slots__ = ("asked_at", "node", "peer", "suspected_at")
 
     def __init__(self, node: NodeId, peer: Peer | None) -> None:
         self.node = node
         self.peer = peer
-        self.asked_at = -1.0  # no question is open
+        self.asked_at = -1.0  # no ping is pending
         self.suspected_at = -1.0
 
 
 class Peers:
-    """Dials, remembers, watches."""
+    """Connects to the nodes, reconnects with backoff, and monitors the links."""
 
     def __init__(self, options: ClientOptions, routing: Routing, clock: Clock, chance: Chance, dialer: Dialer) -> None:
         self._options = options
@@ -62,10 +62,10 @@ class Peers:
         self._advanced_at = clock.now()
         self._cluster = options.cluster
         self._closed = False
-        self.disagreement: CorgiError | None = None  # two seeds belong to different clusters
+        self.disagreement: CorgiError | None = None  # set if two seeds belong to different clusters
 
     def know(self, addresses: Iterable[Address], node: NodeId = NO_NODE) -> None:
-        """Seeds, or, with its number, the address that the cluster tells of a node."""
+        """Add seed addresses or, if ``node`` is given, that node's advertised address."""
         for address in addresses:
             peer = self._peers.get(address)
             if peer is None:
@@ -76,7 +76,7 @@ class Peers:
                 self._note_failure(peer)
 
     def follow(self) -> None:
-        """Dial the nodes that the cluster tells of, and the seeds; no more those that it has removed."""
+        """Update the addresses to dial: the seeds and the cluster's current nodes."""
         told = self._routing.addresses
         wanted = set(told.values())
         self._peers = {address: peer for address, peer in self._peers.items() if peer.seed or address in wanted}
@@ -84,7 +84,7 @@ class Peers:
             self.know((address,), node)
 
     def link_up(self, link: Link, hello: HelloReply, address: Address) -> bool:
-        """A handshake is done; False if the link is not wanted (it is closed then)."""
+        """Handle a completed handshake. If the link is not wanted, close it and return False."""
         peer = self._peers.get(address)
         if peer is not None:
             peer.dialing = False
@@ -113,7 +113,7 @@ class Peers:
         return True
 
     def link_lost(self, link: Link, error: CorgiError) -> NodeId:
-        """Returns the node that was behind it, NO_NODE if the link was not in use."""
+        """Handle a broken link. Return its node, or NO_NODE if the link was not in use."""
         watch = self._links.pop(link, None)
         if watch is None:
             return NO_NODE
@@ -134,7 +134,7 @@ class Peers:
             self._note_failure(peer)
 
     def advance(self, now: float) -> None:
-        """Dial who is due, ask who is silent, give up who stays silent."""
+        """Dial addresses that are due, ping idle links, and close silent ones."""
         if self._closed:
             return
         for peer in self._peers.values():
@@ -157,23 +157,23 @@ class Peers:
         return min(times, default=None)
 
     def errors(self) -> list[str]:
-        """Why nobody can be reached, one line for each address."""
+        """Return the connection errors, one line per address."""
         return [f"{peer.address}: {peer.error.message}" for peer in self._peers.values() if peer.error]
 
     def worst_error(self) -> CorgiError | None:
-        """An error that no patience will mend."""
+        """Return a non-retryable error, if there is one and every address has failed."""
         errors = [peer.error for peer in self._peers.values() if peer.error is not None]
         if len(errors) < len(self._peers):
             return None
         return next((error for error in errors if not error.retryable), None)
 
     def out_of_reach(self) -> bool:
-        """Was every address tried, and is there nobody at any?"""
+        """Return whether every address was tried and is unreachable."""
         errors = [peer.error for peer in self._peers.values()]
         return all(error is not None and error.code == "unreachable" for error in errors)
 
     def seeds_told(self) -> bool:
-        """Has every seed greeted, or said why not?"""
+        """Return whether every seed has completed a handshake or failed."""
         return all(peer.cluster or peer.error is not None for peer in self._peers.values() if peer.seed)
 
     def close(self) -> None:
@@ -186,7 +186,7 @@ class Peers:
             self._routing.unreachable.add(peer.node)
 
     def _compare(self, stranger: Peer) -> None:
-        """A node belongs to another cluster. If it is a seed beside seeds of ours, nobody can tell which was meant."""
+        """Handle a node of another cluster. If it and one of ours are both seeds, the intended cluster is ambiguous."""
         ours = next((peer for peer in self._peers.values() if peer.seed and peer.cluster == self._cluster), None)
         if stranger.seed and ours is not None and self.disagreement is None:
             self.disagreement = CorgiError(
@@ -201,7 +201,8 @@ class Peers:
         suspected_at = self._routing.suspected.get(watch.node)
         if suspected_at is not None and suspected_at > watch.suspected_at:
             watch.suspected_at = suspected_at
-            link.request(Ping(), (), _ignore)  # at once: it may be the next leader, and only words end the suspicion
+            # Ping now: it may be the next leader, and only traffic clears a suspicion.
+            link.request(Ping(), (), _ignore)
         if silent < self._options.ping_s:
             watch.asked_at = -1.0
         elif watch.asked_at < 0.0 or lagged:
@@ -212,4 +213,4 @@ class Peers:
 
 
 def _ignore(_: Answer, __: memoryview) -> None:
-    """The answer to a ping was heard; what it says is nothing."""
+    """Discard a ping response. Its arrival is all that matters."""

@@ -1,8 +1,7 @@
-"""Publishing: from records to batches. Chooses partitions, bounds what is buffered, waits for topics to be known.
+"""The producer: chooses partitions, adds records to batches, bounds the buffer and waits for topic metadata.
 
-This is the path of every single record, so it does little: one look-up, one call of the compiled codec, two
-sums. Everything else happens once per batch. A record's handle is (outcome, index): its batch's outcome and
-its place in it.
+Every record takes this path, so it does only one lookup, one call of the compiled codec and two additions. All other
+work is per batch. A record's handle is (outcome, index): its batch's outcome and its position in that batch.
 """
 
 from __future__ import annotations
@@ -21,18 +20,18 @@ from corgi.client.core.routing import Routing, TopicRoute
 from corgi.client.core.sender import Sender
 
 Handle = tuple[Outcome, int]
-Run = tuple[Outcome, int, int]  # outcome, index of the first record in it, how many records
-RECORD_OVERHEAD = RECORD_OVERHEAD_MAX  # counted per record, so that empty ones fill the buffer too
-TURN_BYTES = 256 * KIB  # what one call of publish_pairs takes at most, so that the caller can let others work
-CLOSED = -1  # bytes that a closed client takes
+Run = tuple[Outcome, int, int]  # outcome, index of the first record, number of records
+RECORD_OVERHEAD = RECORD_OVERHEAD_MAX  # charged per record, so that empty records also fill the buffer
+TURN_BYTES = 256 * KIB  # limit per publish_pairs call, so that the caller can yield to the event loop
+CLOSED = -1  # the buffer size of a closed client
 _NO_HEADERS: list[Header] = []
 
 
-STICKY_BYTES = 16 * KIB  # records without a key stay with a partition for so much: fewer, larger batches (KIP-794)
+STICKY_BYTES = 16 * KIB  # keyless records stick to one partition for this much: fewer, larger batches (KIP-794)
 
 
 class Lane:
-    """A topic under one acknowledgement mode: its queues and the partition that records without a key stick to."""
+    """A topic under one acknowledgement mode: its queues, and the sticky partition for keyless records."""
 
     __slots__ = ("batch_bytes", "keyed", "limit", "queues", "route", "sticky", "stuck")
 
@@ -41,13 +40,13 @@ class Lane:
         self.queues = queues
         self.keyed = route.keyed
         self.batch_bytes = batch_bytes
-        self.limit = route.batch_bytes_max - HEADER_BYTES  # a smaller record fits for certain
+        self.limit = route.batch_bytes_max - HEADER_BYTES  # a smaller record certainly fits
         self.sticky = sticky
-        self.stuck = 0  # bytes published to it since it was chosen
+        self.stuck = 0  # bytes published to the sticky partition since it was chosen
 
 
 class Producer:
-    """``need_topic`` is told a name whose metadata is missing, ``wake`` that a flush is due at the turn's end."""
+    """Calls ``need_topic`` when a topic's metadata is missing, and ``wake`` to request a flush."""
 
     def __init__(
         self,
@@ -60,8 +59,8 @@ class Producer:
         wake: Callable[[], None],
     ) -> None:
         self.sender = Sender(options, routing, clock, chance, self._removed, need_identity, need_topic)
-        self.published = 0  # bytes ever taken by publish_values
-        self.buffered = 0  # bytes published whose outcome is open
+        self.published = 0  # total bytes accepted by publish_values
+        self.buffered = 0  # bytes published and not yet acknowledged or failed
         self.unobserved: Callable[[Outcome], None] | None = None  # see Outcome
         self._options = options
         self._routing = routing
@@ -81,10 +80,10 @@ class Producer:
 
     @property
     def full(self) -> bool:
-        """Is nothing more accepted until something lands?"""
+        """Whether the buffer is full, so that publishing must wait for acknowledgements."""
         return self.buffered >= self._buffer_bytes != CLOSED
 
-    def publish(  # noqa: C901 - one call per record: what is taken out costs 4 % a call
+    def publish(  # noqa: C901 - runs per record, and each extracted call costs 4 %
         self,
         topic: str,
         key: bytes | None,
@@ -95,9 +94,9 @@ class Producer:
         acks: int = QUORUM,
         timeout_s: float = 0.0,
     ) -> Handle:
-        """Put one record into its batch; ``timestamp`` in ms. Raises "overloaded", "record-too-large" and others.
+        """Add one record to its batch. Raises "overloaded", "record-too-large" and other errors.
 
-        ``timeout_s`` 0 is the client's default.
+        ``timestamp`` is in ms. A ``timeout_s`` of 0 selects the client's default.
         """
         if self.buffered >= self._buffer_bytes:
             raise self._overloaded()
@@ -149,10 +148,9 @@ class Producer:
     def publish_values(
         self, topic: str, values: Sequence[bytes | None], start: int, timestamp: int, acks: int = QUORUM
     ) -> tuple[list[Run], int]:
-        """Put ``values[start:]`` without keys and headers into one batch, as many as fit; returns (runs, next index).
+        """Add as many of ``values[start:]`` as fit into one batch, without keys or headers. Return (runs, next index).
 
-        The topic must be known (``knows``). Raises "overloaded"; a value that is too large has a run that
-        failed.
+        The topic must be known (``knows``). Raises "overloaded". An oversized value yields a failed run.
         """
         if self.buffered >= self._buffer_bytes:
             raise self._overloaded()
@@ -197,10 +195,10 @@ class Producer:
         timestamp: int,
         acks: int = QUORUM,
     ) -> tuple[list[Outcome], list[int]]:
-        """Put ``pairs[start:stop]``, each (key, value), into batches as far as nothing special happens.
+        """Fast path: add the (key, value) pairs ``pairs[start:stop]`` to open batches, up to the first special case.
 
-        Returns the handles of those done, as two lists. What is special (no key, a full batch or buffer, a large
-        record, an unknown topic) is left to ``publish``.
+        Return the handles of the added records as two lists. Special cases (no key, a full batch or buffer, a large
+        record, an unknown topic) are left to ``publish``.
         """
         outcomes: list[Outcome] = []
         places: list[int] = []
@@ -224,13 +222,13 @@ class Producer:
             places.append(batch.builder.count - 1)
         return outcomes, places
 
-    # Facts
+    # Events
 
     def knows(self, topic: str) -> bool:
         return topic in self._routing.topics
 
     def topic_known(self, name: str) -> None:
-        """The topic appeared or changed: later records go by its new shape, deferred ones get into batches."""
+        """Apply new metadata for a topic, and move its deferred records into batches."""
         route = self._routing.topics[name]
         for acks, lanes in enumerate(self._lanes):
             if name in lanes:
@@ -256,14 +254,14 @@ class Producer:
                 record.follow(outcome, index)
 
     def waits_for(self, name: str, error: CorgiError) -> bool:
-        """Do records wait for this topic? ``error`` is why nobody could tell of it yet."""
+        """Return whether records are waiting for this topic, and store the lookup ``error`` for their timeout."""
         records = self._deferred.get(name, ())
         for record in records:
             record.told = error
         return bool(records)
 
     def topic_failed(self, name: str, error: CorgiError) -> None:
-        """The topic does not exist, or is not there any more."""
+        """Fail the deferred records of a topic that does not exist, and drop its lanes."""
         for lanes in self._lanes:
             lanes.pop(name, None)
         for record in self._deferred.pop(name, ()):
@@ -275,12 +273,12 @@ class Producer:
         self.sender.identity_known(identity)
 
     def when_room(self, callback: Callable[[], None]) -> None:
-        """Call back once, when half of the buffer is free."""
+        """Call ``callback`` once half of the buffer is free."""
         self._room_wanted.append(callback)
         self._tell_room()
 
     def unfinished(self) -> list[Outcome]:
-        """Every outcome that is still open."""
+        """Return all pending outcomes."""
         deferred: list[Outcome] = [record for records in self._deferred.values() for record in records]
         return [*deferred, *self.sender.unfinished()]
 
@@ -292,7 +290,7 @@ class Producer:
                 self._give_up(name, late)
 
     def _give_up(self, name: str, late: list[Deferred]) -> None:
-        """The time of these records is up, and their topic is still not known."""
+        """Fail deferred records whose deadline has passed."""
         kept = [record for record in self._deferred.pop(name) if record not in late]
         if kept:
             self._deferred[name] = kept
@@ -315,7 +313,7 @@ class Producer:
         return min(deadlines, default=None)
 
     def close(self, error: CorgiError) -> None:
-        """Everything open has an end, later records are refused with ``error``."""
+        """Fail all pending records, and reject later ones with ``error``."""
         self._buffer_bytes = CLOSED
         self._refusal = error
         self.sender.close()
@@ -324,7 +322,9 @@ class Producer:
         self._tell_room()
 
     def fail(self, error: CorgiError) -> None:
-        """As ``close``, with ``error`` as every open outcome, and by as little as possible: something is broken."""
+        """Like ``close`` after an internal error: fail every outcome with ``error``, running as little code as
+        possible.
+        """
         self._buffer_bytes = CLOSED
         self._refusal = error
         for outcome in self.unfinished():
@@ -350,7 +350,7 @@ class Producer:
         return Lane(route, queues, batch_bytes, int(self._chance() * route.partitions))
 
     def _next_sticky(self, lane: Lane) -> PartitionQueue:
-        """The next partition for records without a key: one that flows, or else one that has a majority."""
+        """Choose the next sticky partition: one without a backlog, or else one whose group has a quorum."""
         count = len(lane.queues)
         busy = None
         for step in range(1, count + 1):
@@ -382,7 +382,7 @@ class Producer:
     # Batches
 
     def _open_batch(self, queue: PartitionQueue, builder: BatchBuilder) -> OutgoingBatch:
-        """The next batch of a partition, behind one that others may be filling there."""
+        """Open the partition's next batch, sealing the current one if there is one."""
         self._seal(queue)
         batch = OutgoingBatch(queue, builder, self._clock.now() + self._options.publish_timeout_s)
         batch.unobserved = self.unobserved
@@ -392,7 +392,7 @@ class Producer:
         return batch
 
     def _seal(self, queue: PartitionQueue) -> None:
-        """The batch is full: it may leave before the turn ends, while the publisher fills the next one."""
+        """Seal the current batch and send it now, while the publisher fills the next one."""
         if queue.filling is not None:
             queue.sealed.append(queue.filling)
             queue.filling = None
@@ -417,7 +417,7 @@ class Producer:
             callback()
 
     def _defer(self, record: Deferred) -> Handle:
-        """Keep a record until its topic is known."""
+        """Hold a record until its topic is known."""
         if record.wanted is not None:
             _check_partition(record.wanted)
         record.unobserved = self.unobserved
@@ -433,7 +433,7 @@ class Producer:
     def _let_go(self, record: Deferred) -> None:
         self.buffered -= record.bytes
 
-    # Refusals
+    # Errors
 
     def _overloaded(self) -> CorgiError:
         if self._buffer_bytes == CLOSED:
@@ -447,7 +447,7 @@ class Producer:
     def _check_size(
         self, lane: Lane, key: bytes | None, value: bytes | None, headers: list[Header], timestamp: int
     ) -> None:
-        """The record is large: is it too large?"""
+        """Encode a large record alone, and raise "record-too-large" if it exceeds the topic's limit."""
         size = len(encode_batch([(key, value, headers, timestamp)], codec=self._options.compression))
         if size > lane.route.batch_bytes_max:
             raise _too_large(lane, size)

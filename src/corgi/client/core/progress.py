@@ -1,10 +1,10 @@
-"""How far a consumer is in one unit: what was handed out, what of it is done, and the checkpoint that tells both.
+"""A consumer's progress in one unit (a partition or slice): in-flight records and the resulting checkpoint.
 
-A unit's records are handed out in the order of their offsets and finished in any order. The checkpoint is the offset
-below which everything is done, and ranges that are done above it. Offsets without a record (compacted away, of another
-slice, control batches) are no gap: nobody will ever hand them out.
+Records are delivered in offset order and completed in any order. A checkpoint is the offset below which everything is
+complete, plus the completed ranges above it. Offsets with no record to deliver (compacted, in another slice, or control
+batches) do not count as gaps.
 
-Invariant: a checkpoint never covers a record that was handed out and is not done, nor one that was not looked at.
+Invariant: a checkpoint never covers a record that is in flight or has not been seen.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from collections.abc import Iterable, Sequence
 
 from corgi.base.offset_ranges import committed, difference, union
 
-RANGES_MAX = 1_000  # in one checkpoint
-Range = tuple[int, int]  # from, to before
+RANGES_MAX = 1_000  # per checkpoint
+Range = tuple[int, int]  # [start, end)
 
 
 class Progress:
-    """``position``: records below it have been looked at. ``open``: handed out and not done, by offset."""
+    """Records below ``position`` have been seen. ``open`` holds the offsets that are delivered and not complete."""
 
     __slots__ = ("_accounted", "_count", "_restored", "open", "position", "slices")
 
     def __init__(self, offset: int, ranges: Iterable[Range] = ()) -> None:
-        """Go on from a checkpoint: ``ranges`` above ``offset``, sorted and apart, are done."""
+        """Resume from a checkpoint. ``ranges`` are the completed ranges above ``offset``, sorted and disjoint."""
         self.position = offset
-        self.open: dict[int, int] = {}  # -> how many records had been looked at before it
+        self.open: dict[int, int] = {}  # offset -> number of records seen before it
         self._count = 0
         self._restored = deque(ranges)
         self.slices = 0  # of the partition, once a record was read
@@ -34,7 +34,10 @@ class Progress:
         self._accounted = list(committed(offset, tuple(self._restored)))
 
     def hand_out(self, offsets: Sequence[int], position: int) -> Sequence[int]:
-        """Records are there, ascending and not below ``position``, which moves on; returns those not done before."""
+        """Register received records and advance to ``position``. Return the offsets that are not already complete.
+
+        ``offsets`` must be ascending and not below the current position.
+        """
         first = offsets[0] if offsets else position
         if first > self.position:  # deleted by retention, before the start time, or in other slices
             self._accounted.append((self.position, first))
@@ -57,7 +60,7 @@ class Progress:
         return wanted
 
     def done(self, offset: int) -> bool:
-        """A record is finished; False if it is not open: never handed out, or done already."""
+        """Mark a record as complete. Return False if it was never delivered or is already complete."""
         return self.open.pop(offset, None) is not None
 
     def take_handled(self, checkpoint: tuple[int, tuple[Range, ...]]) -> tuple[Range, ...]:
@@ -67,8 +70,11 @@ class Progress:
         return difference(covered, accounted)
 
     def without(self, offsets: Iterable[int]) -> Progress:
-        """As if these had not been done. Nothing may be open. If that takes more than RANGES_MAX ranges, the lowest of
-        them stay done: the others would be done twice."""
+        """Return a copy in which ``offsets`` are not complete. No record may be in flight.
+
+        If that needs more than RANGES_MAX ranges, the lowest of ``offsets`` stay complete. Dropping ranges instead
+        would process other records twice.
+        """
         assert not self.open
         offset, ranges = self.checkpoint()
         left = deque([(0, offset), *ranges])
@@ -89,10 +95,10 @@ class Progress:
         return Progress(kept[0][1], kept[1:])
 
     def checkpoint(self) -> tuple[int, tuple[Range, ...]]:
-        """Offset and ranges. With more than RANGES_MAX ranges the upper ones are left out, to be done again."""
+        """Return (offset, ranges). Ranges beyond RANGES_MAX are omitted, so their records may be redelivered."""
         ranges: list[Range] = []
         offset = self.position
-        tail = bool(self.open)  # is everything up to the position told?
+        tail = bool(self.open)  # whether an in-flight record holds the offset back
         if self.open:
             opened = iter(self.open.items())
             offset, before = next(opened)

@@ -1,8 +1,8 @@
-"""What the client believes of the cluster: nodes, leaders, topics; and where a request should go.
+"""The client's cached cluster metadata (nodes, leaders, topics), and the choice of node for each request.
 
-Nodes tell leaders with a term; the highest term wins, whoever told it. The believed leader is a preference
-only: every node accepts every write, so when the leader's link is down the next in takeover order gets it
-at once.
+Nodes report each leader with a term, and the highest term wins regardless of its source. The leader is only a
+preference: every node accepts every write, so when the leader's link is down, requests go straight to the next node in
+takeover order.
 """
 
 from __future__ import annotations
@@ -18,13 +18,13 @@ from corgi.client.core.links import Address, Link
 from corgi.wire.messages import GroupInfo, MetadataReply, TopicInfo
 
 NO_NODE = NodeId(0)
-NEAR_S = 0.002  # a node that answers so soon is not worth a comparison
+NEAR_S = 0.002  # response times below this are treated as equal
 _MAX_BATCH_BYTES = "max_batch_bytes"
 _CLEANUP = "cleanup"
 
 
 class TopicRoute:
-    """A topic as the producer needs it; replaced when the topic's metadata changes."""
+    """The producer's view of a topic. It is replaced when the topic's metadata changes."""
 
     __slots__ = (
         "available", "batch_bytes_max", "groups", "info", "keyed", "name", "needs_key", "partitions", "queues", "topic",
@@ -44,41 +44,41 @@ class TopicRoute:
         self.batch_bytes_max = int(text) if text.isdecimal() else BATCH_BYTES_DEFAULT
 
     def keyless(self) -> CorgiError:
-        """Why a record without a key is not for this topic; a node would refuse its whole batch."""
+        """Return the error for a record without a key. A node would reject its whole batch."""
         what = "has queues" if self.queues else "is compacted by key"
         return CorgiError("invalid-record", f"the topic {self.name!r} {what}, and a record has no key")
 
     def check_place(self, key: bytes, partition: int) -> None:
-        """Raises "invalid-record" for a partition in which nobody would look for the queue of this key."""
+        """Raise "invalid-record" if the topic has queues and ``partition`` is not the one that this key maps to."""
         if self.queues and self.keyed[key] != partition:
             where = f"in partition {self.keyed[key]} of {self.name!r}, not {partition}"
             text = f"the queue of the key {key[:40]!r} is {where}"
             raise CorgiError("invalid-record", text, hint="leave the partition out")
 
     def newer_than(self, info: TopicInfo) -> bool:
-        """Is that what a node that lags says? Ids are given out in order, and partitions never become fewer."""
+        """Return whether ``info`` is stale. Topic ids only increase, and so do partition counts."""
         return info.topic < self.topic or (info.topic == self.topic and len(info.groups) < self.partitions)
 
 
 class Routing:
-    """Facts from metadata, pushes and links; answers which link a group's request should take."""
+    """The routing table, built from metadata responses, pushes and link events."""
 
     def __init__(self) -> None:
         self.cluster = ""
         self.addresses: dict[NodeId, Address] = {}
         self.leaders: list[NodeId] = []  # per group
-        self.homes = 1  # the first groups, which keep the records of names
-        self._version = 0  # of the addresses
+        self.homes = 1  # number of leading Paxos groups that store consumer group and transaction records
+        self._version = 0  # version of ``addresses``
         self.terms: list[int] = []
         self.replicas: list[tuple[NodeId, ...]] = []
         self.topics: dict[str, TopicRoute] = {}
-        self.links: dict[NodeId, Link] = {}  # those that are up
-        self.unreachable: set[NodeId] = set()  # their link broke, or could not be made
-        self.suspected: dict[NodeId, float] = {}  # up, but said nothing for unusually long; since when
-        self.answered_s: dict[NodeId, float] = {}  # how long the first answer of each link took
+        self.links: dict[NodeId, Link] = {}  # open links
+        self.unreachable: set[NodeId] = set()  # nodes whose link broke or could not be opened
+        self.suspected: dict[NodeId, float] = {}  # connected but unusually silent nodes, and since when
+        self.answered_s: dict[NodeId, float] = {}  # the first response time on each link
 
     def learn(self, reply: MetadataReply) -> list[str]:
-        """Take in an answer; returns the names of topics that changed or appeared."""
+        """Apply a metadata response. Return the names of new or changed topics."""
         self.cluster = reply.cluster
         if reply.version >= self._version:
             self._version = reply.version
@@ -89,10 +89,10 @@ class Routing:
         return [info.name for info in reply.topics if self.learn_topic(info)]
 
     def learn_topic(self, info: TopicInfo) -> bool:
-        """True if the topic is new or different from what was known. One that is missing is forgotten.
+        """Apply one topic's metadata. Return True if the topic is new, changed or deleted.
 
-        A node that cannot find out for now whether it is there changes nothing of what is known. A topic that is not
-        open is being made, or grows: some of its partitions refuse for a moment, the others work.
+        Any error other than "unknown-topic" leaves the cached entry unchanged. A topic that is not open is being
+        created or expanded: some of its partitions reject requests briefly, and the others work.
         """
         if info.error:
             return info.error == UNKNOWN_TOPIC and self.topics.pop(info.name, None) is not None
@@ -103,14 +103,14 @@ class Routing:
         return True
 
     def lags(self, number: int, name: str, topic: int, partition: int) -> bool:
-        """Does a node say with this error that it has not heard of a partition yet that the cluster told us of?"""
+        """Return whether error ``number`` means that the node does not yet know a partition that we do."""
         route = self.topics.get(name)
         if number not in (UNKNOWN_TOPIC, UNKNOWN_PARTITION) or route is None:
             return False
         return route.topic == topic and 0 <= partition < route.partitions
 
     def leader_changed(self, group: int, leader: NodeId, term: int) -> bool:
-        """True if that is news."""
+        """Apply a leader report. Return True if the leader changed."""
         if group >= len(self.terms) or term < self.terms[group]:
             return False
         if term == self.terms[group] and (self.leaders[group] or not leader):
@@ -129,16 +129,16 @@ class Routing:
         return self.term(group) > term and node != self.leaders[group] and self.leaders[group] in self.links
 
     def group_of(self, topic: str, partition: int) -> int:
-        """The Paxos group of a partition; 0 while it is not known."""
+        """Return the Paxos group of a partition, or 0 if unknown."""
         route = self.topics.get(topic)
         return int(route.groups[partition]) if route is not None and partition < route.partitions else 0
 
     def home(self, name: str) -> int:
-        """The Paxos group that keeps the record of a consumer group or of a transactional name."""
+        """Return the Paxos group that stores the record of a consumer group or transactional name."""
         return crc32(name.encode()) % self.homes
 
     def preferred(self, group: int) -> NodeId:
-        """The node that should get this group's requests now; NO_NODE if no link is up."""
+        """Return the best node for this group's requests, or NO_NODE if no link is up."""
         leader = self.leaders[group] if group < len(self.leaders) else NO_NODE
         if leader in self.links and not self._suspects(leader):
             return leader
@@ -149,11 +149,11 @@ class Routing:
         return NO_NODE
 
     def coordinator(self, groups: Sequence[int]) -> NodeId:
-        """The node that should get a request which takes two rounds in each of these groups; NO_NODE if no link is up.
+        """Return the best node for a request that takes two rounds in each of ``groups``, or NO_NODE if no link is up.
 
-        A round in a group that another node leads is two trips between nodes instead of one. So the best is who leads
-        all of them, or who is near; but nobody who leads nothing at all, for he may be cut off from the others.
-        The first group keeps the record, which only its replicas read without asking.
+        A round in a group led by another node costs two trips between nodes instead of one. The best choice therefore
+        leads all the groups or is nearby. A node that leads nothing is avoided, since it may be partitioned. The first
+        group stores the record, which only its replicas can read locally.
         """
         leaders = [self.leaders[group] for group in groups if group < len(self.leaders)]
         holders = self.replicas[groups[0]] if groups[0] < len(self.replicas) else ()
@@ -170,7 +170,7 @@ class Routing:
         return min(usable, key=cost)
 
     def no_majority(self, group: int, fate: str) -> CorgiError | None:
-        """Why nothing came of a request to this group, where this client reaches no majority of its nodes either."""
+        """Return a "no-quorum" error to explain a failure, if this client reaches only a minority of the replicas."""
         replicas = self.replicas[group] if group < len(self.replicas) else ()
         reached = sum([node in self.links and not self._suspects(node) for node in replicas])
         if not reached or reached > len(replicas) // 2:
@@ -178,7 +178,7 @@ class Routing:
         return CorgiError("no-quorum", f"only {reached} of {len(replicas)} nodes can be reached; {fate}")
 
     def avoids(self, group: int) -> bool:
-        """Has this group lost its majority, as far as the links tell, while another one has not?"""
+        """Return whether this group seems to have lost its majority while another group has not."""
         if not self.unreachable or group >= len(self.replicas):
             return False
         return self._is_lost(self.replicas[group]) and not all(map(self._is_lost, self.replicas))
@@ -187,7 +187,7 @@ class Routing:
         return 2 * len(self.unreachable.intersection(replicas)) >= len(replicas)
 
     def other_than(self, group: int, avoided: Iterable[NodeId]) -> NodeId:
-        """A node with a link that is none of ``avoided``, in takeover order; any with a link if there is none."""
+        """Return the first linked node in takeover order that is not in ``avoided``, or else any linked node."""
         avoided = set(avoided)
         for node in self._order(group):
             if node in self.links and node not in avoided:
@@ -195,9 +195,13 @@ class Routing:
         return self.preferred(group)
 
     def _suspects(self, node: NodeId) -> bool:
-        """Until it says anything. As a story: (1) a node falls silent and is suspected; (2) it is well again, but leads
-        nothing, so it is asked nothing; (3) the leader is cut off from the others, and the node takes over; (4) who
-        still suspected it would go on asking the old leader, which answers pings and nothing else."""
+        """Return whether ``node`` is suspected. Any traffic from it clears the suspicion, because otherwise:
+
+        1. A node goes silent and is suspected.
+        2. It recovers, but leads nothing, so it receives no requests.
+        3. The leader is partitioned from the other nodes, and this node takes over.
+        4. The client keeps using the old leader, which answers only pings.
+        """
         since = self.suspected.get(node)
         if since is not None and self.links[node].heard_at() > since:
             del self.suspected[node]
@@ -205,7 +209,7 @@ class Routing:
         return since is not None
 
     def _order(self, group: int) -> list[NodeId]:
-        """Leader, then the others as they take over, then nodes that only relay."""
+        """Return the leader, then the other replicas in takeover order, then nodes that can only relay."""
         if group >= len(self.leaders):
             return sorted(self.links)
         leader = self.leaders[group]

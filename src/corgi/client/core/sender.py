@@ -1,19 +1,18 @@
-"""From queues of batches to produce requests and back: routing, retries, order, doubles.
+"""Turns partition queues into produce requests: routing, retries, ordering and idempotence.
 
-How order is kept and nothing is stored twice:
+How order is preserved and duplicates are avoided:
 
 1. A batch gets its sequence number when it is first sent, and keeps it through every retry.
-2. All batches in flight of a queue go through one node, whose connection keeps their order. When the preferred node
-   changes, the queue has what is in flight answered before it sends through the other one.
-3. When a batch in flight is lost or refused for the moment, nothing new is sent; once every sending of the queue is
-   answered or lost, all of its batches are sent again in order. The state machine recognises those it has.
-4. A batch whose outcome stays unknown past its deadline is reported as such to its publisher, and stays in flight:
-   to drop it would leave a gap that its successors could not cross, to renumber them could store them twice.
-5. A batch refused for good leaves such a gap. Its predecessors are answered first. Its successors cannot have been
-   stored, so they then take the producer's next epoch and are sent again; but if the refused one had a sending of
-   unknown outcome, those of theirs that had one too are reported as unknown. What comes of the older epoch after that
-   is refused.
-6. Topics that take messages without a majority add to this: ``spooling``.
+2. All in-flight batches of a queue go through one node, whose connection preserves their order. When the preferred node
+   changes, the queue waits for the outstanding responses before it switches.
+3. After a batch is lost or gets a retryable error, nothing new is sent. Once every attempt of the queue is answered or
+   lost, all its in-flight batches are resent in order. The state machine drops the duplicates.
+4. A batch whose outcome is still unknown at its deadline fails for its publisher, but stays in flight. Dropping it
+   would leave a sequence gap that blocks later batches, and renumbering those could store them twice.
+5. A permanently rejected batch does leave such a gap. Earlier batches are answered first. Later batches cannot have
+   been stored, so they are resent with the producer's next epoch, which fences delayed requests of the old one. But if
+   the rejected batch had an attempt with an unknown outcome, later batches that also had one fail as unknown.
+6. ``spooling`` adds rules for topics that accept messages without a quorum.
 """
 
 from __future__ import annotations
@@ -44,14 +43,14 @@ from corgi.client.core.spooling import ANSWER_S, Spooling, SpoolQueue
 from corgi.wire.messages import Produce, ProduceReply
 from corgi.wire.spool_messages import Spool, SpoolReply
 
-LOOK_S = 0.025  # between looks at requests that are late
-SCAN_S = 0.25  # how exactly deadlines of batches are kept
-REQUEST_BATCHES = 256  # in one request; a node takes 512
-NODE_TIMEOUT_MS = 5_000  # how long a node tries before it answers; we ask again as long as the batch may live
+LOOK_S = 0.025  # interval between checks for late requests
+SCAN_S = 0.25  # precision of batch deadlines
+REQUEST_BATCHES = 256  # per request; a node accepts 512
+NODE_TIMEOUT_MS = 5_000  # node-side timeout of a request; the client retries until the batch's deadline
 
 
 class Sender:
-    """Owns the queues. ``need_identity`` is called when one is missing; the others as in ``DeliveryResults``."""
+    """Owns the partition queues. Calls ``need_identity`` for a producer id; see ``DeliveryResults`` for the rest."""
 
     def __init__(
         self,
@@ -81,10 +80,10 @@ class Sender:
         self._scan_at = 0.0
         self._looked_at = 0.0
 
-    # What the publishing side does
+    # Producer calls
 
     def queue(self, route: TopicRoute, partition: int, acks: int) -> PartitionQueue:
-        """The queue of a partition of a known topic."""
+        """Return the queue for a partition of a known topic."""
         key = (route.topic, partition, acks)
         queue = self._queues.get(key)
         if queue is None:
@@ -96,7 +95,7 @@ class Sender:
         return queue
 
     def offer(self, queue: PartitionQueue) -> None:
-        """The queue has something to send; it leaves at the next flush if its group's window allows."""
+        """Mark a queue as having data. It is sent at the next flush if its group's window allows."""
         if not self._results.active:
             self._scan_at = self._clock.now() + SCAN_S
         self._results.active[queue] = None
@@ -104,23 +103,23 @@ class Sender:
         self._dirty[queue.group] = None
 
     def unfinished(self) -> list[OutgoingBatch]:
-        """Every batch whose publisher does not know the outcome."""
+        """Return all batches whose outcome is pending."""
         return [batch for queue in self._results.active for batch in queue.unfinished() if not batch.done]
 
-    # Facts
+    # Events
 
     def identity_known(self, identity: Identity) -> None:
         self.identity = identity
         self.stir()
 
     def stir(self) -> None:
-        """Something changed that may let batches leave: a link, a leader, room in a socket."""
+        """Retry sending after a change that may unblock batches: a new link, a new leader or a drained socket."""
         for group in (*self._groups.values(), *self._spooling.groups.values()):
             if group.ready:
                 self._dirty[group] = None
 
     def advance(self, now: float) -> None:
-        """Do what is due: retries, hedges, deadlines of batches."""
+        """Run due timers: retries, hedges and batch deadlines."""
         self._results.advance(now)
         self._dirty |= self._pace.due(now)
         if self._out and next(iter(self._out)).sent_at + self._options.hedge_s <= now:
@@ -143,7 +142,7 @@ class Sender:
         return min(deadlines, default=None)
 
     def close(self) -> None:
-        """Give every batch an outcome and forget it."""
+        """Fail and drop all batches."""
         for queue in list(self._results.active):
             for batch in queue.unfinished():
                 if batch.attempt:
@@ -154,16 +153,16 @@ class Sender:
         self.forget()
 
     def forget(self) -> None:
-        """Have nothing more to send or to be answered."""
+        """Drop all queued work and in-flight requests."""
         self._results.active.clear()
         self._out.clear()
         self._dirty.clear()
         self._pace.forget()
 
-    # Out
+    # Sending
 
     def flush(self, now: float) -> None:
-        """Send what the windows allow."""
+        """Send as much as the windows allow."""
         while self._dirty:
             group, _ = self._dirty.popitem()
             self._flush_group(group, now)
@@ -183,7 +182,7 @@ class Sender:
             self._send(group, node, link, batches, now)
 
     def _node_for(self, group: GroupQueue) -> NodeId:
-        """The preferred node, unless it just said that it cannot: then each of the others in turn."""
+        """Return the preferred node or, if it has just refused, each of the others in turn."""
         node = self._routing.preferred(group.group)
         if node in group.refused_by:
             node = self._routing.other_than(group.group, group.refused_by)
@@ -192,7 +191,7 @@ class Sender:
         return node
 
     def _take(self, group: GroupQueue, node: NodeId, now: float) -> list[OutgoingBatch]:
-        """The next request's batches; queues that cannot go on by themselves leave ``ready``."""
+        """Return the batches for the next request. Queues that are empty or blocked are removed from ``ready``."""
         batches: list[OutgoingBatch] = []
         room = self._options.request_bytes
         for queue in list(group.ready):
@@ -209,7 +208,7 @@ class Sender:
         return batches
 
     def _take_from(self, queue: PartitionQueue, node: NodeId, room: int) -> list[OutgoingBatch]:
-        """What this queue sends now; nothing while it has to wait for an answer."""
+        """Return the batches that this queue may send now, or none if it must wait for a response."""
         taken: list[OutgoingBatch] = []
         if queue.stale or queue.renew:
             if not queue.settled:
@@ -238,7 +237,7 @@ class Sender:
         return taken
 
     def _next_batch(self, queue: PartitionQueue) -> OutgoingBatch | None:
-        """Take the next batch that was not sent yet, with its sequence and its bytes."""
+        """Take the next unsent batch, assign its sequence number and encode it."""
         batch = queue.sealed[0] if queue.sealed else queue.filling
         if batch is None:
             return None
@@ -256,9 +255,9 @@ class Sender:
         return batch
 
     def _renew(self, queue: PartitionQueue) -> bool:
-        """Give the queue, whose sendings are all answered, an identity that it has not had.
+        """Give the queue a new producer identity. All of its attempts must have been answered.
 
-        That is its own in the next epoch (KIP-360), so that the partition refuses what of the old one is yet to come.
+        Normally this bumps the epoch (KIP-360), so that the partition rejects delayed requests of the old epoch.
         """
         before = queue.identity
         identity = Identity(before.producer_id, before.epoch + 1)
@@ -300,13 +299,13 @@ class Sender:
             partial(self._answered, sending),
         )
 
-    # Back
+    # Responses
 
     def _answered(self, sending: Sending, answer: Answer, _: memoryview) -> None:
         now = self._clock.now()
         if not sending.abandoned:
             if self._out.pop(sending, self) is self:
-                return  # closed meanwhile
+                return  # the client was closed
             sending.group.requests -= 1
             self._dirty[sending.group] = None
         results, message = self._read(sending, answer, now)
@@ -328,7 +327,7 @@ class Sender:
             self._results.settle(queue, now)
 
     def _read(self, sending: Sending, answer: Answer, now: float) -> tuple[tuple[tuple[int, int, int], ...], str]:
-        """Error number, offset and time of each batch, and the words for what was refused."""
+        """Return (error number, offset, timestamp) for each batch, and the error message."""
         if isinstance(answer, ProduceReply) and len(answer.results) == len(sending.batches):
             self._times.note(now - sending.sent_at)
             self._pace.answered(sending.node, now - sending.sent_at)
@@ -341,7 +340,7 @@ class Sender:
         error = answer if isinstance(answer, CorgiError) else CorgiError("timeout", "the answer was no answer")
         return ((error.kind.number, UNKNOWN_OFFSET, -1),) * len(sending.batches), error.message
 
-    # Time
+    # Timers
 
     def _look_at_the_late(self, now: float) -> None:
         """Ask another node too where one says nothing at all for unusually long, or is no longer the one to ask.
@@ -360,7 +359,7 @@ class Sender:
             if now - sending.sent_at < self._options.hedge_s:
                 break
             if sending.group.acks != QUORUM or type(sending.group) is SpoolQueue:
-                continue  # not safe to ask twice, or not worth the order
+                continue  # not idempotent, or hedging would reorder the spool
             replaced = self._routing.replaced(sending.group.group, sending.node, sending.term)
             patience_s = self._options.hedge_s if replaced else self._times.patience_s
             link = self._routing.links.get(sending.node)
@@ -393,7 +392,7 @@ class Sender:
         return self._routing.preferred(sending.group.group) != sending.node
 
     def _hedge(self, late: list[Sending], now: float) -> None:
-        """What these requests carry goes to another node too; whichever answers first is right."""
+        """Resend the batches of these requests to another node. The first successful response wins."""
         self.counters.hedges += len(late)
         touched: dict[PartitionQueue, None] = {}
         for sending in late:

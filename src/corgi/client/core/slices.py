@@ -1,6 +1,6 @@
-"""Which slice of a partition a record belongs to, when several consumers share a partition by key.
+"""Maps records to slices, which let several consumers share a partition by key.
 
-The bits are others than those that chose the partition, so that the keys of one partition spread over all slices.
+Slices use different hash bits than the partitioner, so one partition's keys spread over all slices.
 """
 
 from __future__ import annotations
@@ -8,16 +8,16 @@ from __future__ import annotations
 from corgi.base.murmur2 import CACHED_KEYS_MAX, murmur2
 
 SLICES_MAX = 256
-SLICES_SHARED = 16  # of a group that shares by key, unless told
+SLICES_SHARED = 16  # default for a group that shares partitions by key
 
 
 def slice_of(key: bytes | None, offset: int, slices: int) -> int:
-    """(murmur2(key) >> 16) mod S; without a key the offset mod S."""
+    """Return (murmur2(key) >> 16) mod ``slices``, or the offset mod ``slices`` if there is no key."""
     return offset % slices if key is None else (murmur2(key) >> 16) % slices
 
 
 class KeyedSlices(dict[bytes, int]):
-    """``slices[key]``, remembered for the keys seen lately."""
+    """A mapping from key to slice that caches recently used keys."""
 
     __slots__ = ("count",)
 

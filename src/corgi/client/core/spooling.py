@@ -1,11 +1,11 @@
-"""Topics with ``availability=available``: when a partition's batches go to a node's spool, to which, and until when.
+"""Spooling for topics with ``availability=available``: when batches go to a node's spool, and to which node.
 
-1. A queue whose first batch has had no success for a while spools: what is in flight, and all that follows.
-2. Batches keep their sequences. So one whose answer was lost may be handed to any node again, and one that a leader had
-   when the majority went is no different: the partition stores one of all copies.
-3. A queue has one request out, and stays with one node while that takes batches: so they keep their order.
-4. When the node tells an offset for the last batch, it has none of the queue's left, and the queue publishes as usual.
-5. A queue that has spooled never takes its producer's next epoch, which would fence what waits in a spool.
+1. A queue starts spooling when its first batch has stalled. That covers its in-flight batches and all later ones.
+2. Batches keep their sequence numbers. A batch whose response was lost, or that a leader held when the quorum was lost,
+   can therefore be resent to any node: the partition stores only one copy.
+3. A queue has one request in flight and stays with one node while that node accepts batches, which preserves order.
+4. When the node returns an offset for the latest batch, its spool holds nothing of this queue, and spooling ends.
+5. A queue that has spooled never bumps its producer epoch, which would fence batches that are still in a spool.
 """
 
 from __future__ import annotations
@@ -19,14 +19,17 @@ from corgi.client.core.options import QUORUM
 from corgi.client.core.routing import NO_NODE, Routing
 
 SPOOL_FULL = BY_CODE["spool-full"].number
-STALLED_S = 0.7  # longer than a takeover with a hedge takes
-ANSWER_S = 5.0  # after which a node's disk is taken to hang
-LEFT_BEHIND_S = 5.0  # others have a new leader, and the node drains nothing: after so long it is left
+STALLED_S = 0.7  # longer than a takeover plus a hedge
+ANSWER_S = 5.0  # after this long without a response, the node's disk is presumed stalled
+LEFT_BEHIND_S = 5.0  # how long to stay with a node that does not drain although the group has a new leader
 
 
 class SpoolQueue(GroupQueue):
-    """The queues of one Paxos group that spool. ``usual``: where they come from. ``node`` takes their batches, since
-    the group's ``term``; ``unstored``: those of which something may wait there."""
+    """The spooling queues of one Paxos group.
+
+    ``usual`` is their normal group queue. ``node`` has received their batches since the group's ``term``. ``unstored``
+    are the queues that may still have batches in its spool.
+    """
 
     __slots__ = ("leave_at", "node", "term", "unstored", "usual")
 
@@ -40,19 +43,19 @@ class SpoolQueue(GroupQueue):
 
 
 class Spooling:
-    """Moves queues between their group's usual queue and its ``SpoolQueue``, one of ``groups``."""
+    """Moves partition queues between their normal ``GroupQueue`` and the ``SpoolQueue`` in ``groups``."""
 
     def __init__(self, routing: Routing) -> None:
         self.groups: dict[int, SpoolQueue] = {}
         self._routing = routing
-        self._firsts: dict[OutgoingBatch, float] = {}  # since when they are first in their queues
+        self._firsts: dict[OutgoingBatch, float] = {}  # when each batch became the first in its queue
 
     def look(
         self, active: Iterable[PartitionQueue], queues: Iterable[PartitionQueue], now: float
     ) -> list[PartitionQueue]:
-        """Have those of the ``active`` queues spool that stand still; returns all that have changed their way.
+        """Start spooling the ``active`` queues that have stalled. Return the active queues that changed mode.
 
-        Idle ``queues`` of their topics go with them, so that a publisher does not wait once for each partition.
+        Idle ``queues`` of the same topics switch too, so that a publisher does not stall once per partition.
         """
         before, self._firsts = self._firsts, {}
         moved = []
@@ -73,7 +76,7 @@ class Spooling:
         return moved + stalled
 
     def node_for(self, group: SpoolQueue) -> NodeId:
-        """The node that has the batches before, unless it is gone or has refused; NO_NODE if no link is up."""
+        """Return the node that has the earlier batches, unless it is down or has refused. NO_NODE if no link is up."""
         routing = self._routing
         if group.node in routing.links and group.node not in group.refused_by and (group.unstored or group.requests):
             return group.node
@@ -96,11 +99,11 @@ class Spooling:
         *,
         draining: bool,
     ) -> None:
-        """A Spool has its answer, and its batches their verdicts."""
+        """Handle the response to a Spool request, after its results were applied to the batches."""
         for batch, (number, offset, _) in zip(sending.batches, results, strict=True):
             queue = batch.queue
             if number:
-                batch.unknown |= number == SPOOL_FULL  # a write that failed may yet be read after a restart
+                batch.unknown |= number == SPOOL_FULL  # a failed write may still be read after a restart
                 if number != OVERLOADED and not batch.gone:
                     group.refused_by.add(sending.node)
             elif queue.group is group:
@@ -126,7 +129,7 @@ class Spooling:
         for batch in queue.in_flight:
             batch.unknown |= batch.live
             batch.live = False
-            batch.attempt += 1  # of what is still out only success counts
+            batch.attempt += 1  # for requests still in flight, only a success counts
 
 
 def _end(queue: PartitionQueue, group: SpoolQueue) -> None:

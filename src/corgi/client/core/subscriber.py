@@ -1,9 +1,9 @@
-"""Consuming: a position in each partition that only moves forward, wherever the batches come from.
+"""Subscriptions and their streams: a position in each partition that only moves forward, across failovers.
 
-A stream is one partition of a subscription. It is attached to one node, which pushes batches as credit
-allows; when that node is lost, the stream attaches elsewhere at the next offset that it has not received.
-So what is handed out is each batch once and in order: batches below the position are dropped, of the first
-one the records below it; a batch above it, or a damaged one, makes the stream attach anew.
+A stream is one partition of a subscription. It is attached to one node, which pushes batches as credit allows. When
+that node is lost, the stream attaches to another at the first offset that it has not received. Each record is therefore
+delivered once and in order. Records below the position are dropped, and a gap or a corrupt batch makes the stream
+reattach.
 
     unplaced --(offset looked up)--> detached --> attaching --> attached --> ended
                                         ^------------'--------------'   link lost, node stopping, leader moved
@@ -25,8 +25,8 @@ from corgi.base.limits import KIB
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.routing import NO_NODE
 
-WINDOW_MIN = 64 * KIB  # credit of one partition, however many share the subscription's prefetch
-DAMAGE_MAX = 6  # attachments that all met a damaged batch at the same offset, before the consumer is told
+WINDOW_MIN = 64 * KIB  # minimum credit per partition, however many share the prefetch
+DAMAGE_MAX = 6  # attachments that hit a corrupt batch at the same offset before the subscription fails
 
 
 class StreamState(Enum):
@@ -38,17 +38,16 @@ class StreamState(Enum):
 
 
 class Start(NamedTuple):
-    """Where to begin: "earliest", "latest", "offset" with a number, or "time" with ms since 1970."""
+    """A start position: "earliest", "latest", "offset" with an offset, or "time" with ms since the Unix epoch."""
 
     kind: str
     number: int = 0
 
 
 class Delivery(NamedTuple):
-    """One batch for the consumer; records below ``wanted``, and before ``not_before_ms``, are not for it.
+    """One batch for the consumer, which skips records below ``wanted`` or older than ``not_before_ms``.
 
-    ``end`` is the partition's applied end when the batch was pushed, so that the consumer can tell how far
-    behind it is.
+    ``end`` is the partition's end offset when the batch was pushed, from which the consumer computes its lag.
     """
 
     partition: int
@@ -60,7 +59,7 @@ class Delivery(NamedTuple):
 
 
 class Stream:
-    """One partition of a subscription. ``position``: the next offset that has not been received."""
+    """One partition of a subscription. ``position`` is the next offset to receive."""
 
     __slots__ = (
         "attached_once",
@@ -97,16 +96,16 @@ class Stream:
         self.state = StreamState.UNPLACED
         self.position = Offset(-1)
         self.not_before_ms = -1
-        self.id = 0  # of the attachment; each one has its own, so that late pushes of older ones are known
+        self.id = 0  # unique per attachment, so that late pushes for an earlier one are ignored
         self.node = NO_NODE
         self.avoid = NO_NODE
         self.retry_at = 0.0
         self.held = 0  # bytes received and not yet consumed
-        self.owed = 0  # bytes consumed and not yet granted again
+        self.owed = 0  # bytes consumed and not yet granted as credit
         self.gap_at = Offset(-1)
         self.damaged = 0
         self.attached_once = False
-        self.full_at = -1.0  # since when no connection has a place for it
+        self.full_at = -1.0  # since when all connections have been at their subscription limit
         self.end = Offset(-1)
         if start.kind == "offset":
             self.place(Offset(start.number))
@@ -114,12 +113,12 @@ class Stream:
             self.place(Offset(0))
 
     def place(self, offset: Offset) -> None:
-        """The offset to begin at is known."""
+        """Set the resolved start offset."""
         self.position = offset
         self.state = StreamState.DETACHED
 
     def detach(self, avoid: NodeId = NO_NODE) -> None:
-        """Attach anew at the next flush, preferably to another node than ``avoid``."""
+        """Reattach at the next flush, preferably to a node other than ``avoid``."""
         if self.state is not StreamState.ENDED and self.state is not StreamState.UNPLACED:
             self.state = StreamState.DETACHED
             self.subscription.on_detached(self)
@@ -129,7 +128,7 @@ class Stream:
 
 
 class Subscription:
-    """A consumer of some partitions of a topic. ``notify`` is called when something can be taken, or it ended."""
+    """A subscription to some partitions of a topic. ``notify`` is called when a batch is ready or it has failed."""
 
     def __init__(
         self,
@@ -144,18 +143,18 @@ class Subscription:
         committed: bool = True,
     ) -> None:
         self.topic = topic
-        self.committed = committed  # only what is decided and was not aborted
+        self.committed = committed  # read-committed isolation
         self.labels = labels  # consumer group and member
         self.wanted = partitions
         self.start = start
         self.streams: dict[int, Stream] = {}
         self.error: CorgiError | None = None
         self.closed = False
-        self.attached = False  # every partition has been attached once
-        self.unattached = 0  # those that have not
+        self.attached = False  # every partition has been attached at least once
+        self.unattached = 0  # partitions that have never been attached
         self.deliveries = 0
         self.attachments = 0
-        self.dropped = 0  # records received twice and dropped
+        self.dropped = 0  # duplicate records dropped
         self.gaps = 0
         self.damages = 0
         self.on_detached = on_detached
@@ -164,14 +163,14 @@ class Subscription:
         self._notify = notify
         self._ready: deque[Delivery] = deque()
 
-    # The consumer's side
+    # Consumer calls
 
     def __len__(self) -> int:
-        """Batches that can be taken."""
+        """Return the number of batches ready to be taken."""
         return len(self._ready)
 
     def take(self) -> Delivery | None:
-        """The next batch in order of arrival; its bytes count as consumed."""
+        """Return the next batch in arrival order, and count its bytes as consumed."""
         if not self._ready:
             return None
         delivery = self._ready.popleft()
@@ -182,17 +181,17 @@ class Subscription:
         return delivery
 
     def start_of(self, partition: int) -> Start:
-        """Where a partition begins that the subscription has had from the start."""
+        """Return the start position of one of the subscription's original partitions."""
         if isinstance(self.start, dict):
             return self.start[partition]
         return self.start
 
     @property
     def window(self) -> int:
-        """Credit of each stream in bytes."""
+        """The credit of each stream, in bytes."""
         return max(WINDOW_MIN, self._prefetch_bytes // max(1, len(self.streams)))
 
-    # The cluster's side
+    # Events
 
     def deliver(
         self,
@@ -202,8 +201,10 @@ class Subscription:
         end: Offset,
         start: Offset = Offset(-1),  # noqa: B008 (a number)
     ) -> None:
-        """Batches were pushed, all that are stored from ``start`` on (-1: not told). Raises "malformed-frame" if the
-        lengths do not cut the payload."""
+        """Handle pushed batches, which are all those stored from offset ``start`` on (-1 if not reported).
+
+        Raises "malformed-frame" if the lengths do not match the payload.
+        """
         if sum(lengths) != len(payload) or min(lengths, default=0) < 0:
             raise CorgiError("malformed-frame", "the lengths of pushed batches contradict the payload")
         stream.end = end
@@ -217,13 +218,13 @@ class Subscription:
             self._notify()
 
     def fail(self, error: CorgiError) -> None:
-        """The subscription cannot go on; what was received can still be taken."""
+        """Fail the subscription. Batches already received can still be taken."""
         if self.error is None and not self.closed:
             self.error = error
             self._notify()
 
     def on_attached(self, stream: Stream) -> None:
-        """A partition is attached, perhaps again."""
+        """Handle a stream attaching or reattaching."""
         if not stream.attached_once:
             stream.attached_once = True
             self.unattached -= 1
@@ -232,7 +233,7 @@ class Subscription:
             self._notify()
 
     def _accept(self, stream: Stream, batch: memoryview, end: Offset, start: Offset) -> bool:
-        """Queue one batch; False if the stream has to attach anew."""
+        """Queue one batch. Return False if the stream must reattach."""
         header = _checked(batch)
         if header is None:
             return self._damaged(stream)
@@ -241,9 +242,10 @@ class Subscription:
             self.dropped += header.record_count
             self._consumed(stream, len(batch))
             return True
-        vouched = 0 <= start <= stream.position  # compaction has left nothing between, and no push was lost
+        vouched = 0 <= start <= stream.position  # the node confirms that any gap is real, such as from compaction
         if first > stream.position and not vouched and stream.gap_at != stream.position:
-            # Retention may have removed what lies between; a fault would show at the same place only here.
+            # Either retention removed the gap or a push was lost. Reattach, and accept a gap that recurs at this
+            # offset.
             self.gaps += 1
             stream.gap_at = stream.position
             stream.detach(stream.node)
@@ -262,7 +264,7 @@ class Subscription:
         return True
 
     def _consumed(self, stream: Stream, size: int) -> None:
-        """Its credit is granted again, but rarely: half a window at a time."""
+        """Count consumed bytes. Credit is granted half a window at a time."""
         stream.owed += size
         if stream.owed * 2 >= self.window:
             self._on_owing(stream)
@@ -284,7 +286,7 @@ class Subscription:
 
 
 def _checked(batch: memoryview) -> BatchHeader | None:
-    """The header of a whole and undamaged batch."""
+    """Return the header if the batch is complete and intact, else None."""
     if len(batch) < HEADER_BYTES:
         return None
     header = parse_header(batch)

@@ -1,11 +1,16 @@
-"""Taking messages of topics with queues: where this client's workers are attached, and that they are alive.
+"""Queue workers on the client: attaches them to partition leaders and renews their leases with heartbeats.
 
-A work is attached to the leader of its partition, and attached again when that changes. What it holds it keeps as long
-as a leader has confirmed that it is alive within its session; then it is lost, for others have it by now.
+A worker attaches to the leader of its partition, and reattaches when the leader changes. It keeps its in-flight
+messages while a leader has confirmed a heartbeat within the session timeout. After that it drops them, because they may
+have been redelivered.
 
-A new leader gives nothing out until it knows what each client has. As a story: (1) a request to attach is slow; (2) the
-work is attached elsewhere and gets a message; (3) the node that the request reaches leads by now, and reads in it that
-the work has nothing. So a client says when all its works are attached, and from then on takes nothing of older leaders.
+A new leader delivers nothing until it knows which messages each client holds. That must survive this race:
+
+1. An attach request is delayed.
+2. The worker attaches to another node and receives a message.
+3. The delayed request reaches a node that has since become leader, and claims that the worker holds nothing.
+
+A client therefore reports when all its workers are attached, and from then on accepts nothing from older leaders.
 """
 
 from __future__ import annotations
@@ -31,19 +36,19 @@ from corgi.wire.queue_messages import (
     WorkReply,
 )
 
-BEATS = 3  # signs of life in one session
+BEATS = 3  # heartbeats per session timeout
 SESSION_CHARACTERS = 230
-LOOK_S = 0.1  # how late a lost work is noticed
-HELD_SHARE = 0.95  # of a session: clocks differ, and who waits for it has to wait for longer
-HELD_CLOSED_S = 2.5  # after the connection broke; the leader waits for 3 s
+LOOK_S = 0.1  # interval between checks for expired leases
+HELD_SHARE = 0.95  # share of the session for which the client trusts a lease; a margin for clock drift
+HELD_CLOSED_S = 2.5  # lease after a disconnect; the leader waits 3 s
 ATTACH_S = 5.0
 
 
-Where: TypeAlias = tuple[TopicId, int, str, int]  # a partition, a group, and for how long its works may be silent
+Where: TypeAlias = tuple[TopicId, int, str, int]  # topic, partition, consumer group and session timeout
 
 
 class Wish(NamedTuple):
-    """What a work takes. ``home``: the Paxos group of the partition; ``queue``: the key of the only queue wanted."""
+    """A worker's settings. ``home`` is the partition's Paxos group. ``queue`` limits it to the queue with that key."""
 
     topic: TopicId
     partition: int
@@ -60,28 +65,31 @@ class Wish(NamedTuple):
 
 
 class Listener(Protocol):
-    """Whose work it is."""
+    """The worker's callbacks."""
 
     def held(self) -> Sequence[Offset]:
-        """The messages in hand."""
+        """Return the offsets of the in-flight messages."""
         ...
 
     def taken(self, message: Taken, payload: memoryview) -> None: ...
 
     def lost(self) -> None:
-        """Others may have what was in hand."""
+        """The lease expired, so the in-flight messages may have been redelivered."""
         ...
 
     def attached(self) -> None: ...
 
     def failed(self, error: CorgiError) -> None:
-        """It cannot go on."""
+        """The worker has ended with an error."""
         ...
 
 
 class Together:
-    """The works of a client in one partition, for one group: ``count`` of them, and how many are ``attached`` to the
-    leader of the newest ``term``. ``awaited``: it waits until all are."""
+    """A client's workers for one partition and consumer group.
+
+    ``attached`` of the ``count`` workers are attached to the leader of the latest ``term``. ``awaited`` means that the
+    leader is waiting for all of them.
+    """
 
     __slots__ = ("attached", "awaited", "count", "term")
 
@@ -91,8 +99,13 @@ class Together:
 
 
 class Attachment:
-    """One work. ``node``: where it is attached, and in which ``term``; ``confirmed_at``: when it was last alive, as a
-    leader confirmed; ``known_as``: the node and the number under which it was attached last."""
+    """One worker's attachment to a leader.
+
+    Attributes:
+        node: The leader that it is attached to, in ``term``.
+        confirmed_at: The time of the last heartbeat that a leader confirmed.
+        known_as: The node and number of its latest attachment.
+    """
 
     __slots__ = (
         "backoff", "confirmed_at", "ended", "known_as", "listener", "node", "number", "retry_at", "term", "together",
@@ -109,17 +122,17 @@ class Attachment:
         self.node = NO_NODE
         self.known_as = NO_NODE, -1
         self.confirmed_at = now
-        self.retry_at = now  # when it is to be attached, if it is due
+        self.retry_at = now  # time of the next attach attempt
         self.ended = False
 
     @property
     def held_s(self) -> float:
-        """For how long after a confirmed sign of life it keeps what it has."""
+        """How long after a confirmed heartbeat it keeps its in-flight messages."""
         return self.wish.session_ms / 1000 * HELD_SHARE - LOOK_S
 
 
 class Works:
-    """All works of a client."""
+    """All queue workers of a client."""
 
     def __init__(
         self,
@@ -141,9 +154,9 @@ class Works:
         self._together: dict[Where, Together] = {}
         self._number = 0
         self._beat_at: dict[NodeId, float] = {}
-        self._due: dict[Attachment, None] = {}  # to be attached, now or at their time
+        self._due: dict[Attachment, None] = {}  # workers waiting to attach
         self._look_at = 0.0
-        self._session = ""  # of this client, which its first work names
+        self._session = ""  # this client's session name, taken from its first worker
 
     def begin(self, wish: Wish, listener: Listener) -> Attachment:
         backoff = Backoff(self._options.retry_min_s, self._options.retry_max_s, self._chance)
@@ -156,20 +169,22 @@ class Works:
         return work
 
     def end(self, work: Attachment) -> None:
-        """Take nothing more; what is in hand goes to others."""
+        """Stop a worker. Its in-flight messages are redelivered to others."""
         if work.ended:
             return
         self._drop(work)
         self._stop(*work.known_as)
 
     def renew(self, work: Attachment) -> None:
-        """Attach it again, to tell what it has in hand: the leader may believe otherwise."""
+        """Reattach a worker to report its in-flight messages, in case the leader's view differs."""
         if not work.ended:
             self._again(work)
 
     def begun(self, work: Attachment, offset: Offset, then: Callable[[bool], None]) -> None:
-        """This message is about to be handled, whose last worker died. ``then`` hears whether the leader knows; else it
-        has to be told when the work is attached again."""
+        """Notify the leader before handling a message whose previous worker died.
+
+        ``then`` receives whether the leader confirmed. If not, the caller must repeat this after reattaching.
+        """
         link = self._routing.links.get(work.node)
         if link is None:
             then(False)
@@ -179,19 +194,22 @@ class Works:
         self._wake()
 
     def holds(self, work: Attachment) -> bool:
-        """Whether it still has what it had. Asked before messages are used: this process may have stood still."""
+        """Return whether the lease is still valid.
+
+        Call this before using messages: the process may have been paused.
+        """
         now = self._clock.now()
         if now - work.confirmed_at <= work.held_s:
             return True
         self._lose(work, now)
         return False
 
-    # Facts
+    # Events
 
     def pushed(self, message: Taken | WorkEnded, payload: memoryview) -> None:
         work = self._by_number.get(message.number)
         if work is None:
-            return  # it was attached elsewhere since
+            return  # a push for an earlier attachment
         if isinstance(message, Taken):
             if self.holds(work):
                 work.listener.taken(message, payload)
@@ -218,7 +236,7 @@ class Works:
                 self._again(work)
 
     def advance(self, now: float) -> None:
-        """Works that are lost, and signs of life that are due."""
+        """Expire leases and send the heartbeats that are due."""
         if now >= self._look_at:
             self._look_at = now + LOOK_S
             for work in [one for one in self._all if now - one.confirmed_at > one.held_s]:
@@ -228,7 +246,7 @@ class Works:
                 self._beat(node, now)
 
     def flush(self, now: float) -> None:
-        """Attach those that are due."""
+        """Attach the workers that are due."""
         if self._due:
             for work in [work for work in self._due if work.retry_at <= now]:
                 del self._due[work]
@@ -263,7 +281,7 @@ class Works:
                 return
             error = answer if isinstance(answer, CorgiError) else _error_of(answer)
             if isinstance(answer, WorkReply) and error is None and answer.term < work.together.term:
-                error = CorgiError("not-leader")  # any more
+                error = CorgiError("not-leader")  # a newer leader exists
             if error is not None:
                 self._by_number.pop(number, None)
                 if error.retryable or error.code == "outcome-unknown":
@@ -294,19 +312,19 @@ class Works:
         if work.term > together.term:
             together.term, together.attached, together.awaited = work.term, 0, False
             for other in [one for one in self._all if one.together is together and one.node != NO_NODE]:
-                if other is not work:  # its leader is none any more
+                if other is not work:  # its leader has been replaced
                     self._again(other)
         together.attached += 1
         together.awaited |= awaited
 
     def _tell(self, together: Together) -> None:
-        """That all are attached, if somebody waits for that."""
+        """Report that all workers are attached, if the leader is waiting for that."""
         if not together.awaited or together.attached < together.count:
             return
         together.awaited = False
         work = next(work for work in self._all if work.together is together)
         link = self._routing.links.get(work.node)
-        if link is not None:  # else all will be attached anew
+        if link is not None:  # otherwise they will all reattach
             link.request(StillWorking((), (work.number,)), (), _nothing)
             self._wake()
 
@@ -319,7 +337,7 @@ class Works:
         work.confirmed_at = now
         told = work.node != NO_NODE or bool(work.listener.held())
         work.listener.lost()
-        if told:  # perhaps it is just being attached: with messages that it does not have any more
+        if told:  # an attach in flight may list messages that it no longer holds
             self._again(work)
 
     def _again(self, work: Attachment) -> None:
@@ -378,4 +396,4 @@ def _error_of(answer: WireMessage) -> CorgiError | None:
 
 
 def _nothing(_answer: Answer, _payload: memoryview) -> None:
-    """Nobody waits for it."""
+    """Discard a response."""
