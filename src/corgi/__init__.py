@@ -1,7 +1,7 @@
 """Corgi: a distributed message broker, Paxos-replicated and always writable.
 
-This is the public face of the Python SDK; everything a program needs is imported from here, and loaded when it is
-first used, so that importing the package alone costs next to nothing. ``__init__.pyi`` tells type checkers.
+This package is the public API of the Python SDK. Its names are imported lazily, so ``import corgi`` is fast.
+``__init__.pyi`` declares them for type checkers.
 """
 
 from __future__ import annotations
@@ -91,7 +91,7 @@ __all__ = [
 
 
 def __getattr__(name: str) -> object:
-    """Import a public name when it is first used."""
+    """Import a public name on first use."""
     found: object
     if name == "sync":
         found = importlib.import_module("corgi.client.blocking.corgi")

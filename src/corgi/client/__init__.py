@@ -1,4 +1,4 @@
-"""The Python SDK: a pure core, an asyncio shell around it, and a synchronous face over that.
+"""The Python SDK: an I/O-free core, an asyncio shell around it, and a synchronous API on top.
 
-Programs import from ``corgi`` itself; the modules here may move.
+Programs should import from ``corgi`` itself. The modules in this package may move.
 """

@@ -1,7 +1,7 @@
-"""The words users speak: durations, times, acknowledgement modes, starts, headers; and what Corgi makes of them.
+"""Validation and conversion of SDK arguments: durations, times, acknowledgement modes, start positions and headers.
 
-Durations are ``timedelta``, seconds as a number, or text such as "30s", "250ms", "1h30m". Times are aware datetimes,
-or milliseconds since 1970.
+A duration is a ``timedelta``, a number of seconds, or text such as "30s", "250ms" or "1h30m". A time is an aware
+datetime or milliseconds since the Unix epoch. Invalid arguments raise CorgiError "invalid-argument".
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ Headers = Mapping[str, bytes | None] | Sequence[Header]
 Read = Literal["committed", "uncommitted"]
 StartAt = Literal["earliest", "latest"] | int | datetime | Mapping[int, int]
 
-NAME_MAX = 249  # characters in the name of a consumer group
+NAME_MAX = 249  # maximum length of a consumer group name
 _UNITS = {"ms": 0.001, "s": 1.0, "m": 60.0, "h": 3_600.0, "d": 86_400.0}
 _PART = re.compile(r"(\d+(?:\.\d+)?)(ms|s|m|h|d)", re.ASCII)
 _DURATION = re.compile(r"(?:\d+(?:\.\d+)?(?:ms|s|m|h|d))+", re.ASCII)
@@ -37,7 +37,7 @@ OFFSET_MAX = 2**63 - 1
 
 
 def seconds(duration: Duration, name: str = "the duration") -> float:
-    """A positive duration in seconds. Raises "invalid-argument"."""
+    """Convert a positive duration to seconds."""
     if isinstance(duration, timedelta):
         value = duration.total_seconds()
     elif isinstance(duration, str):
@@ -52,7 +52,7 @@ def seconds(duration: Duration, name: str = "the duration") -> float:
 
 
 def seconds_in(text: str, name: str) -> float:
-    """What text such as "1h30m" says, however much it is. Raises "invalid-argument"."""
+    """Parse text such as "1h30m" to seconds, without a range check."""
     plain = text.replace(" ", "")
     if not _DURATION.fullmatch(plain):
         raise CorgiError("invalid-argument", f'{name} is text like "30s", "250ms" or "1h30m", not {text!r}')
@@ -60,7 +60,7 @@ def seconds_in(text: str, name: str) -> float:
 
 
 def milliseconds(time: Time, name: str = "timestamp") -> int:
-    """A time in ms since 1970. Raises "invalid-argument" for a naive datetime or one before 1970."""
+    """Convert a time to ms since the Unix epoch. Naive datetimes and times before 1970 are invalid."""
     if isinstance(time, datetime):
         if time.tzinfo is None:
             raise CorgiError("invalid-argument", f"{name} is an aware datetime; {time} has no time zone")
@@ -75,14 +75,14 @@ def milliseconds(time: Time, name: str = "timestamp") -> int:
 
 
 def moment(time: Time, name: str) -> int:
-    """Likewise for a time that is looked for: before 1970 there is nothing, so that is where it begins."""
+    """Convert a time to search for. Like ``milliseconds``, but datetimes before 1970 are clamped to the epoch."""
     if isinstance(time, datetime) and time.tzinfo is not None:
         time = max(time, _EPOCH)
     return milliseconds(time, name)
 
 
 def as_datetime(timestamp_ms: int) -> datetime:
-    """The aware datetime (UTC) of ms since 1970; the nearest that there is, as producers may have said anything."""
+    """Convert ms since the Unix epoch to a UTC datetime, clamping it, since producers may set any timestamp."""
     return _EPOCH + min(max(timestamp_ms, _FIRST_MS), _LAST_MS) * _MILLISECOND
 
 
@@ -94,9 +94,9 @@ def acks_number(acks: str) -> int:
 
 
 def header_list(headers: Headers) -> list[Header]:
-    """Headers as pairs, in order; a key may come more than once in a sequence."""
+    """Convert headers to a list of pairs, preserving their order and any repeated names."""
     pairs: Iterable[Any] = headers
-    if type(headers) is not tuple and type(headers) is not list:  # asking so spares a µs for each message
+    if type(headers) is not tuple and type(headers) is not list:  # the exact type test saves 1 µs per message
         pairs = _pairs_in(headers)
     out: list[Header] = []
     try:
@@ -124,12 +124,12 @@ def _pairs_in(headers: Headers) -> Iterable[Any]:
 
 
 def committed(read: str) -> bool:
-    """Raises "invalid-argument"."""
+    """Return whether the isolation level ``read`` is "committed"."""
     return one_of(read, "read", ("committed", "uncommitted")) == "committed"
 
 
 def start_at(start: StartAt) -> Start | dict[int, Start]:
-    """Where a subscription begins. Raises "invalid-argument"."""
+    """Convert the start position of a subscription."""
     if isinstance(start, str) and start in ("earliest", "latest"):
         return Start(start)
     if isinstance(start, datetime):
@@ -147,7 +147,7 @@ def start_at(start: StartAt) -> Start | dict[int, Start]:
 
 
 def partition_numbers(partitions: Iterable[int], name: str = "partitions") -> tuple[int, ...]:
-    """Partitions that were named. Raises "invalid-argument"; an empty choice would wait for ever for nothing."""
+    """Validate a list of partitions. An empty list is invalid, because a consumer would wait on it forever."""
     try:
         numbers = tuple(partitions)
     except TypeError:
@@ -161,7 +161,7 @@ def partition_numbers(partitions: Iterable[int], name: str = "partitions") -> tu
 
 
 def group_name(group: str, name: str = "group") -> str:
-    """A name that can be asked for. Raises "invalid-argument"."""
+    """Validate a consumer group name."""
     said: object = group
     if not isinstance(said, str) or not 1 <= len(group) <= NAME_MAX or not _encodable(group):
         raise CorgiError("invalid-argument", f"{name} is a name of 1 to {NAME_MAX} characters, not {group!r}")
@@ -169,7 +169,7 @@ def group_name(group: str, name: str = "group") -> str:
 
 
 def one_of(value: str, name: str, choices: tuple[str, ...]) -> str:
-    """Raises "invalid-argument"."""
+    """Check that ``value`` is one of ``choices``."""
     said: object = value
     if said not in choices:
         raise CorgiError("invalid-argument", f"{name} is one of {', '.join(choices)}, not {value!r}")
@@ -177,7 +177,7 @@ def one_of(value: str, name: str, choices: tuple[str, ...]) -> str:
 
 
 def between(value: int, name: str, least: int, most: int) -> int:
-    """Raises "invalid-argument"."""
+    """Check that ``value`` is an integer within the inclusive range."""
     kind: object = type(value)
     if kind is not int or not least <= value <= most:
         raise CorgiError("invalid-argument", f"{name} is a number from {least} to {most}, not {value!r}")
@@ -185,7 +185,7 @@ def between(value: int, name: str, least: int, most: int) -> int:
 
 
 def topic_name(name: str) -> str:
-    """A name that can be asked for. Raises "invalid-topic-name"."""
+    """Check that a topic name can be sent to the cluster. Raises "invalid-topic-name"."""
     if (error := name_error(name)) is not None:
         raise error
     return name

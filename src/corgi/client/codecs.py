@@ -1,4 +1,4 @@
-"""How typed values become bytes and back. No pickle: what is read from a broker is not trusted."""
+"""Serialisation of typed message values. Pickle is not offered, because data from a broker is untrusted."""
 
 from __future__ import annotations
 
@@ -11,11 +11,19 @@ from corgi.base.errors import CorgiError
 
 V = TypeVar("V")
 Format = Literal["json", "msgpack"]
-_WRITTEN = (dict, list, tuple, set, frozenset)  # subclasses of these are written, although not read
+_WRITTEN = (dict, list, tuple, set, frozenset)  # subclasses of these can be encoded, though not decoded
 
 
 class Codec(Generic[V]):
-    """A pair of functions; ``encode`` and ``decode`` raise CorgiError "codec"."""
+    """A pair of functions that convert message values to and from bytes.
+
+    Args:
+        name: The name of the format, used in error messages.
+        encode: Converts a value to bytes.
+        decode: Converts bytes to a value.
+
+    A ``TypeError``, ``ValueError`` or msgspec error in either function is raised as CorgiError "codec".
+    """
 
     __slots__ = ("_decode", "_encode", "name")
 
@@ -38,8 +46,11 @@ class Codec(Generic[V]):
 
 
 def codec_for(type_: type[V], format_: Format) -> Codec[V]:
-    """bytes and str as they are, everything else by msgspec: its structs, dataclasses, attrs, dict, list, numbers; and
-    pydantic's models, alone or within these, by themselves. Raises "codec" for what can be neither written nor read."""
+    """Return the codec for a type. Raises "codec" if the type is unsupported.
+
+    bytes pass through and str is UTF-8. Other types use msgspec: structs, dataclasses, attrs classes, dicts, lists and
+    numbers. Pydantic models, on their own or nested in those, use their own methods.
+    """
     if type_ is bytes:
         return cast("Codec[V]", Codec[bytes]("bytes", bytes, bytes))
     if type_ is str:
@@ -59,7 +70,7 @@ def codec_for(type_: type[V], format_: Format) -> Codec[V]:
 
 
 def _check(type_: object) -> None:
-    """Raises TypeError for a class of which msgspec knows nothing: otherwise the first message would tell."""
+    """Raise TypeError now, instead of at the first message, for a class that msgspec does not support."""
     told = msgspec.inspect.type_info(type_)
     custom = told.cls if isinstance(told, msgspec.inspect.CustomType) else object
     if custom is not object and not _is_model(custom) and not issubclass(custom, _WRITTEN):
@@ -67,7 +78,7 @@ def _check(type_: object) -> None:
 
 
 def _is_model(type_: type) -> bool:
-    """Is it one of pydantic's? It is known by its methods, so that pydantic is needed by nobody."""
+    """Return whether this is a pydantic model. It checks for the methods, so pydantic is not a dependency."""
     return hasattr(type_, "model_dump") and hasattr(type_, "model_validate_json")
 
 
@@ -78,7 +89,7 @@ def _write_model(value: Any) -> Any:
 
 
 def _read_model(type_: type, value: Any) -> Any:
-    """By way of JSON, in which strict models take text for a time."""
+    """Validate a pydantic model through JSON, where strict models accept strings for datetimes."""
     if _is_model(type_):
         return cast("Any", type_).model_validate_json(msgspec.json.encode(value))
     raise TypeError(f"{type_.__name__} is no known type")

@@ -1,7 +1,7 @@
-"""One TCP connection to a node: the asyncio side of a link.
+"""One TCP connection to a node: the asyncio implementation of a link.
 
-What a loop's turn sends is written with one call at its end; only large amounts leave earlier, so that the kernel works
-while the publisher goes on.
+The output of one event loop iteration is written with a single call at its end. Large amounts are written earlier, so
+that the kernel sends while the publisher continues.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ _NOTHING = memoryview(b"")
 
 
 class Connection(asyncio.BufferedProtocol):
-    """A link of the client's core, once the node has greeted."""
+    """Serves as a ``Link`` for the client core once the handshake is complete."""
 
     def __init__(self, shell: Shell, address: Address, scratch: Scratch) -> None:
         self._shell = shell
         self._address = address
         self._session = CallerSession(scratch)
         self._transport: asyncio.Transport | None = None
-        self._open: dict[int, Done] = {}  # by correlation
+        self._open: dict[int, Done] = {}  # by correlation id
         self._up = False
         self._closing = False
         self._gone = False
@@ -46,7 +46,7 @@ class Connection(asyncio.BufferedProtocol):
         self._heard_at = shell.loop.time()
         self._patience: asyncio.TimerHandle | None = None
 
-    # The link, as the core sees it
+    # The Link interface
 
     def request(self, message: WireMessage, payload: Sequence[Buffer], done: Done) -> None:
         self._open[self._session.request(message, payload)] = done
@@ -70,14 +70,16 @@ class Connection(asyncio.BufferedProtocol):
                 self._transport.abort()
 
     def forsake(self) -> None:
-        """Its dial was given up after it was there: uvloop closes it then and does not tell."""
+        """Close a connection whose dial was cancelled after it opened. uvloop omits ``connection_lost`` in that
+        case.
+        """
         self.close()
         self.connection_lost(None)
 
-    # The shell's turn
+    # Output
 
     def write(self) -> None:
-        """Hand everything that waits to the kernel."""
+        """Write all queued output to the transport."""
         if self._session.outbox.bytes and self._transport is not None and not self._closing:
             self._transport.writelines(self._session.outbox.take())
 
@@ -87,7 +89,7 @@ class Connection(asyncio.BufferedProtocol):
         else:
             self._shell.dirty[self] = None
 
-    # asyncio's side
+    # The asyncio protocol
 
     @guarded
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
@@ -103,7 +105,7 @@ class Connection(asyncio.BufferedProtocol):
         self._patience = self._shell.loop.call_later(HELLO_S, self._lose_patience)
 
     def fail(self, fault: Exception) -> None:
-        """The client is broken: of this connection too nothing more is to be expected."""
+        """Fail the client after an internal error, and close this connection."""
         self._shell.fail(fault)
         self.close()
 
@@ -170,7 +172,7 @@ class Connection(asyncio.BufferedProtocol):
         self._shell.wake()
 
     def _greeted(self, message: WireMessage) -> None:
-        """The first answer: the node's greeting, or why there is none."""
+        """Handle the first response: the node's HelloReply, or an error."""
         if self._patience is not None:
             self._patience.cancel()
         if isinstance(message, HelloReply):

@@ -1,6 +1,6 @@
-"""``mq.events``: what consumer groups do with messages, as it happens, for alerts and accounts.
+"""``mq.events``: a stream of consumer events (delivered, failed, done, dead-lettered), for alerting and accounting.
 
-It is read from the same records as traces, so nothing is missing, and nothing more is stored.
+Events are derived from the settlement records that traces also use, so they need no extra storage.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ async def events(
     if not isinstance(start, datetime) and said not in ("earliest", "latest"):
         raise CorgiError("invalid-argument", f'start is "earliest", "latest" or a time, not {start!r}')
     if topic is not None:
-        await info_of(shell, topic_name(topic))  # nobody is to wait for events of a topic that is not there
+        await info_of(shell, topic_name(topic))  # fail now if the topic does not exist
     names: dict[int, str] = {}
     async with aclosing(_pieces(shell, topics, start, follow=follow)) as pieces:
         async for piece in pieces:
@@ -48,7 +48,7 @@ async def events(
                     continue
                 if key.topic not in names:
                     names = {one.id: one.name for one in await topics.list()}
-                    names.setdefault(key.topic, "")  # it was deleted
+                    names.setdefault(key.topic, "")  # a deleted topic
                 name = names[key.topic]
                 if name and topic in (None, name):
                     for offset, event in _told(key, told, record.timestamp, kinds):
@@ -69,9 +69,9 @@ async def _pieces(
 
 
 async def _by_time(shell: Shell, topics: Topics, start: EventStart) -> AsyncGenerator[Message[bytes], None]:
-    """What is stored, of all partitions together: each tells its own in order."""
+    """Yield the stored records of all partitions, merged by timestamp."""
     async with AsyncExitStack() as opened:
-        next_ones: list[tuple[int, int, int, list[Message[bytes]]]] = []  # time, partition, place in the piece, piece
+        next_ones: list[tuple[int, int, int, list[Message[bytes]]]] = []  # time, partition, index in the piece, piece
         parts = []
         for partition in range((await route_of(shell, _RECORDS)).partitions):
             pieces = replay_pieces(shell, topics, _RECORDS, start, "latest", [partition], committed=False)

@@ -1,7 +1,7 @@
-"""Guards the entries from the event loop into the client: a fault of the client itself must not leave callers waiting.
+"""Guards the client's event loop callbacks, so that an internal error never leaves callers waiting.
 
-An exception there would only be logged by asyncio, and whoever waits for what the turn should have done would wait for
-its time-out, or for ever. It is handed to ``fail`` instead, which ends every open call with an error that names it.
+asyncio would only log such an exception, and pending calls would hang or time out. It is passed to ``fail`` instead,
+which fails every pending call with an error that names it.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from corgi.base.errors import CorgiError
 
 class Breakable(Protocol):
     def fail(self, fault: Exception) -> None:
-        """The client is broken by this from now on."""
+        """Put the client permanently into the failed state."""
         ...
 
 
@@ -24,20 +24,20 @@ P = ParamSpec("P")
 
 
 def guarded(entry: Callable[Concatenate[S, P], None]) -> Callable[Concatenate[S, P], None]:
-    """A method that the event loop calls, whose faults break the client instead of vanishing in a log."""
+    """Decorate an event loop callback so that its exceptions fail the client instead of only being logged."""
 
     @wraps(entry)
     def run(self: S, /, *args: P.args, **kwargs: P.kwargs) -> None:
         try:
             entry(self, *args, **kwargs)
-        except Exception as fault:  # noqa: BLE001 - whatever it is, somebody waits
+        except Exception as fault:  # noqa: BLE001 - callers must be woken whatever the exception
             self.fail(fault)
 
     return run
 
 
 def error_of(fault: Exception) -> CorgiError:
-    """What the callers of a broken client are told."""
+    """Return the error that callers of a failed client receive."""
     what = f"{type(fault).__name__}: {fault}" if str(fault) else type(fault).__name__
     return CorgiError(
         "internal-error",

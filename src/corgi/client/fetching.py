@@ -1,7 +1,7 @@
-"""What one partition holds from an offset on, asked for once.
+"""Single fetch requests for one partition.
 
-Unlike a subscription, who asks learns that nothing for a reader is left before an offset, where what lies there belongs
-to control batches, aborted transactions or deleted keys.
+Unlike a subscription, a fetch reports the next offset even if it returns no messages. The caller can therefore detect
+ranges that hold only control batches, aborted transactions or compacted keys.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from corgi.client.trace.filters import MessageFilter
 from corgi.wire.messages import Fetch, FetchReply, WireMessage
 
 PIECE_BYTES = 1 * MIB
-WAIT_MS = 1_000  # for the outcome of a transaction that is open
+WAIT_MS = 1_000  # how long to wait for an open transaction to end
 
 
 class Place(NamedTuple):
-    """A partition, and the Paxos group that has it; which of its messages are wanted, None for all."""
+    """The partition to fetch from, its Paxos group, and an optional message filter."""
 
     name: str
     topic: TopicId
@@ -35,7 +35,7 @@ class Place(NamedTuple):
 
 
 class Piece(NamedTuple):
-    """Some messages in order, perhaps none, and the offset at which to ask next."""
+    """The fetched messages in order, possibly none, and the next offset to fetch."""
 
     messages: list[Message[bytes]]
     onward: int
@@ -44,7 +44,7 @@ class Piece(NamedTuple):
 async def fetch(
     shell: Shell, place: Place, offset: int, *, committed: bool, bytes_max: int = PIECE_BYTES, wait_ms: int = WAIT_MS
 ) -> Piece:
-    """The next piece from ``offset`` on, at least one batch. Raises CorgiError, among others "offset-out-of-range"."""
+    """Fetch at least one batch from ``offset`` on. Raises CorgiError, such as "offset-out-of-range"."""
     shell.check_loop()
     future: asyncio.Future[tuple[Answer, bytes]] = shell.loop.create_future()
 
@@ -74,7 +74,7 @@ def _retryable(answer: WireMessage) -> CorgiError | None:
 
 
 def _messages(place: Place, offset: int, payload: bytes, lengths: tuple[int, ...]) -> list[Message[bytes]]:
-    """Those of the first batch that lie before ``offset`` are left out."""
+    """Decode the batches, skipping messages before ``offset``."""
     found: list[Message[bytes]] = []
     at = 0
     for length in lengths:

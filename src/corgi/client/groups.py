@@ -1,4 +1,4 @@
-"""``mq.groups``: the consumer groups of the cluster, who holds what in them, and how far they are."""
+"""``mq.groups``: list, describe, reset and delete consumer groups."""
 
 from __future__ import annotations
 
@@ -31,15 +31,23 @@ from corgi.wire.group_messages import (
 from corgi.wire.messages import Metadata, MetadataReply, TopicInfo
 
 ResetTo = StartAt
-HIDDEN_MAX = 1_000  # a partition that lacks more offsets is not looked into
+HIDDEN_MAX = 1_000  # a larger lag is not checked for invisible records
 LOOKS_AT_ONCE = 20
-LACKING_MAX = 20  # partitions that were looked into and do lack messages; then no more are
-LOOK_S = 1.0  # for all looks together
+LACKING_MAX = 20  # stop checking after this many partitions turn out to have real lag
+LOOK_S = 1.0  # time limit for all those checks
 
 
 class GroupSummary(msgspec.Struct, frozen=True):
-    """A consumer group in the list. ``coordinator`` 0: no node leads it at the moment. ``kind``: "native",
-    "classic" or "share" for groups of Kafka clients, or "queues" where messages of queues are settled one by one."""
+    """A consumer group, as returned by ``mq.groups.list``.
+
+    Attributes:
+        name: The group's name.
+        members: The number of members.
+        topics: The topics that it consumes.
+        slices: The number of slices per partition.
+        coordinator: The node that coordinates the group, or 0 if there is none at the moment.
+        kind: "native"; "classic" or "share" for Kafka clients; or "queues" if messages are settled individually.
+    """
 
     name: str
     members: int
@@ -50,7 +58,7 @@ class GroupSummary(msgspec.Struct, frozen=True):
 
 
 class GroupMember(msgspec.Struct, frozen=True):
-    """A living member; ``silent_ms`` since its last heartbeat."""
+    """A live member of a consumer group. ``silent_ms`` is the time since its last heartbeat."""
 
     member: str
     instance: str
@@ -60,11 +68,16 @@ class GroupMember(msgspec.Struct, frozen=True):
 
 
 class GroupUnit(msgspec.Struct, frozen=True):
-    """A slice of a partition, and how far the group is in it.
+    """A consumer group's position in one partition, or in one slice of it.
 
-    ``member`` "": nobody holds it. ``checkpoint``: the offset of the next message to be done, -1 before the first
-    commit; ``ahead``: how many are done above it. ``lag``: offsets of the partition that are not done; where
-    partitions are cut into slices it counts the other slices' messages above the checkpoint, too.
+    Attributes:
+        member: The owner, or "" if unassigned.
+        checkpoint: The committed offset, that of the next message to process. -1 before the first commit.
+        ahead: The number of completed messages above the checkpoint.
+        start: The partition's first offset.
+        end: The partition's end offset.
+        lag: The number of offsets not yet completed. With slices, it includes other slices' messages above the
+            checkpoint.
     """
 
     topic: str
@@ -82,7 +95,7 @@ class GroupUnit(msgspec.Struct, frozen=True):
 
 
 class GroupDelivery(msgspec.Struct, frozen=True):
-    """A delivery session of a member at a node. ``mode``: "push" at the tail, "pull" behind it."""
+    """A member's delivery session on a node. ``mode`` is "push" at the tail and "pull" while catching up."""
 
     node: int
     member: str
@@ -98,8 +111,16 @@ class GroupDelivery(msgspec.Struct, frozen=True):
 
 
 class GroupDescription(msgspec.Struct, frozen=True):
-    """``state``: "empty", "stable", or "rebalancing" while a unit is on its way to another member. ``kind`` as in
-    GroupSummary; the ``epoch`` of a classic group is its generation."""
+    """A consumer group, as returned by ``mq.groups.describe``.
+
+    Attributes:
+        kind: As in ``GroupSummary``.
+        state: "empty", "stable", or "rebalancing" while a unit is moving to another member.
+        epoch: The assignment epoch. For a classic group, its generation.
+        members: The live members.
+        units: The position in each partition or slice.
+        deliveries: The members' delivery sessions.
+    """
 
     name: str
     kind: str
@@ -112,7 +133,7 @@ class GroupDescription(msgspec.Struct, frozen=True):
 
     @property
     def lag(self) -> int:
-        """Messages that are not done: per partition what its slowest slice lacks."""
+        """The total consumer lag: the sum over partitions of the lag of the slowest slice."""
         worst: dict[tuple[str, int], int] = {}
         for unit in self.units:
             place = (unit.topic, unit.partition)
@@ -121,26 +142,34 @@ class GroupDescription(msgspec.Struct, frozen=True):
 
 
 class Groups:
-    """``mq.groups``. Durations bound the whole call, retries included."""
+    """Administration of consumer groups, available as ``mq.groups``. Each ``timeout`` includes retries."""
 
     def __init__(self, shell: Shell, topics: Topics) -> None:
         self._shell = shell
         self._topics = topics
 
     async def list(self, *, timeout: Duration = "10s") -> list[GroupSummary]:
-        """Every consumer group, by name."""
+        """Return all consumer groups, sorted by name."""
         timeout_s = seconds(timeout, "timeout")
         message = ListGroups(int(timeout_s * 1000))
         reply = await ask_for(self._shell, message, ListGroupsReply, timeout_s=timeout_s)
         found = {group.name: group for group in reply.groups}
         if any(group.kind in ("queues", "share") for group in reply.groups):
             for told in await ask_each_node(self._shell, message, ListGroupsReply):
-                # Only its coordinator knows who is in a share group.
+                # Only the coordinator knows the members of a share group.
                 found.update({group.name: group for group in told.groups if group.kind == "share" and group.members})
         return [GroupSummary(g.name, g.members, g.topics, g.slices, int(g.coordinator), g.kind) for g in found.values()]
 
     async def describe(self, name: str, *, timeout: Duration = "10s") -> GroupDescription:
-        """A group's members, its units and their lag, and how its members are delivered to. Raises "unknown-group"."""
+        """Return a group's members, committed offsets, lag and delivery sessions.
+
+        Args:
+            name: The consumer group.
+            timeout: How long to wait for the cluster.
+
+        Raises:
+            CorgiError: "unknown-group".
+        """
         group_name(name)
         timeout_s = seconds(timeout, "timeout")
         message = DescribeGroup(name, int(timeout_s * 1000))
@@ -189,12 +218,25 @@ class Groups:
         partitions: Iterable[int] | None = None,
         timeout: Duration = "10s",
     ) -> dict[int, int]:
-        """Set where a group goes on in a topic: "earliest", "latest", an aware datetime, an offset, or
-        {partition: offset}. Returns the offset by partition.
+        """Reset a group's committed offsets in a topic.
 
-        Works while members consume: they lose the partitions, and get them again behind the reset. A classic group has
-        to be empty: Kafka clients would not hear of it. An offset is between 0 and the partition's end. Raises
-        "unknown-group", "unknown-topic", "unknown-partition", "offset-out-of-range", "group-not-empty".
+        This works while members are consuming: they lose their partitions and get them back after the reset. A classic
+        group must be empty, because Kafka clients would not notice the reset.
+
+        Args:
+            name: The consumer group.
+            topic: The topic.
+            to: "earliest", "latest", an aware datetime, an offset, or {partition: offset}. An offset must be between 0
+                and the partition's end.
+            partitions: The partitions to reset. Defaults to all, or to the keys of ``to``.
+            timeout: How long to wait for the cluster.
+
+        Returns:
+            The new offset of each partition.
+
+        Raises:
+            CorgiError: "unknown-group", "unknown-topic", "unknown-partition", "offset-out-of-range" or
+                "group-not-empty".
         """
         group_name(name)
         timeout_s = seconds(timeout, "timeout")
@@ -208,7 +250,15 @@ class Groups:
         return offsets
 
     async def delete(self, name: str, *, timeout: Duration = "10s") -> None:
-        """Forget a group without members, and how far it was. Raises "unknown-group", "group-not-empty"."""
+        """Delete a group that has no members, along with its committed offsets.
+
+        Args:
+            name: The consumer group.
+            timeout: How long to wait for the cluster.
+
+        Raises:
+            CorgiError: "unknown-group" or "group-not-empty".
+        """
         group_name(name)
         timeout_s = seconds(timeout, "timeout")
         message = DeleteGroup(name, int(timeout_s * 1000))
@@ -222,8 +272,10 @@ class Groups:
         )
 
     async def _hidden(self, units: Sequence[GroupUnit], topics: Mapping[str, TopicInfo]) -> set[GroupUnit]:
-        """Those whose consumers have nothing to do: only marks, at which transactions end, and what was aborted lie
-        behind the checkpoint. Each look at one that does lack messages costs a batch of them, so there are few."""
+        """Return the units whose lag consists only of transaction markers and aborted records.
+
+        Checking a unit with real lag costs one fetched batch, so the number of checks is limited.
+        """
         small = [unit for unit in units if 0 < unit.lag <= HIDDEN_MAX and not unit.ahead and unit.topic in topics]
         small.sort(key=lambda unit: unit.lag)
         found: set[GroupUnit] = set()
@@ -238,7 +290,7 @@ class Groups:
         return found
 
     async def _is_hidden(self, unit: GroupUnit, info: TopicInfo) -> bool:
-        """Does no reader get anything of what lies behind the checkpoint?"""
+        """Return whether all offsets after the checkpoint are invisible to consumers."""
         place = Place(info.name, TopicId(info.topic), unit.partition, int(info.groups[unit.partition]))
         onward = max(unit.checkpoint, unit.start)
         while onward < unit.end:
@@ -252,7 +304,7 @@ class Groups:
         return True
 
     async def _places(self, info: TopicInfo, to: ResetTo, partitions: Iterable[int] | None) -> dict[int, int]:
-        """Offset by partition. Raises "invalid-argument", "unknown-partition"."""
+        """Resolve ``to`` into an offset per partition. Raises "invalid-argument" or "unknown-partition"."""
         numbers = range(len(info.groups)) if partitions is None else partition_numbers(partitions)
         if isinstance(to, Mapping):
             if partitions is not None and set(to) != set(numbers):
@@ -262,7 +314,7 @@ class Groups:
             if not 0 <= number < len(info.groups):
                 told = f"the topic {info.name!r} has partitions 0 to {len(info.groups) - 1}, not {number}"
                 raise CorgiError("unknown-partition", told)
-        start_at(to)  # its form
+        start_at(to)  # validation only
         if isinstance(to, Mapping):
             return {number: to[number] for number in numbers}
         if isinstance(to, int):
@@ -272,7 +324,7 @@ class Groups:
 
 
 def _settled(one: SettledInfo, names: Mapping[int, str]) -> GroupUnit:
-    """A partition whose messages are settled one by one."""
+    """Describe a partition whose messages are settled individually."""
     ahead = int(one.end) - int(one.done_to) - one.left
     return GroupUnit(
         names.get(one.topic, str(one.topic)), one.partition, 0, ", ".join(one.workers), 0, int(one.done_to), ahead,

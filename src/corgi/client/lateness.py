@@ -1,4 +1,4 @@
-"""``mq.lateness``: how late a consumer group is in time, and when it will have caught up."""
+"""``mq.lateness``: a consumer group's lag in seconds, and an estimate of when it will catch up."""
 
 from __future__ import annotations
 
@@ -16,19 +16,23 @@ from corgi.client.topics import Topics, info_of
 from corgi.state.cursors import look_at_checkpoint
 
 LOOK_BACK_S = 60.0
-UNITS_MAX = 100  # partitions that are looked at, those with most to do
+UNITS_MAX = 100  # only this many units, those with the highest lag, are examined
 
 
 class Lateness(msgspec.Struct, frozen=True):
-    """``behind_s``: how long ago the oldest message was published that the group has not done. ``ready_in_s``: when it
-    will be done with all, if it goes on as in the last minute; None if it gets no nearer."""
+    """A consumer group's lag, measured in time.
+
+    Attributes:
+        behind_s: The age of the oldest message that the group has not completed.
+        ready_in_s: The time to catch up at the rate of the last minute, or None if the lag is not shrinking.
+    """
 
     behind_s: float
     ready_in_s: float | None
 
 
 async def lateness(shell: Shell, topics: Topics, group: str, units: Sequence[GroupUnit]) -> Lateness:
-    """Of a group with these units."""
+    """Compute the lateness of ``group`` from its units."""
     late = sorted([unit for unit in units if unit.lag], key=lambda unit: -unit.lag)[:UNITS_MAX]
     if not late:
         return Lateness(0.0, 0.0)
@@ -58,7 +62,7 @@ async def _age_s(shell: Shell, topics: Topics, unit: GroupUnit) -> float:
 async def _before(
     shell: Shell, topics: Topics, group: str, units: Sequence[GroupUnit], since: datetime
 ) -> dict[tuple[str, int, int], int]:
-    """Where the group was then, as its first checkpoints from then on tell."""
+    """Estimate the group's offsets at time ``since`` from its first checkpoints after that time."""
     found: dict[tuple[str, int, int], int] = {}
     infos = {name: await info_of(shell, name) for name in {unit.topic for unit in units}}
     names = {int(info.topic): name for name, info in infos.items()}

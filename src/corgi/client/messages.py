@@ -1,4 +1,4 @@
-"""What users hold in their hands: messages, receipts, descriptions of topics. Slotted and made in C by msgspec."""
+"""The SDK's public value types: messages, receipts, and descriptions of topics and nodes. All are msgspec structs."""
 
 from __future__ import annotations
 
@@ -14,11 +14,19 @@ V = TypeVar("V")
 
 
 class Message(msgspec.Struct, Generic[V], gc=False):
-    """One message. ``timestamp``: ms since 1970, as the producer set it; ``value`` None deletes a key.
+    """A message.
 
-    Also accepted by ``publish_many``, which takes key, value, headers, timestamp (-1: now) and partition (-1: that of
-    the key) from it. The partition of a message that was read, which has an offset, is that of another topic: it is
-    left aside.
+    ``publish_many`` also accepts messages, and uses their key, value, headers, timestamp and partition. It ignores the
+    partition of a message that was consumed (one with an offset), since that refers to the source topic.
+
+    Attributes:
+        topic: The topic.
+        partition: The partition. When publishing, -1 selects it by key.
+        offset: The offset within the partition, or -1 if not stored.
+        timestamp: Milliseconds since the Unix epoch, set by the producer. When publishing, -1 means now.
+        key: The key, or None.
+        value: The value. None is a tombstone, which deletes the key in a compacted topic.
+        headers: (name, value) pairs, in order.
     """
 
     topic: str = ""
@@ -35,7 +43,7 @@ class Message(msgspec.Struct, Generic[V], gc=False):
         return as_datetime(self.timestamp)
 
     def header(self, name: str) -> bytes | None:
-        """The last header of that name, None if there is none."""
+        """Return the value of the last header called ``name``, or None."""
         for key, value in reversed(self.headers):
             if key == name:
                 return value
@@ -43,12 +51,15 @@ class Message(msgspec.Struct, Generic[V], gc=False):
 
 
 class Receipt(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, repr_omit_defaults=True):
-    """The cluster holds a message. ``offset`` -1: not told (acks none and leader).
+    """The cluster's acknowledgement of a published message.
 
-    ``timestamp``: the log's time when the message was decided, in ms since 1970; -1 where the offset is not told.
-
-    ``spooled_on``: 0, or the node that took the message without a majority (topics with availability "available"). It
-    is on that node's disk alone until there is one, and has no offset yet.
+    Attributes:
+        topic: The topic.
+        partition: The partition.
+        offset: The offset, or -1 if it is not reported (``acks`` "none" or "leader", or a spooled message).
+        timestamp: The log time of the write in ms since the Unix epoch, or -1 if the offset is not reported.
+        spooled_on: 0, or the node that accepted the message without a quorum (availability "available"). Until a quorum
+            returns, the message is only on that node's disk and has no offset.
     """
 
     topic: str
@@ -64,10 +75,18 @@ class Receipt(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, repr_om
 
 
 class PartitionDescription(msgspec.Struct, frozen=True):
-    """``leader`` 0: unknown at the moment. ``start`` and ``end``: offsets, -1 where they were not asked for.
+    """One partition of a topic.
 
-    ``compacted_to``: the offset below which of each key only the newest record is left, as far as the asked node has
-    seen; ``dirty_ratio`` (0 to 1) is the share of bytes behind it. Both -1 where the topic is not compacted.
+    Attributes:
+        partition: The partition number.
+        group: Its Paxos group.
+        leader: The leading node, or 0 if currently unknown.
+        replicas: The nodes that host it.
+        start: The first offset, or -1 if offsets were not requested.
+        end: The end offset, or -1 if offsets were not requested.
+        compacted_to: The offset below which only the latest record of each key remains, as seen by the responding node.
+            -1 if the topic is not compacted.
+        dirty_ratio: The share of bytes after ``compacted_to``, from 0 to 1. -1 if the topic is not compacted.
     """
 
     partition: int
@@ -81,7 +100,7 @@ class PartitionDescription(msgspec.Struct, frozen=True):
 
 
 class TopicDescription(msgspec.Struct, frozen=True):
-    """A topic as the cluster knows it; ``config`` holds what differs from the defaults, as text."""
+    """A topic and its partitions. ``config`` holds the settings that differ from the defaults, as text."""
 
     name: str
     id: int
@@ -90,7 +109,7 @@ class TopicDescription(msgspec.Struct, frozen=True):
 
 
 class NodeDescription(msgspec.Struct, frozen=True):
-    """A node as the cluster knows it; ``connected``: this client has a link to it."""
+    """A node of the cluster. ``connected`` is whether this client has a connection to it."""
 
     node: int
     host: str

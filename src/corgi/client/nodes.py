@@ -1,4 +1,4 @@
-"""``mq.nodes``: which nodes the cluster has, who may join, who is to leave, and what moves between them."""
+"""``mq.nodes``: list, add, drain and remove nodes, and inspect replica moves."""
 
 from __future__ import annotations
 
@@ -31,12 +31,20 @@ from corgi.wire.node_messages import (
 )
 
 INVITE_S = 3600.0
-LINK_LOOKS, LINK_LOOK_S = 50, 0.02  # for the link to a node that a new client was not told of at first
+LINK_LOOKS, LINK_LOOK_S = 50, 0.02  # polling for a link to a node that a new client has only just discovered
 
 
 class ClusterNode(msgspec.Struct, frozen=True):
-    """One node. ``groups``: how many of the cluster's groups lie on it now, ``leads``: how many of them it leads,
-    ``coming`` and ``going``: how many are on their way. ``leaving``: it is to hold nothing any more."""
+    """A node, as returned by ``mq.nodes.list``.
+
+    Attributes:
+        label: Its failure domain.
+        leaving: Whether it is being drained.
+        groups: The number of Paxos groups that it hosts.
+        leads: The number of those that it leads.
+        coming: The number of groups moving to it.
+        going: The number of groups moving away from it.
+    """
 
     node: int
     address: str
@@ -50,8 +58,15 @@ class ClusterNode(msgspec.Struct, frozen=True):
 
 
 class Move(msgspec.Struct, frozen=True):
-    """A replica of a Paxos group that is to go from node ``source`` (None: it is one more) to ``target`` (None: one
-    less). ``reason``: "missing", "drain", "surplus", "label" or "balance". ``bytes`` are still to be copied."""
+    """A planned move of one replica of a Paxos group.
+
+    Attributes:
+        source: The node that gives up the replica, or None if a replica is added.
+        target: The node that receives it, or None if a replica is removed.
+        reason: "missing", "drain", "surplus", "label" or "balance".
+        begun: Whether the move has started.
+        bytes: The data still to be copied.
+    """
 
     group: int
     source: int | None
@@ -62,7 +77,7 @@ class Move(msgspec.Struct, frozen=True):
 
 
 class Placement(msgspec.Struct, frozen=True):
-    """A Paxos group lies on ``nodes``, and will lie on ``goal``; ``replicas`` are wanted."""
+    """The placement of a Paxos group: its current ``nodes``, its ``goal``, and the desired number of ``replicas``."""
 
     group: int
     nodes: tuple[int, ...]
@@ -71,8 +86,17 @@ class Placement(msgspec.Struct, frozen=True):
 
 
 class Plan(msgspec.Struct, frozen=True):
-    """What is to move, the most urgent first. ``seconds``: how long its ``bytes`` take at least, at ``bytes_per_s`` for
-    each node that takes some. ``replicas`` are wanted of groups without a number of their own."""
+    """The pending replica moves.
+
+    Attributes:
+        replicas: The replication factor of groups that have none of their own.
+        paused: Whether new moves are paused.
+        bytes: The total data to copy.
+        bytes_per_s: The bandwidth limit of each receiving node.
+        seconds: The minimum duration at that rate.
+        moves: The moves, most urgent first.
+        groups: The placement of each Paxos group.
+    """
 
     replicas: int
     paused: bool
@@ -84,13 +108,13 @@ class Plan(msgspec.Struct, frozen=True):
 
 
 class Nodes:
-    """``mq.nodes``."""
+    """Administration of the cluster's nodes, available as ``mq.nodes``."""
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
 
     async def list(self) -> tuple[ClusterNode, ...]:
-        """All nodes of the cluster, and what lies on them."""
+        """Return all nodes, with the number of Paxos groups on each."""
         reply = await ask_for(self._shell, ListNodes(), ListNodesReply)
         places = [(set(place.present), set(place.wanted), place.leader) for place in reply.groups]
         return tuple(
@@ -109,7 +133,14 @@ class Nodes:
         )
 
     async def plan(self, *, drain: Sequence[int] = ()) -> Plan:
-        """What is to move and why; with ``drain``, if those nodes were drained too. Changes nothing."""
+        """Return the pending replica moves and their reasons, without changing anything.
+
+        Args:
+            drain: Plan as if these nodes were also being drained.
+
+        Raises:
+            CorgiError: "invalid-argument" if a node does not exist, or if no node would remain.
+        """
         reply = await ask_for(self._shell, ListNodes(drain=tuple(map(_node, drain))), ListNodesReply)
         if strangers := set(drain) - {one.node for one in reply.nodes}:
             raise CorgiError("invalid-argument", f"there is no node {min(strangers)}", hint="see: corgi node ls")
@@ -118,24 +149,43 @@ class Nodes:
         return _plan(reply, await ask_each_node(self._shell, Status(), StatusReply) if reply.moves else ())
 
     async def set_replicas(self, replicas: int) -> None:
-        """Have each Paxos group lie on so many nodes, or on all if there are fewer; returns at once."""
+        """Set the replication factor of the Paxos groups. Returns without waiting for the moves.
+
+        Args:
+            replicas: The number of nodes per group. If the cluster has fewer nodes, all of them are used.
+        """
         await ask_for(self._shell, SetReplicas(between(replicas, "replicas", 1, REPLICAS_MAX - 1)), NodesReply)
 
     async def pause(self) -> None:
-        """Have no further move begin, not even for a replica that is missing. Those that have begun are finished."""
+        """Stop starting replica moves, including those that restore a missing replica. Moves in progress finish."""
         await ask_for(self._shell, PauseMoves(paused=True), NodesReply)
 
     async def resume(self) -> None:
-        """Have moves go on."""
+        """Resume replica moves."""
         await ask_for(self._shell, PauseMoves(paused=False), NodesReply)
 
     async def invite(self, *, valid: Duration = INVITE_S, count: int = 1) -> str:
-        """A word that lets ``count`` new nodes in: ``corgi server --join HOST:PORT --word WORD …``. The cluster keeps
-        only its hash. ``valid``: for how long it may be used."""
+        """Create a join token for new nodes. The cluster stores only its hash.
+
+        Args:
+            valid: How long the token can be used.
+            count: How many nodes can join with it.
+
+        Returns:
+            The token, for ``corgi server --join HOST:PORT --token TOKEN``.
+        """
         return await self._invite(valid, between(count, "count", 1, NODES_MAX), NodeId(0))
 
     async def replace(self, node: int, *, valid: Duration = INVITE_S) -> str:
-        """A word that lets one new node in, in the place of ``node``: that one is drained and removed then."""
+        """Create a join token for one node that replaces ``node``, which is then drained and removed.
+
+        Args:
+            node: The node to replace.
+            valid: How long the token can be used.
+
+        Returns:
+            The token, for ``corgi server --join HOST:PORT --token TOKEN``.
+        """
         return await self._invite(valid, 1, _node(node))
 
     async def _invite(self, valid: Duration, count: int, replaces: NodeId) -> str:
@@ -145,13 +195,31 @@ class Nodes:
         return word
 
     async def drain(self, node: int, *, stay: bool = False, force: bool = False) -> None:
-        """Have everything that lies on a node move to others; returns at once. ``stay``: it holds its share again.
-        Raises "invalid-argument" if fewer nodes would be left than replicas are wanted, unless by ``force``."""
+        """Move all replicas off a node, to decommission it. Returns without waiting for the moves.
+
+        Args:
+            node: The node to drain.
+            stay: Cancel the drain, so that the node hosts its share again.
+            force: Drain even if fewer nodes than the replication factor would remain.
+
+        Raises:
+            CorgiError: "invalid-argument" if too few nodes would remain.
+        """
         await ask_for(self._shell, DrainNode(_node(node), stay, force=force), NodesReply)
 
     async def remove(self, node: int, *, force: bool = False) -> int | None:
-        """Forget a node on which nothing lies. Raises "invalid-argument" if something does, or, unless by ``force``, if
-        messages wait in its spool. Returns the bytes that are left there; None if the node does not answer."""
+        """Remove a drained node from the cluster.
+
+        Args:
+            node: The node to remove.
+            force: Remove it even if its spool still holds messages.
+
+        Returns:
+            The bytes left in its spool, or None if the node does not respond.
+
+        Raises:
+            CorgiError: "invalid-argument" if the node still hosts replicas or has spooled messages.
+        """
         spooled = await self._spooled(_node(node))
         if spooled and not force:
             text = f"{spooled} bytes of messages wait for a majority in the spool of node {node}, and nowhere else"
@@ -161,7 +229,10 @@ class Nodes:
         return spooled
 
     async def _spooled(self, node: NodeId) -> int | None:
-        """The node itself is asked: one that has spooled may be cut off from the others."""
+        """Return the size of a node's spool.
+
+        The node is asked directly, since it may be partitioned from the others.
+        """
         routing = self._shell.core.routing
         for _ in range(LINK_LOOKS):
             if node in routing.links:
@@ -171,12 +242,12 @@ class Nodes:
         return next((round(one.counters.get("spool_bytes", 0)) for one in told if one.node == node), None)
 
     async def join(self, request: JoinCluster) -> JoinClusterReply:
-        """Let a node in that was invited: what ``corgi server --join`` asks for."""
+        """Add an invited node to the cluster. ``corgi server --join`` calls this."""
         return await ask_for(self._shell, request, JoinClusterReply)
 
 
 def digest_of(word: str) -> str:
-    """What the cluster knows of a word."""
+    """Return the hash under which the cluster stores a join token."""
     return hashlib.sha256(word.encode()).hexdigest()
 
 
@@ -185,7 +256,7 @@ def _node(number: int) -> NodeId:
 
 
 def _plan(reply: ListNodesReply, statuses: Sequence[StatusReply]) -> Plan:
-    """A node takes one group at a time, and a group one node: the longest of these lines tells the time."""
+    """Build the plan. Moves run one at a time per node and per group, so the longest such queue sets the duration."""
     held = {(one.node, group.group): (group.live_bytes, group.live_values) for one in statuses for group in one.groups}
     whole = {one.group: max(held.get((node, one.group), (0, 0)) for node in one.present) for one in reply.groups}
     moves = []

@@ -1,4 +1,4 @@
-"""Runs the client's core in an event loop: dials, arms one timer, ends each turn with a flush and a write per link."""
+"""The asyncio driver of the client core: dials, keeps one timer, and flushes at the end of each loop iteration."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ from corgi.client.unobserved import UnobservedFailures
 from corgi.wire.receiver import Scratch
 
 logger = logging.getLogger("corgi.client")
-SEEDS_S = 0.250  # seeds slower than the first are waited for so long, to see that all are of one cluster
-LATE_S = 0.020  # a timer that fires so late tells of a loop that was held up
-LAST_S = 5.0  # for what is on its way when the event loop ends
-STILL_S = 3.0  # and one that fires so late is told: groups wait for their members' heartbeats
-AWAY_S = 5.0  # so long no node can be reached before that is told
+SEEDS_S = 0.250  # how long to wait for the other seeds, to check that all belong to one cluster
+LATE_S = 0.020  # a timer this late indicates a stalled event loop
+LAST_S = 5.0  # time allowed for in-flight work when the event loop shuts down
+STILL_S = 3.0  # a stall this long is logged, because it delays group heartbeats
+AWAY_S = 5.0  # how long all nodes must be unreachable before a warning
 
 LOOP_HINT = "connect in each event loop, and so in each asyncio.run(); corgi.connect_sync() serves all of a program"
 
 
 class LoopClock:
-    """The event loop's own clock."""
+    """The event loop's clock."""
 
     __slots__ = ("now",)
 
@@ -41,9 +41,9 @@ class LoopClock:
 
 
 class Shell:
-    """One client in one event loop. Not for use from other threads.
+    """Runs one client in one event loop. Not thread-safe.
 
-    ``parting``: what has to be awaited before the client closes in order.
+    ``parting`` holds the callbacks to await during a graceful close.
     """
 
     def __init__(
@@ -56,31 +56,33 @@ class Shell:
         wall: Callable[[], float] = time.time,
         process_name: str = "",
     ) -> None:
-        """``token``: a name that nobody else has; ``wall``: seconds since 1970, for records; ``process_name``: under
-        which people find this process, by default computer and process id."""
+        """``token`` returns a unique name, and ``wall`` the Unix time for record timestamps.
+
+        ``process_name`` identifies this process to operators. It defaults to the host name and process id.
+        """
         self.loop = asyncio.get_running_loop()
         self.options = options
         self.chance = chance
         self.token = token
         self.wall = wall
         name = process_name or f"{socket.gethostname()}-{os.getpid()}"
-        self.process_name = name.encode(errors="replace").decode()  # that of a computer may be any bytes
-        self.dirty: dict[Connection, None] = {}  # links with something to write
+        self.process_name = name.encode(errors="replace").decode()  # a host name may contain any bytes
+        self.dirty: dict[Connection, None] = {}  # links with pending output
         self._connections: dict[Connection, None] = {}
         self._dials: set[asyncio.Task[None]] = set()
         self._scratch = Scratch()
         self._timer: asyncio.TimerHandle | None = None
-        self._due_at = 0.0  # the timer's; uvloop's handle of a time that has passed cannot tell it
+        self._due_at = 0.0  # the timer's deadline; uvloop's handle does not report one that has passed
         self._turn_due = False
         self._ending: list[Callable[[], None]] = []
         self._closed = asyncio.Event()
         self._started = False
         self.parting: dict[Callable[[], Awaitable[None]], None] = {}
-        self.waiting: set[str] = set()  # consumer groups of which the log tells why a member has nothing to do
-        self.last_try = asyncio.Lock()  # held for a message that may kill this process
+        self.waiting: set[str] = set()  # consumer groups whose idle member has been explained in the log
+        self.last_try = asyncio.Lock()  # held while handling a message that may crash this process
         self._unobserved = UnobservedFailures(self.loop)
         self._life: AsyncGenerator[None, None] | None = None
-        self._away_at: float | None = None  # since when no node can be reached
+        self._away_at: float | None = None  # since when no node has been reachable
         self._away_told = False
         self.core = Client(
             options,
@@ -93,9 +95,9 @@ class Shell:
         )
 
     async def start(self) -> None:
-        """Connect: returns when the cluster is known.
+        """Connect, and return once the cluster metadata is known.
 
-        Raises CorgiError "unreachable" and what nodes said; "wrong-cluster" if the seeds are of different clusters.
+        Raises CorgiError "unreachable", a node's handshake error, or "wrong-cluster" if the seeds disagree.
         """
         self.core.start()
         self.wake()
@@ -114,28 +116,29 @@ class Shell:
         self._started = True
 
     async def live_with_loop(self) -> None:
-        """From here on nothing is lost without a word: the client ends in order when its event loop does, and says in
-        the log which messages failed that nobody asks about."""
+        """Close gracefully when the event loop shuts down, and log publish failures that are never observed."""
         self.core.producer.unobserved = self._unobserved.add
         self._life = self._live()
         await anext(self._life)
 
     def greeted(self) -> None:
-        """A node has greeted: if it shows only now that the seeds are of different clusters, say so."""
+        """After a late handshake, warn if it shows that the seeds belong to different clusters."""
         if self._started and self.core.disagreement is not None:
-            self._started = False  # said once
+            self._started = False  # warn only once
             logger.warning("%s; %s stays in use", self.core.disagreement, self.core.routing.cluster)
 
     async def finish(self) -> None:
-        """Wait for what is on its way: consumers of groups store what is done, and messages get their outcomes."""
+        """Wait for in-flight work: group consumers commit, and published messages get their results."""
         await asyncio.gather(*[part() for part in list(self.parting)])
         for outcome in self.core.producer.unfinished():
             if outcome.awaited:
                 await self.until(outcome.when_done)
 
     async def close(self, error: CorgiError | None = None) -> None:
-        """Give every open matter an end, close all links; what is on its way to a socket is not waited for.
-        ``error``: what every later call is told."""
+        """Fail all pending operations and close all links, without flushing the sockets.
+
+        Later calls fail with ``error``.
+        """
         self.core.close(error)
         self._finish_turn()
         for connection in list(self._connections):
@@ -157,8 +160,10 @@ class Shell:
             await life.aclose()
 
     async def _live(self) -> AsyncGenerator[None, None]:
-        """Lasts as long as the client. ``asyncio.run`` ends every asynchronous generator before it closes the loop, and
-        with this one a client that nobody has closed."""
+        """Close a client that is still open when its event loop shuts down.
+
+        ``asyncio.run`` finalises all asynchronous generators, including this one, before it closes the loop.
+        """
         try:
             yield
         finally:
@@ -170,18 +175,20 @@ class Shell:
                 await self.close(_loop_ended())
 
     def check_loop(self) -> None:
-        """Raises "invalid-argument" in another event loop than the client's, where nobody would wake who waits, and
-        "closed" if that has ended."""
+        """Raise "invalid-argument" if called from another event loop, or "closed" if the client's loop has ended.
+
+        A caller in another loop would never be woken.
+        """
         if asyncio.get_running_loop() is self.loop or self.core.closed:
             return
         if not self.loop.is_closed():
             raise CorgiError("invalid-argument", "this client belongs to another event loop", hint=LOOP_HINT)
-        with contextlib.suppress(RuntimeError):  # connections cannot be closed any more
+        with contextlib.suppress(RuntimeError):  # connections cannot be closed without their loop
             self.core.close(_loop_ended())
         raise _loop_ended()
 
     async def until(self, register: Callable[[Callable[[], None]], object]) -> None:
-        """Wait until the callback that is handed to ``register`` is called."""
+        """Wait until the callback passed to ``register`` is called."""
         self.check_loop()
         future: asyncio.Future[None] = self.loop.create_future()
 
@@ -193,17 +200,17 @@ class Shell:
         await future
 
     def wake(self) -> None:
-        """A flush is wanted at the end of this turn."""
+        """Request a flush at the end of this loop iteration."""
         if not self._turn_due and not self.loop.is_closed():
             self._turn_due = True
             self.loop.call_soon(self._finish_turn)
 
     def before_end(self, call: Callable[[], None]) -> None:
-        """Call this when the turn ends, before what it has asked for is sent."""
+        """Run ``call`` at the end of this loop iteration, before the flush."""
         self._ending.append(call)
         self.wake()
 
-    # The core's dialer
+    # The Dialer interface
 
     def dial(self, address: Address) -> None:
         task = self.loop.create_task(self._dial(address))
@@ -233,25 +240,25 @@ class Shell:
         self.wake()
 
     def opened(self, connection: Connection) -> None:
-        """A connection is there, though not greeted yet."""
+        """Register a new connection, before its handshake."""
         self._connections[connection] = None
         if self.core.closed:
             connection.close()
 
     def lost(self, connection: Connection) -> None:
-        """A connection is gone."""
+        """Unregister a closed connection."""
         self._connections.pop(connection, None)
         self.dirty.pop(connection, None)
         self._closed.set()
 
     def fail(self, fault: Exception) -> None:
-        """The client met a fault of its own: nobody waits any longer for what will not come."""
+        """Log an internal error and fail all pending calls."""
         logger.critical("the client is broken by a fault of its own; please report this", exc_info=fault)
         self.core.fail(error_of(fault))
         for task in self._dials:
             task.cancel()
 
-    # Turns
+    # Flushing and timers
 
     @guarded
     def _finish_turn(self) -> None:
@@ -270,7 +277,7 @@ class Shell:
         self._arm()
 
     def _arm(self) -> None:
-        """One timer for the earliest deadline; one that fires too early does no harm."""
+        """Set the timer to the earliest deadline. A timer that fires early is harmless."""
         deadline = None if self.core.closed else self.core.next_deadline()
         if deadline is None:
             return
@@ -292,7 +299,7 @@ class Shell:
                 lateness,
             )
         if lateness > LATE_S:
-            # The loop was busy elsewhere: what arrived meanwhile is read first, before silence is held against anybody.
+            # The loop was blocked. Read the pending input first, so that nodes are not suspected of being silent.
             self.loop.call_soon(self.loop.call_soon, self._advance)
         else:
             self._advance()
@@ -305,7 +312,7 @@ class Shell:
             self._watch()
 
     def _watch(self) -> None:
-        """Consumers wait for as long as it takes until a node can be reached again: people hear of that in the log."""
+        """Log when all nodes become unreachable and when one returns, since consumers wait indefinitely."""
         now = self.loop.time()
         if self.core.routing.links:
             if self._away_told:

@@ -1,4 +1,4 @@
-"""Topics: create, describe, list, alter, delete; and what else a client asks of the cluster."""
+"""``mq.topics``: create, describe, list, alter and delete topics. Also the request helpers of all admin APIs."""
 
 from __future__ import annotations
 
@@ -38,12 +38,12 @@ from corgi.wire.messages import (
 
 R = TypeVar("R", bound=WireMessage)
 END, START, COMPACTED = -1, -2, -3
-OFFSETS_AT_ONCE = 500  # partitions in one ListOffsets
-LOOKS_AT_ONCE = 50  # into batches
-EACH_NODE_S = 2.0  # for what every node is asked
+OFFSETS_AT_ONCE = 500  # partitions per ListOffsets request
+LOOKS_AT_ONCE = 50  # concurrent fetches when resolving a timestamp
+EACH_NODE_S = 2.0  # timeout of a request sent to every node
 _REQUESTS = Codec(REQUESTS)
-Told = tuple[int, int]  # offset, and a time or a share in thousandths
-Numbers = list[int]  # the class below has a method named list
+Told = tuple[int, int]  # offset, and a timestamp or a ratio in thousandths
+Numbers = list[int]  # an alias, because ``Topics.list`` shadows the builtin
 Places = list[tuple[TopicId, int, int]]
 
 
@@ -57,15 +57,17 @@ async def ask(
     payload: Sequence[Buffer] = (),
     beside: Sequence[int] = (),
 ) -> tuple[WireMessage, Ask]:
-    """Ask the cluster and wait; raises what no retry helped against, and "invalid-argument" for what cannot be sent.
-    ``beside``: see ``client.core.asks``."""
+    """Send a request with retries and await the response. See ``client.core.asks`` for ``beside``.
+
+    Raises the final error, or "invalid-argument" if the request cannot be encoded.
+    """
     shell.check_loop()
     try:
         header = memoryview(encode_frame(message.TYPE, message, 0, 0))[FRAME_BYTES:]
         _ = _REQUESTS.decode(Frame(message.TYPE, 0, header, header[:0]))
     except (OverflowError, TypeError, UnicodeEncodeError) as error:
         raise CorgiError("invalid-argument", f"this cannot be sent: {error}") from None
-    except CorgiError as error:  # a node would close the connection for it, under everybody else's requests
+    except CorgiError as error:  # a node would close the connection, failing all other requests on it
         raise CorgiError("invalid-argument", f"a {type(message).__name__} cannot say this: {error.message}") from None
     future: asyncio.Future[tuple[Answer, Ask]] = shell.loop.create_future()
 
@@ -91,8 +93,10 @@ async def ask_for(
     beside: Sequence[int] = (),
     gone_is_done: str = "",
 ) -> R:
-    """As ``ask``, for an answer of one kind; raises the error inside it. ``gone_is_done``: the code that, after an
-    earlier sending whose answer was lost, tells that the cluster is as wanted."""
+    """Like ``ask``, but expect a response of type ``kind`` and raise the error that it contains.
+
+    ``gone_is_done`` is an error code that counts as success if an earlier attempt's response was lost.
+    """
 
     def judge(answer: WireMessage) -> CorgiError | None:
         error = error_in(answer)
@@ -110,13 +114,13 @@ async def ask_for(
 
 
 def error_in(answer: WireMessage) -> CorgiError | None:
-    """What an answer with fields ``error`` and ``message``, or of the one batch of a Produce, says to be wrong."""
+    """Return the error in a response's ``error`` and ``message`` fields, or in a Produce's only batch."""
     number = answer.results[0][0] if isinstance(answer, ProduceReply) else getattr(answer, "error", 0)
     return error_from_number(number, getattr(answer, "message", "")) if number else None
 
 
 async def route_of(shell: Shell, topic: str) -> TopicRoute:
-    """What is known of a topic. Raises "unknown-topic"."""
+    """Return a topic's cached route, fetching it if necessary. Raises "unknown-topic"."""
     told: list[CorgiError | None] = []
 
     def register(done: Callable[[], None]) -> None:
@@ -133,7 +137,7 @@ async def route_of(shell: Shell, topic: str) -> TopicRoute:
 
 
 async def ask_each_node(shell: Shell, message: WireMessage, kind: type[R]) -> list[R]:
-    """What each linked node answers; those that say nothing in time, or something else, are left out."""
+    """Send a request to every connected node. Return the responses of type ``kind`` that arrive in time."""
     told: list[R] = []
     links = list(shell.core.routing.links.values())
     open_answers = len(links)
@@ -156,7 +160,7 @@ async def ask_each_node(shell: Shell, message: WireMessage, kind: type[R]) -> li
 
 
 async def info_of(shell: Shell, topic: str) -> TopicInfo:
-    """What the cluster says of a topic now. Raises "unknown-topic"."""
+    """Fetch a topic's current metadata. Raises "unknown-topic"."""
     reply = await ask_for(shell, Metadata((topic,)), MetadataReply)
     info = next((info for info in reply.topics if info.name == topic and not info.error), None)
     if info is None:
@@ -165,7 +169,7 @@ async def info_of(shell: Shell, topic: str) -> TopicInfo:
 
 
 class TopicSettings(TypedDict, total=False):
-    """What can be set for a topic; text is taken for numbers too, and None is the default."""
+    """Topic settings. Numbers may also be given as text, and None selects the default."""
 
     replicas: int | None
     max_batch_bytes: int | str | None
@@ -185,7 +189,7 @@ class TopicSettings(TypedDict, total=False):
 
 
 class Topics:
-    """``mq.topics``. Durations bound the whole call, retries included."""
+    """Administration of topics, available as ``mq.topics``. Each ``timeout`` includes retries."""
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
@@ -223,7 +227,7 @@ class Topics:
         try:
             return self._told(await self._administer(message, timeout_s))
         except _RepeatedError as repeated:
-            # The answer to an earlier sending was lost: if the topic is as wanted, it was this call that made it.
+            # An earlier attempt's response was lost. If the topic matches the request, this call created it.
             if repeated.error.code != "topic-exists":
                 raise repeated.error from None
             topic = await self.describe(name)
@@ -236,13 +240,21 @@ class Topics:
             return await self.describe(name)
 
     async def list(self, *, system: bool = False) -> list[TopicDescription]:
-        """Every topic by name, without offsets; ``system``: those of Corgi itself too."""
+        """Return all topics, sorted by name, without offsets.
+
+        Args:
+            system: Include Corgi's internal topics.
+        """
         reply = await self._metadata(None)
         topics = [_description(info, reply.groups) for info in reply.topics if not info.error]
         return sorted([topic for topic in topics if system or topic.name not in RESERVED_NAMES], key=lambda t: t.name)
 
     async def describe(self, name: str) -> TopicDescription:
-        """One topic with the offsets of its partitions. Raises "unknown-topic"."""
+        """Return a topic with the start and end offsets of its partitions.
+
+        Raises:
+            CorgiError: "unknown-topic".
+        """
         topic_name(name)
         reply = await self._metadata((name,), confirm=True)
         info = next((info for info in reply.topics if info.name == name), None)
@@ -258,8 +270,19 @@ class Topics:
         return _description(info, reply.groups, starts, ends, compacted)
 
     async def offsets(self, name: str, at: Time | str = "latest") -> dict[int, int]:
-        """The offset of each partition at "earliest", "latest" or a time, where it is that of the first message that is
-        not older, or the end. Raises "unknown-topic"."""
+        """Look up an offset in each partition of a topic.
+
+        Args:
+            name: The topic.
+            at: "earliest", "latest", or a time. A time selects the first message that is not older, or else the end
+                offset.
+
+        Returns:
+            The offset of each partition.
+
+        Raises:
+            CorgiError: "unknown-topic".
+        """
         topic_name(name)
         question = {"earliest": START, "latest": END}.get(at) if isinstance(at, str) else moment(at, "at")
         if question is None:
@@ -278,7 +301,20 @@ class Topics:
     async def alter(
         self, name: str, *, partitions: int = 0, timeout: Duration = "10s", **config: Unpack[TopicSettings]
     ) -> TopicDescription:
-        """Add partitions (0 keeps the count, it never shrinks), change settings (None returns one to its default)."""
+        """Add partitions to a topic or change its settings.
+
+        Args:
+            name: The topic.
+            partitions: The new partition count, which cannot shrink. 0 keeps the current count.
+            timeout: How long to wait for the cluster.
+            **config: The settings to change, as in ``create``. None restores a default.
+
+        Returns:
+            The altered topic.
+
+        Raises:
+            CorgiError: "unknown-topic" or "invalid-argument".
+        """
         topic_name(name)
         timeout_s = seconds(timeout, "timeout")
         _check_partitions(partitions, 0)
@@ -289,7 +325,11 @@ class Topics:
             raise repeated.error from None
 
     async def delete(self, name: str, *, timeout: Duration = "10s") -> None:
-        """Delete a topic with everything in it. Raises "unknown-topic"."""
+        """Delete a topic and all its messages.
+
+        Raises:
+            CorgiError: "unknown-topic".
+        """
         topic_name(name)
         timeout_s = seconds(timeout, "timeout")
         try:
@@ -303,10 +343,19 @@ class Topics:
             raise CorgiError(error.code, error.message, hint="see which there are: corgi topic list") from None
 
     async def trim(self, name: str, before: Mapping[int, int] | str, *, timeout: Duration = "10s") -> dict[int, int]:
-        """Forget the records before an offset, for ever: by partition, or "latest" for all that is there now.
+        """Permanently delete the records before an offset.
 
-        The first offsets that are left, by partition. Raises "unknown-topic", "unknown-partition",
-        "offset-out-of-range" for one beyond the end; going back changes nothing.
+        Args:
+            name: The topic.
+            before: {partition: offset}, or "latest" for all current records. An offset below the log start has no
+                effect.
+            timeout: How long to wait for the cluster.
+
+        Returns:
+            The new start offset of each partition.
+
+        Raises:
+            CorgiError: "unknown-topic", "unknown-partition", or "offset-out-of-range" for an offset past the end.
         """
         topic_name(name)
         timeout_s = seconds(timeout, "timeout")
@@ -335,19 +384,19 @@ class Topics:
         return dict(sorted(found.items()))
 
     async def nodes(self) -> Sequence[NodeDescription]:
-        """The nodes of the cluster, by number."""
+        """Return the nodes of the cluster, sorted by id."""
         reply = await self._metadata(())
         links = self._shell.core.routing.links
         nodes = [NodeDescription(n.node, n.host, n.port, n.label, n.node in links) for n in reply.nodes]
         return sorted(nodes, key=lambda node: node.node)
 
-    # Asking
+    # Requests
 
     async def _metadata(self, names: tuple[str, ...] | None, *, confirm: bool = False) -> MetadataReply:
         return await ask_for(self._shell, Metadata(names, confirm=confirm), MetadataReply)
 
     async def _administer(self, message: WireMessage, timeout_s: float) -> TopicReply:
-        """Raises _RepeatedError for a refusal that an earlier sending of the same call may have caused."""
+        """Send an admin request. Raises _RepeatedError for a rejection that an earlier attempt may have caused."""
         answer, asked = await ask(self._shell, message, judge=_retryable_only, timeout_s=timeout_s)
         if not isinstance(answer, TopicReply):
             raise CorgiError("malformed-frame", "the answer was another")
@@ -368,9 +417,9 @@ class Topics:
         return _description(reply.topic, groups)
 
     async def _at_time(self, info: TopicInfo, partition: int, time_ms: int, offset: int, found_ms: int) -> int:
-        """Nodes know the times of batches: this looks into the one that begins at ``offset``."""
+        """Find the exact offset for a time in the batch at ``offset``. Nodes index only batch timestamps."""
         if found_ms < 0:
-            return offset  # the end
+            return offset  # the end offset
         place = Place(info.name, TopicId(info.topic), partition, int(info.groups[partition]))
         try:
             piece = await fetch(self._shell, place, offset, committed=False, bytes_max=1, wait_ms=0)
@@ -384,7 +433,7 @@ class Topics:
         return [offset for offset, _ in await self._ask_all(info, partitions, question)]
 
     async def _ask_all(self, info: TopicInfo, partitions: Sequence[int], question: int) -> Sequence[Told]:
-        """By group, so that each question goes to the node that leads."""
+        """Look up offsets with separate requests per Paxos group, so that each goes to its leader."""
         by_group: dict[int, Numbers] = {}
         for partition in partitions:
             by_group.setdefault(info.groups[partition], []).append(partition)
@@ -420,7 +469,7 @@ class Topics:
 
 
 class _RepeatedError(Exception):
-    """A refusal of a request that was sent more than once."""
+    """The rejection of a request that was sent more than once."""
 
     def __init__(self, error: CorgiError) -> None:
         super().__init__(error)
@@ -456,7 +505,7 @@ def _check_partitions(partitions: int, least: int) -> None:
 
 
 def _config_text(config: Mapping[str, object]) -> dict[str, str | None]:
-    """Settings travel as text. Raises "invalid-argument" for a value of another type."""
+    """Convert settings to their wire form, text. Raises "invalid-argument" for an unsupported type."""
     for key, value in config.items():
         if value is not None and not isinstance(value, str | int | float):
             raise CorgiError("invalid-argument", f"{key} is text, a number or None, not {value!r}")

@@ -1,6 +1,6 @@
-"""Says in the log which messages were not stored, where nobody has asked for their receipts.
+"""Logs publish failures whose receipts were never awaited.
 
-Whoever publishes without waiting may never look. Failures are counted and told together: one line for each topic and
+A fire-and-forget publisher would otherwise not notice them. Failures are aggregated into one warning per topic and
 reason, about once a second.
 """
 
@@ -17,10 +17,10 @@ TOGETHER_S = 1.0
 
 
 class UnobservedFailures:
-    """Of one client. Takes outcomes from any thread, as they are told where they are forgotten."""
+    """One client's unobserved failures. ``add`` may run in any thread, since the garbage collector triggers it."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        self.closed = False  # nothing more is gathered: the loop may end at any time
+        self.closed = False  # log immediately, because the loop may end at any time
         self._loop = loop
         self._counts: Counter[tuple[str, str]] = Counter()
 

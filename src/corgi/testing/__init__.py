@@ -1,1 +1,1 @@
-"""What users need in their own tests: a broker in the process, and pytest fixtures for it."""
+"""Test support for applications: an in-process broker and a pytest fixture."""

@@ -1,6 +1,6 @@
-"""A broker inside the process: one node with everything real (log, port on the loopback, protocol), no other process.
+"""An in-process broker: a real single node, with its log on disk and a loopback port.
 
-For tests and small jobs. One node is its own majority: what it acknowledges is on this machine's disk, nowhere else.
+It is meant for tests and small jobs. There is no replication: acknowledged messages are only on this machine's disk.
 """
 
 from __future__ import annotations
@@ -19,18 +19,26 @@ from corgi.runtime.drive import Driver, Notes
 from corgi.runtime.folder import Folder
 
 NODE = NodeId(1)
-GROUPS = 4  # of a broker made here; one that exists keeps its own
+GROUPS = 4  # Paxos groups of a new broker; an existing data folder keeps its count
 MEMORY_GROUPS = 1
 LOOPBACK = "127.0.0.1"
-KAFKA = "default"  # the name of the listener for Kafka's clients
+KAFKA = "default"  # name of the Kafka listener
 
 
 class Broker:
-    """One node on the running event loop, on a free port; ``servers`` is what ``corgi.connect`` wants.
+    """A single node that runs on the current event loop and listens on a free port.
 
-    ``folder`` None: a temporary one, removed when the broker stops. A folder is made into a node's when it is not one
-    yet, and continued when it is. An asynchronous context manager, or ``start`` and ``stop``. With ``kafka`` Kafka's
-    clients are served too, at another free port: ``kafka_servers`` is their ``bootstrap.servers``.
+    Use it as an asynchronous context manager, or call ``start`` and ``stop``.
+
+    Args:
+        folder: The data folder, which is initialised if new and reused otherwise. None selects a temporary folder that
+            is removed when the broker stops.
+        groups: The number of Paxos groups of a new data folder.
+        kafka: Also serve Kafka clients, on a second free port.
+
+    Attributes:
+        servers: The address to pass to ``corgi.connect``.
+        kafka_servers: The ``bootstrap.servers`` for Kafka clients.
     """
 
     def __init__(self, folder: str | Path | None = None, *, groups: int = GROUPS, kafka: bool = False) -> None:
@@ -44,7 +52,11 @@ class Broker:
         self._driver: Driver | None = None
 
     async def start(self) -> None:
-        """Raises CorgiError, for instance "data-folder-in-use"."""
+        """Start the broker.
+
+        Raises:
+            CorgiError: For example "data-folder-in-use".
+        """
         if self._wanted is None:
             self._temporary = Path(tempfile.mkdtemp(prefix="corgi-"))
         path = self._wanted or self._temporary
@@ -69,7 +81,7 @@ class Broker:
             self.kafka_servers = f"{LOOPBACK}:{self._driver.kafka.ports[KAFKA]}"
 
     async def stop(self) -> None:
-        """Close everything; safe to call twice."""
+        """Stop the broker and release its data folder. Safe to call twice."""
         driver, self._driver = self._driver, None
         folder, self._folder = self._folder, None
         temporary, self._temporary = self._temporary, None
@@ -93,7 +105,7 @@ class Broker:
 
 
 class Embedded:
-    """What ``embedded`` returns: ``async with`` gives the connected client, ``mq.servers`` is the broker's address."""
+    """The result of ``embedded``. ``async with`` yields a connected client, whose ``servers`` is the address."""
 
     def __init__(self, broker: Broker, options: dict[str, Any]) -> None:
         self._broker = broker
@@ -120,9 +132,14 @@ class Embedded:
 
 
 def embedded(folder: str | Path | None = None, **options: Any) -> Embedded:
-    """A single-node broker in this process with a client: ``async with corgi.embedded() as mq``.
+    """Run a single-node broker in this process and connect to it: ``async with corgi.embedded() as mq``.
 
-    ``folder`` None: temporary. Other arguments are those of ``corgi.connect``.
+    Args:
+        folder: The data folder. None selects a temporary one.
+        **options: Passed to ``corgi.connect``.
+
+    Returns:
+        An asynchronous context manager that yields the client and stops the broker on exit.
     """
     return Embedded(Broker(folder), options)
 

@@ -1,12 +1,12 @@
-"""The pytest plugin: a broker for a test that asks for one.
+"""The pytest plugin, which provides the ``corgi_embedded`` fixture.
 
     async def test_orders(corgi_embedded):
         async with corgi_embedded.connect() as mq:
             await mq.topics.create("orders")
             ...
 
-The broker runs in a thread of its own, so that synchronous tests and tests under any asynchronous runner can use it
-alike. It is made anew for each test and keeps nothing. For Kafka's clients: ``corgi.testing.embedded.Broker``.
+The broker runs in its own thread, so it works in synchronous tests and under any asynchronous runner. Each test gets a
+new, empty broker. For Kafka clients, use ``corgi.testing.embedded.Broker``.
 """
 
 from __future__ import annotations
@@ -22,19 +22,19 @@ if TYPE_CHECKING:
 
 
 class RunningBroker:
-    """An embedded broker; ``servers`` is its address."""
+    """A running embedded broker. ``servers`` is its address."""
 
     def __init__(self, servers: str) -> None:
         self.servers = servers
 
     def connect(self, **options: Any) -> Connecting:
-        """``corgi.connect`` to it."""
+        """Call ``corgi.connect`` with this broker's address and ``options``."""
         from corgi.client.corgi import connect
 
         return connect(self.servers, **options)
 
     def connect_sync(self, **options: Any) -> SyncCorgi:
-        """``corgi.connect_sync`` to it."""
+        """Call ``corgi.connect_sync`` with this broker's address and ``options``."""
         from corgi.client.blocking.corgi import connect
 
         return connect(self.servers, **options)
@@ -42,7 +42,7 @@ class RunningBroker:
 
 @pytest.fixture
 def corgi_embedded() -> Iterator[RunningBroker]:
-    """A single-node Corgi in this process, with a real port on the loopback."""
+    """Run a single-node Corgi broker in this process, listening on a loopback port."""
     from corgi.client.blocking.loop_thread import LoopThread
     from corgi.testing.embedded import Broker
 

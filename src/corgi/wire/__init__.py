@@ -1,1 +1,1 @@
-"""The native protocol without I/O: frames, messages and sessions. Bytes in, requests out; replies in, bytes out."""
+"""The native protocol without I/O: frames, messages, request validation and sessions."""

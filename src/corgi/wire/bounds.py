@@ -1,7 +1,7 @@
-"""What a request may say: every number of a client in its range, every length against the bytes that are there.
+"""Validation of client requests: numeric ranges, and declared lengths against the payload.
 
-The broker behind it may take field values as they are. Whether a topic exists, an offset is there or a batch holds, is
-its business.
+The broker can trust the field values of a validated request. It still checks whether topics and offsets exist and
+whether batches are intact.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ from corgi.wire.trace_bounds import TRACE_CHECKS
 from corgi.wire.transaction_bounds import TRANSACTION_CHECKS, check_batches
 from corgi.wire.transaction_messages import Atomic, Prepare, Transact
 
-CREDIT_MAX = 2**40  # bytes; nobody is that far ahead
+CREDIT_MAX = 2**40  # bytes; far above any real window
 CONFIG_KEYS_MAX = 64
 ACKS_MAX = 2
 
 
 def check_request(message: m.WireMessage, payload: memoryview) -> None:
-    """Raises CorgiError "invalid-argument" or "malformed-frame" that names the field."""
+    """Validate a request. Raises CorgiError "invalid-argument" or "malformed-frame", naming the field."""
     if type(message) is m.Produce:
         _produce(message, payload)
         return

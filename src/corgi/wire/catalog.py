@@ -1,4 +1,4 @@
-"""Every message of the protocol by its number."""
+"""The registry of all native protocol messages by frame type."""
 
 from __future__ import annotations
 

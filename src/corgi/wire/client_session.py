@@ -1,6 +1,6 @@
-"""The client's side of a connection: requests in, buffers out; bytes in, answers and pushes out.
+"""The client side of a connection, without I/O: encodes requests and decodes responses and pushes.
 
-It keeps no table of what was asked: correlations are returned to the caller, who knows what to do with an answer.
+It does not track pending requests. The caller matches responses by correlation id.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ _REPLIES = Codec(REPLIES)
 
 
 class Answer(NamedTuple):
-    """What a node sent: the answer to the request ``correlation``, or a push (0). ``payload`` is nobody else's."""
+    """The response to request ``correlation``, or a push (0). The receiver owns ``payload``."""
 
     correlation: int
     message: WireMessage
@@ -34,8 +34,8 @@ class Answer(NamedTuple):
 class CallerSession:
     """The protocol state of one connection to a node.
 
-    Bytes come in as into any ``asyncio.BufferedProtocol``: fill ``get_buffer()``, then ``received(count)``. What is to
-    be sent is in ``outbox``. ``hello`` must be the first request; ``greeting`` is its answer.
+    Input works as in ``asyncio.BufferedProtocol``: fill ``get_buffer()``, then call ``received(count)``. Output
+    collects in ``outbox``. ``hello`` must be the first request, and ``greeting`` is its response.
     """
 
     __slots__ = ("_correlation", "_failure", "_receiver", "greeting", "outbox")
@@ -48,27 +48,27 @@ class CallerSession:
         self.outbox = Outbox()
 
     def hello(self, software: str = "", cluster: str = "") -> int:
-        """Queue the greeting; ``cluster`` is the id expected in hex digits, empty for any."""
+        """Queue the handshake. ``cluster`` is the expected cluster id in hex, or empty for any."""
         return self.request(Hello(VERSION_MIN, NATIVE_VERSION, software, cluster))
 
     def request(self, message: WireMessage, payload: Sequence[Buffer] = ()) -> int:
-        """Queue a request and return its correlation, never 0."""
+        """Queue a request and return its correlation id, which is never 0."""
         self._correlation = correlation = self._correlation % CORRELATION_MAX + 1
         self._put(message, correlation, payload)
         return correlation
 
     def tell(self, message: WireMessage, payload: Sequence[Buffer] = ()) -> None:
-        """Queue what is never answered: a Credit, or a Produce with ``acks`` 0."""
+        """Queue a message that has no response: a Credit, or a Produce with ``acks`` 0."""
         self._put(message, 0, payload)
 
     def get_buffer(self, hint: int = -1) -> memoryview:
-        """Where the next bytes belong; raises the error that ended the session."""
+        """Return the buffer for the next read. Raises the session's error if it has failed."""
         return self._receiver.get_buffer(hint)
 
     def received(self, count: int) -> list[Answer]:
-        """``count`` bytes arrived in the buffer: the answers and pushes that are complete, in order.
+        """Process ``count`` new bytes and return the complete responses and pushes, in order.
 
-        ``failure`` tells afterwards whether the stream has ended: the node said so, or its bytes make no sense.
+        Check ``failure`` afterwards: it is set if the node ended the session or sent malformed data.
         """
         answers: list[Answer] = []
         for frame in self._receiver.received(count):
@@ -78,7 +78,7 @@ class CallerSession:
                 message = _REPLIES.decode(frame)
             except CorgiError as error:
                 if error.code == "unsupported-version" and self.greeting is not None and not frame.correlation:
-                    continue  # a push of a later release
+                    continue  # ignore a push type from a newer release
                 self._failure = error
                 break
             if type(message) is HelloReply:
@@ -91,7 +91,7 @@ class CallerSession:
 
     @property
     def failure(self) -> CorgiError | None:
-        """Why the session can not go on, or None."""
+        """The error that ended the session, or None."""
         return self._failure or self._receiver.failure
 
     def _put(self, message: WireMessage, correlation: int, payload: Sequence[Buffer]) -> None:

@@ -1,4 +1,4 @@
-"""Message headers to and from bytes, for any family of messages: one compiled decoder per frame type."""
+"""Decoding of message headers for any message family, with one compiled decoder per frame type."""
 
 from __future__ import annotations
 
@@ -14,8 +14,7 @@ M = TypeVar("M", bound=msgspec.Struct)
 
 
 class Codec(Generic[M]):
-    """Decodes the headers of the frame types it was given. Counts in a header are checked against its length by msgspec
-    before anything is allocated."""
+    """Decodes the headers of the given frame types. msgspec checks counts against the length before allocating."""
 
     __slots__ = ("_decoders",)
 
@@ -23,15 +22,14 @@ class Codec(Generic[M]):
         self._decoders = {number: msgspec.msgpack.Decoder(message) for number, message in types.items()}
 
     def decode(self, frame: Frame) -> M:
-        """The message of a frame.
+        """Decode a frame's message.
 
-        Raises CorgiError "unsupported-version" for a type that is not known, "malformed-frame" for a header that is not
-        this message.
+        Raises CorgiError "unsupported-version" for an unknown type, or "malformed-frame" for an invalid header.
         """
         decoder = self._decoders.get(frame.type)
         if decoder is None:
             raise CorgiError("unsupported-version", f"frame type {frame.type} is not known here")
         try:
             return decoder.decode(frame.header)
-        except (msgspec.DecodeError, RecursionError, ValueError) as error:  # ValueError: text that is not UTF-8
+        except (msgspec.DecodeError, RecursionError, ValueError) as error:  # ValueError: invalid UTF-8
             raise CorgiError("malformed-frame", f"frame type {frame.type}: {error}") from None

@@ -1,9 +1,9 @@
-"""Frames: the one framing of client and node connections. Big-endian.
+"""The frame format of both client and peer connections. All integers are big-endian.
 
     length u32 (bytes after this field) | correlation u32 | header length u32 | type u8 | flags u8 | reserved u16
     header (msgpack) | payload (raw)
 
-``correlation`` 0 marks what is not a request or answer: pushes and messages between nodes.
+``correlation`` is 0 in frames that are neither requests nor responses: pushes and peer messages.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ _encoder = msgspec.msgpack.Encoder()
 
 
 class Frame(NamedTuple):
-    """One received frame; header and payload are slices of the receive buffer."""
+    """A received frame. Header and payload are slices of one buffer."""
 
     type: int
     correlation: int
@@ -32,7 +32,7 @@ class Frame(NamedTuple):
 
 
 def encode_frame(kind: int, message: msgspec.Struct, correlation: int, payload_bytes: int) -> bytes:
-    """The prefix and header of a frame whose payload of ``payload_bytes`` bytes follows separately."""
+    """Encode a frame's prefix and header. Its payload of ``payload_bytes`` bytes is sent separately."""
     header = _encoder.encode(message)
     size = len(header)
     return FRAME.pack(FRAME_BYTES - LENGTH_BYTES + size + payload_bytes, correlation, size, kind, 0, 0) + header

@@ -1,4 +1,4 @@
-"""What requests of consumer groups may say: counts and numbers in their ranges, batches against the bytes there."""
+"""Validation of consumer group requests."""
 
 from __future__ import annotations
 
@@ -14,17 +14,17 @@ from corgi.wire.trace_bounds import check_commit_detail
 
 NAME_CHARS_MAX = 249
 METADATA_CHARS_MAX = 4096
-TOPICS_MAX = 1_000  # of one member
-UNITS_MAX = 100_000  # held by one member, or asked for
-ENTRIES_MAX = 1_000  # checkpoints of one Commit
-RESULTS_MAX = 512  # batches of one Commit
+TOPICS_MAX = 1_000  # per member
+UNITS_MAX = 100_000  # per member or request
+ENTRIES_MAX = 1_000  # checkpoints per Commit
+RESULTS_MAX = 512  # batches per Commit
 RANGES_MAX = 1_000
 SLICES_MAX = 256
 SESSION_MS_MIN, SESSION_MS_MAX = 500, 3_600_000
 
 
 def check_results(message: g.Commit, payload: memoryview) -> None:
-    """Raises "malformed-frame" unless the results of a Commit are its payload."""
+    """Raise "malformed-frame" unless the result batches of a Commit match its payload."""
     total = 0
     for topic, partition, length in message.results:
         check_place(topic, partition)

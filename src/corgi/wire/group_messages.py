@@ -1,7 +1,6 @@
-"""Requests, answers and pushes of consumer groups; docs/protocol.md tells how they work together.
+"""Requests, responses and pushes of consumer groups. The protocol reference describes how they interact.
 
-A **unit** is what one member holds: a slice of a partition of a topic. Slice 0 is all of a partition that is not shared
-by key.
+A **unit** is the item of assignment: one slice of a partition. A partition that is not shared by key has only slice 0.
 """
 
 from __future__ import annotations
@@ -12,16 +11,19 @@ from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.trace_records import CommitDetail
 from corgi.wire.messages import WireMessage
 
-Ranges = tuple[tuple[int, int], ...]  # from, to before: what is done above a checkpoint
+Ranges = tuple[tuple[int, int], ...]  # [start, end) of the completed ranges above a checkpoint
 Unit = tuple[TopicId, int, int]  # topic, partition, slice
 
 
 class GroupHeartbeat(WireMessage, frozen=True, array_like=True, gc=False):
-    """Join, stay, change what is wanted, or leave. ``member`` is chosen by the client, once for each of its lives.
+    """Joins a group, keeps the membership alive, changes the subscription, or leaves.
 
-    ``epoch``: of the assignment that the client has (0: none). ``instance``: a name that outlives the process; a new
-    member of the same instance takes the place of the old one. ``topics``: names. ``owned``: the units held, with their
-    owner epochs; None if they are those told last. ``slices``: into how many each partition is cut, 1 to 256.
+    Attributes:
+        member: Chosen by the client, and new each time it joins.
+        epoch: The epoch of the client's current assignment, or 0.
+        instance: A static id that outlives the process. A new member with the same instance replaces the old one.
+        slices: The number of slices per partition, 1 to 256.
+        owned: The held units with their owner epochs, or None if unchanged since the last heartbeat.
     """
 
     TYPE: ClassVar[int] = 15
@@ -39,7 +41,7 @@ class GroupHeartbeat(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Assigned(WireMessage, frozen=True, array_like=True, gc=False):
-    """A unit with the cursor from which its new owner goes on; ``offset`` -1: nobody has made a checkpoint yet."""
+    """An assigned unit with the cursor to resume from. ``offset`` is -1 if there is no checkpoint yet."""
 
     name: str
     topic: TopicId
@@ -53,7 +55,7 @@ class Assigned(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class GroupHeartbeatReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``assignment`` None: that of the epoch which the client has. ``missing``: topics that do not exist."""
+    """``assignment`` is None if unchanged since the client's epoch. ``missing`` lists topics that do not exist."""
 
     TYPE: ClassVar[int] = 143
     error: int
@@ -65,7 +67,7 @@ class GroupHeartbeatReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class CommitEntry(WireMessage, frozen=True, array_like=True, gc=False):
-    """One checkpoint. ``version``: that of the cursor which it replaces, -1 for any. ``reset``: it may go back."""
+    """One checkpoint. ``version`` is the expected cursor version, or -1 for any. ``reset`` allows moving back."""
 
     topic: TopicId
     partition: int
@@ -80,9 +82,11 @@ class CommitEntry(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Commit(WireMessage, frozen=True, array_like=True, gc=False):
-    """Checkpoints, and perhaps results. Without results each checkpoint stands for itself. With results (topic,
-    partition, bytes of the batch in the payload) all of it happens or nothing, everything lies in one Paxos group, and
-    each checkpoint names its version."""
+    """Commits checkpoints, optionally together with result batches.
+
+    Without results, each checkpoint succeeds or fails independently. With results (topic, partition, batch length in
+    the payload) the commit is atomic: everything must be in one Paxos group, and each checkpoint must name its version.
+    """
 
     TYPE: ClassVar[int] = 16
     group: str
@@ -93,7 +97,7 @@ class Commit(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class CommitReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """An error number per checkpoint; per result error, offset (-1: stored by an earlier sending), timestamp ms."""
+    """An error number per checkpoint, and (error, offset, timestamp ms) per result. Offset -1 marks a duplicate."""
 
     TYPE: ClassVar[int] = 144
     entries: tuple[int, ...]
@@ -102,7 +106,7 @@ class CommitReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Cursors(WireMessage, frozen=True, array_like=True, gc=False):
-    """Where a group is, confirmed through the log. ``units`` None: everywhere."""
+    """Reads a group's cursors, linearizably. ``units`` None selects all."""
 
     TYPE: ClassVar[int] = 17
     group: str
@@ -111,7 +115,7 @@ class Cursors(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class CursorInfo(WireMessage, frozen=True, array_like=True, gc=False):
-    """``start`` and ``end`` are the partition's."""
+    """One cursor. ``start`` and ``end`` are the partition's offsets."""
 
     topic: TopicId
     partition: int
@@ -135,14 +139,14 @@ class CursorsReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class ListGroups(WireMessage, frozen=True, array_like=True, gc=False):
-    """Every group of the cluster, confirmed through the log."""
+    """Lists all consumer groups, linearizably."""
 
     TYPE: ClassVar[int] = 18
     timeout_ms: int = 10_000
 
 
 class GroupSummary(WireMessage, frozen=True, array_like=True, gc=False):
-    """``coordinator`` 0: nobody leads at the moment. ``kind``: "native", or "classic" for one of Kafka's clients."""
+    """``coordinator`` is 0 if there is none at the moment. ``kind`` is "native", or "classic" for Kafka clients."""
 
     name: str
     members: int
@@ -174,8 +178,11 @@ class MemberInfo(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class SettledInfo(WireMessage, frozen=True, array_like=True, gc=False):
-    """A partition whose messages the group settles one by one. ``done_to``: all before it are done; ``left``: so many
-    are not, from there on; ``workers``: who may have some in hand."""
+    """A partition whose messages the group settles individually.
+
+    All offsets before ``done_to`` are settled, and ``left`` later ones are not. ``workers`` may have messages in
+    flight.
+    """
 
     topic: TopicId
     partition: int
@@ -187,8 +194,7 @@ class SettledInfo(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class DescribeGroupReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``state``: "empty", "stable", or "rebalancing" while a unit is on its way to another member. ``kind`` as in
-    GroupSummary."""
+    """``state`` is "empty", "stable", or "rebalancing" while a unit is moving. ``kind`` is as in GroupSummary."""
 
     TYPE: ClassVar[int] = 147
     error: int
@@ -203,7 +209,7 @@ class DescribeGroupReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class DeleteGroup(WireMessage, frozen=True, array_like=True, gc=False):
-    """Only without members; its cursors go with it."""
+    """Deletes a group that has no members, along with its cursors."""
 
     TYPE: ClassVar[int] = 20
     group: str
@@ -217,8 +223,11 @@ class DeleteGroupReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class ResetGroup(WireMessage, frozen=True, array_like=True, gc=False):
-    """Set checkpoints, all slices of (topic, partition) to an offset. Members that hold them are taken off first and
-    get them again behind the reset; a classic group has to be empty, for its members would not hear of it."""
+    """Sets the checkpoints of all slices of each (topic, partition) to an offset.
+
+    Members lose those units first and get them back after the reset. A classic group must be empty, because its members
+    would not notice.
+    """
 
     TYPE: ClassVar[int] = 21
     group: str
@@ -233,14 +242,14 @@ class ResetGroupReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Sessions(WireMessage, frozen=True, array_like=True, gc=False):
-    """The delivery sessions of this node; of one consumer group, or ("") all."""
+    """Lists this node's delivery sessions for one consumer group, or all of them if ``group`` is empty."""
 
     TYPE: ClassVar[int] = 22
     group: str = ""
 
 
 class SessionInfo(WireMessage, frozen=True, array_like=True, gc=False):
-    """``mode``: "push" at the tail, "pull" behind it. Sizes in bytes; ``behind`` counts offsets."""
+    """``mode`` is "push" at the tail and "pull" while catching up. ``behind`` is in offsets, sizes in bytes."""
 
     group: str
     member: str
@@ -262,7 +271,7 @@ class SessionsReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class GroupChanged(WireMessage, frozen=True, array_like=True, gc=False):
-    """Pushed to a member: its assignment is another now; send a heartbeat to get it."""
+    """Notifies a member that its assignment has changed. It sends a heartbeat to get the new one."""
 
     TYPE: ClassVar[int] = 244
     group: str

@@ -1,8 +1,8 @@
-"""Requests, answers and pushes between a client and a node. Each is a msgpack array in the frame's header.
+"""Requests, responses and pushes between a client and a node. Each is a msgpack array in the frame header.
 
-Frame types 1-63 are requests, 128 + n answers request n, 240-254 are pushed without a request, 255 is an error. Record
-batches travel raw behind the header, in the order in which the header lists them. Fields are only ever added at the
-end, with a default; a reader skips what it does not know.
+Frame types 1-63 are requests, 128 + n is the response to request n, 240-254 are pushes, and 255 is an error. Record
+batches follow the header as raw payload, in the order in which it lists them. New fields may only be appended and need
+a default. A reader skips fields that it does not know.
 """
 
 from __future__ import annotations
@@ -14,17 +14,17 @@ import msgspec
 from corgi.base.ids import NodeId, Offset, TopicId
 
 NATIVE_VERSION = 2
-LIMITS_VERSION = 2  # who speaks it knows the errors that name a limit
+LIMITS_VERSION = 2  # the first version whose clients know the too-many-* errors
 
 
 class WireMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Base of all client messages."""
+    """Base class of all client messages."""
 
     TYPE: ClassVar[int] = 0
 
 
 class Hello(WireMessage, frozen=True, array_like=True, gc=False):
-    """First frame of a client. ``cluster``: the id expected, empty for any."""
+    """A client's first frame. ``cluster`` is the expected cluster id, or empty for any."""
 
     TYPE: ClassVar[int] = 1
     version_min: int
@@ -43,8 +43,13 @@ class HelloReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Produce(WireMessage, frozen=True, array_like=True, gc=False):
-    """Append batches. ``acks``: 0 none (no answer comes), 1 leader's disk, 2 quorum. Entries: topic id, partition,
-    bytes. ``placed``: records with a key lie in the partition that murmur2 gives it, so nobody has to look."""
+    """Appends batches.
+
+    Attributes:
+        acks: 0 for no response, 1 for the leader's disk, 2 for a quorum.
+        batches: (topic id, partition, length) of each batch in the payload.
+        placed: The client partitioned keyed records with murmur2, so the node need not verify that.
+    """
 
     TYPE: ClassVar[int] = 2
     acks: int
@@ -54,7 +59,7 @@ class Produce(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class ProduceReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """One entry per batch, in order: error number (0 ok), base offset (-1 unknown), timestamp ms of the value."""
+    """For each batch, in order: error number (0 for success), base offset (-1 if unknown) and log time in ms."""
 
     TYPE: ClassVar[int] = 130
     results: tuple[tuple[int, Offset, int], ...]
@@ -62,8 +67,10 @@ class ProduceReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Fetch(WireMessage, frozen=True, array_like=True, gc=False):
-    """Long poll. Entries: topic id, partition, offset, bytes wanted. Answers when ``bytes_min`` are there or time is
-    up. ``committed``: only what is decided and was not aborted."""
+    """A long poll, answered when ``bytes_min`` are available or after ``wait_ms``.
+
+    Each entry is (topic id, partition, offset, maximum bytes). ``committed`` selects read-committed isolation.
+    """
 
     TYPE: ClassVar[int] = 3
     wait_ms: int
@@ -74,9 +81,10 @@ class Fetch(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class FetchReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """Per partition, in order: error number, end offset (applied here), log start, lengths of the batches.
+    """For each partition, in order: error number, end offset applied on this node, log start and batch lengths.
 
-    ``onward`` and ``stable``, per partition: where to ask next, also behind what was left out; the last stable offset.
+    ``onward`` has each partition's next offset to fetch, past any filtered batches. ``stable`` has its last stable
+    offset.
     """
 
     TYPE: ClassVar[int] = 131
@@ -86,7 +94,7 @@ class FetchReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Subscribe(WireMessage, frozen=True, array_like=True, gc=False):
-    """Push a partition from ``offset`` on, at most ``credit`` bytes ahead. ``subscription`` is chosen by the client."""
+    """Starts pushing a partition from ``offset``, with ``credit`` bytes. The client chooses the ``subscription`` id."""
 
     TYPE: ClassVar[int] = 4
     subscription: int
@@ -94,9 +102,9 @@ class Subscribe(WireMessage, frozen=True, array_like=True, gc=False):
     partition: int
     offset: Offset
     credit: int
-    group: str = ""  # the consumer group and its member, for those who look at the sessions
+    group: str = ""  # consumer group and member, for monitoring only
     member: str = ""
-    committed: bool = True  # only what is decided and was not aborted
+    committed: bool = True  # read-committed isolation
 
 
 class SubscribeReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -108,7 +116,7 @@ class SubscribeReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Credit(WireMessage, frozen=True, array_like=True, gc=False):
-    """Allow that many more bytes per subscription. No answer."""
+    """Grants more bytes of credit, as (subscription, bytes). Has no response."""
 
     TYPE: ClassVar[int] = 5
     grants: tuple[tuple[int, int], ...]
@@ -124,8 +132,12 @@ class UnsubscribeReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Metadata(WireMessage, frozen=True, array_like=True, gc=False):
-    """``topics``: names, or None for all. ``watch``: push LeaderChanged and TopicsChanged on this connection.
-    ``confirm``: answer with what holds now in the cluster; else the node tells of topics as it knows them.
+    """Requests cluster metadata.
+
+    Attributes:
+        topics: Topic names, or None for all.
+        watch: Push LeaderChanged and TopicsChanged on this connection from now on.
+        confirm: Read linearizably. Otherwise the node answers from its own, possibly stale, state.
     """
 
     TYPE: ClassVar[int] = 7
@@ -143,15 +155,15 @@ class NodeInfo(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class GroupInfo(WireMessage, frozen=True, array_like=True, gc=False):
-    """``leader`` 0: unknown. ``term`` orders what different nodes say: believe the highest (it is the ballot)."""
+    """``leader`` is 0 if unknown. ``term`` is the ballot: if nodes disagree, the highest term wins."""
 
     leader: NodeId
     term: int
-    replicas: tuple[NodeId, ...]  # in the order in which they take over from the preferred one
+    replicas: tuple[NodeId, ...]  # in takeover order, starting with the preferred leader
 
 
 class TopicInfo(WireMessage, frozen=True, array_like=True, gc=False):
-    """``groups[p]`` is the Paxos group of partition p. ``error`` is set when a topic that was asked for is missing."""
+    """``groups[p]`` is the Paxos group of partition p. ``error`` is set if a requested topic is missing."""
 
     name: str
     topic: TopicId
@@ -168,13 +180,13 @@ class MetadataReply(WireMessage, frozen=True, array_like=True, gc=False):
     nodes: tuple[NodeInfo, ...]
     groups: tuple[GroupInfo, ...]
     topics: tuple[TopicInfo, ...]
-    memory_groups: int = 0  # the last ones of the groups, further ones too: no name has its home there
-    version: int = 0  # orders what different nodes say of ``nodes``: believe the highest
+    # Trailing groups, including any added later, that store no consumer group or transaction records.
+    memory_groups: int = 0
+    version: int = 0  # version of ``nodes``; if nodes disagree, the highest wins
 
 
 class CreateTopic(WireMessage, frozen=True, array_like=True, gc=False):
-    """``config``: "max_batch_bytes", "retention_ms", "retention_bytes", "cleanup" … as text; unknown keys are
-    refused."""
+    """``config`` holds settings such as "retention_ms" and "cleanup", as text. Unknown keys are rejected."""
 
     TYPE: ClassVar[int] = 8
     name: str
@@ -186,7 +198,7 @@ class CreateTopic(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class AlterTopic(WireMessage, frozen=True, array_like=True, gc=False):
-    """``partitions`` 0 keeps the count; it never shrinks. A config value of None returns it to its default."""
+    """``partitions`` 0 keeps the count, which never shrinks. A config value of None restores the default."""
 
     TYPE: ClassVar[int] = 9
     name: str
@@ -202,7 +214,7 @@ class DeleteTopic(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class TopicReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """Answers CreateTopic, AlterTopic and DeleteTopic (the one exception to 128 + n)."""
+    """The response to CreateTopic, AlterTopic and DeleteTopic, an exception to the 128 + n rule."""
 
     TYPE: ClassVar[int] = 136
     error: int
@@ -211,8 +223,10 @@ class TopicReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class ListOffsets(WireMessage, frozen=True, array_like=True, gc=False):
-    """Per partition a time in ms, -1 for the end (confirmed through the log), -2 for the start, -3 for how far
-    compaction has come."""
+    """Looks up an offset per partition: by time in ms, or -1 for the end, -2 the start, -3 the compaction point.
+
+    The end is read linearizably.
+    """
 
     TYPE: ClassVar[int] = 11
     partitions: tuple[tuple[TopicId, int, int], ...]
@@ -220,9 +234,10 @@ class ListOffsets(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class ListOffsetsReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """Per partition: error number, offset, timestamp ms (-1 when the question was not a time).
+    """For each partition: error number, offset and timestamp in ms (-1 unless the lookup was by time).
 
-    For a time: the first batch whose newest record is not older; the client looks inside. None: the end offset, -1.
+    A lookup by time returns the first batch whose newest record is not older, and the client searches within it. If
+    there is no such batch, it returns the end offset and -1.
     """
 
     TYPE: ClassVar[int] = 139
@@ -230,7 +245,7 @@ class ListOffsetsReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class DeleteRecords(WireMessage, frozen=True, array_like=True, gc=False):
-    """Forget what lies before an offset. Entries: topic id, partition, the offset; -1 is the end, all that is there."""
+    """Deletes the records before an offset. Each entry is (topic id, partition, offset); -1 means the end."""
 
     TYPE: ClassVar[int] = 31
     partitions: tuple[tuple[TopicId, int, int], ...]
@@ -238,14 +253,14 @@ class DeleteRecords(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class DeleteRecordsReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """Per partition: error number, the log start now (-1 with an error)."""
+    """For each partition: error number and the new log start (-1 on error)."""
 
     TYPE: ClassVar[int] = 159
     partitions: tuple[tuple[int, Offset], ...]
 
 
 class InitProducer(WireMessage, frozen=True, array_like=True, gc=False):
-    """``name``: under which people know the client."""
+    """Requests a producer id. ``name`` is a human-readable name of the client."""
 
     TYPE: ClassVar[int] = 12
     name: str = ""
@@ -258,7 +273,7 @@ class InitProducerReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Status(WireMessage, frozen=True, array_like=True, gc=False):
-    """What this node knows of itself: one look for people, metrics for programs."""
+    """Requests the node's status and metrics."""
 
     TYPE: ClassVar[int] = 13
 
@@ -267,16 +282,16 @@ class GroupStatus(WireMessage, frozen=True, array_like=True, gc=False):
     group: int
     leader: NodeId
     term: int
-    role: str  # "leader", "follower", "candidate", "recovering"; "learner": it copies the group; "absent"
-    prefix: int  # chosen
+    role: str  # "leader", "follower", "candidate", "recovering", "learner" (copying the group) or "absent"
+    prefix: int  # the chosen prefix
     applied: int
     open_slots: int
     pending: int
     leadership_changes: int
-    digest: int = 0  # over all values applied and their outcomes; 0: not told
-    replicas: tuple[NodeId, ...] = ()  # who votes; nobody: not told, so all nodes
-    live_bytes: int = 0  # of its values that lie on this node
-    live_values: int = 0  # how many those are
+    digest: int = 0  # hash of all applied values and their results; 0 if not reported
+    replicas: tuple[NodeId, ...] = ()  # the voters; empty if not reported, meaning all nodes
+    live_bytes: int = 0  # size of the group's live values on this node
+    live_values: int = 0  # number of those values
 
 
 class StatusReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -286,21 +301,21 @@ class StatusReply(WireMessage, frozen=True, array_like=True, gc=False):
     software: str
     uptime_s: float
     voting: bool
-    peers: tuple[tuple[NodeId, bool, float, float], ...]  # node, connected, silent for s, clock offset ms
+    peers: tuple[tuple[NodeId, bool, float, float], ...]  # node, connected, silence in s, clock offset in ms
     groups: tuple[GroupStatus, ...]
     counters: dict[str, float]
     lost: tuple[tuple[TopicId, int, Offset, Offset], ...] = ()  # topic, partition, first and last offset
 
 
 class RaiseLevel(WireMessage, frozen=True, array_like=True, gc=False):
-    """Have the cluster use the newest feature level that all its members know, without waiting for those ``gone``."""
+    """Raises the feature level to the highest that all members support, ignoring the nodes in ``gone``."""
 
     TYPE: ClassVar[int] = 32
     gone: tuple[NodeId, ...] = ()
 
 
 class RaiseLevelReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """The node has noted the level; its groups rise as soon as the other members have."""
+    """The node has recorded the level. Its groups switch to it once the other members have too."""
 
     TYPE: ClassVar[int] = 160
     level: int
@@ -315,9 +330,9 @@ class Pong(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Deliver(WireMessage, frozen=True, array_like=True, gc=False):
-    """Pushed batches of one subscription. ``end`` is the partition's applied end; lengths cut the payload.
+    """Pushed batches of one subscription. ``lengths`` splits the payload; ``end`` is the partition's applied end.
 
-    ``start``: these are all the batches from this offset on that the subscriber may see; -1: not told.
+    These are all the batches visible to the subscriber from offset ``start`` on. ``start`` is -1 if not reported.
     """
 
     TYPE: ClassVar[int] = 240
@@ -328,7 +343,7 @@ class Deliver(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class SubscriptionEnded(WireMessage, frozen=True, array_like=True, gc=False):
-    """The node ends a subscription: topic deleted, offset out of range, node stopping."""
+    """Ends a subscription, because the topic was deleted, the offset is out of range or the node is stopping."""
 
     TYPE: ClassVar[int] = 241
     subscription: int
@@ -337,22 +352,21 @@ class SubscriptionEnded(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class LeaderChanged(WireMessage, frozen=True, array_like=True, gc=False):
-    """For watchers: group, leader, term; believe the highest term."""
+    """Pushed to watchers, with (group, leader, term) entries. The highest term wins."""
 
     TYPE: ClassVar[int] = 242
     leaders: tuple[tuple[int, NodeId, int], ...]
 
 
 class TopicsChanged(WireMessage, frozen=True, array_like=True, gc=False):
-    """For watchers: these topics were created, altered or deleted; ask again. `__meta` stands for the nodes and the
-    replica sets."""
+    """Pushed to watchers when topics are created, altered or deleted. `__meta` stands for nodes and replica sets."""
 
     TYPE: ClassVar[int] = 243
     names: tuple[str, ...]
 
 
 class ErrorReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """Answers any request that failed as a whole; with correlation 0 the connection is closed behind it."""
+    """The response to a request that failed as a whole. With correlation 0, the connection is then closed."""
 
     TYPE: ClassVar[int] = 255
     error: int

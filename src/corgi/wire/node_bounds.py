@@ -1,4 +1,4 @@
-"""What requests about nodes may say."""
+"""Validation of node administration requests."""
 
 from __future__ import annotations
 

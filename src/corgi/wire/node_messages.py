@@ -1,4 +1,4 @@
-"""Requests about the nodes of the cluster: who they are, who may join, and where groups lie; docs/protocol.md."""
+"""Requests for cluster membership and replica placement. See the protocol reference."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ Place = tuple[str, int]  # host, port
 
 
 class ListNodes(WireMessage, frozen=True, array_like=True, gc=False):
-    """All nodes and where the groups lie, confirmed through the log. ``drain``: as if these nodes were to leave."""
+    """Lists the nodes and the placement of groups, linearizably. ``drain`` plans as if those nodes were leaving."""
 
     TYPE: ClassVar[int] = 50
     timeout_ms: int = 10_000
@@ -21,7 +21,7 @@ class ListNodes(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class ClusterNode(WireMessage, frozen=True, array_like=True, gc=False):
-    """``recorded``: it joined, or others did; before that the configuration alone tells of nodes."""
+    """``recorded`` is False while the node is known only from configuration, which lasts until the first join."""
 
     node: NodeId
     host: str
@@ -33,7 +33,7 @@ class ClusterNode(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class GroupPlace(WireMessage, frozen=True, array_like=True, gc=False):
-    """Who votes in a group now, and who is to in the end: the first prefers to lead. ``leader`` 0: unknown."""
+    """A group's current and target voters, with the preferred leader first. ``leader`` is 0 if unknown."""
 
     group: int
     leader: NodeId
@@ -43,7 +43,7 @@ class GroupPlace(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class ReplicaMove(WireMessage, frozen=True, array_like=True, gc=False):
-    """A replica that is to go from ``source`` (0: it is one more) to ``target`` (0: it is one less)."""
+    """A replica move from ``source`` (0 if one is added) to ``target`` (0 if one is removed)."""
 
     group: GroupId
     source: NodeId
@@ -65,8 +65,10 @@ class ListNodesReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class InviteNode(WireMessage, frozen=True, array_like=True, gc=False):
-    """Whoever knows the word with this SHA-256 (hex digits) may join as a node, ``count`` times, within ``valid_ms``.
-    ``replaces``: the node that is drained and removed when one has."""
+    """Registers a join token by its SHA-256 in hex, valid for ``count`` joins within ``valid_ms``.
+
+    The node ``replaces`` is drained and removed once the new one has joined.
+    """
 
     TYPE: ClassVar[int] = 51
     digest: str
@@ -77,8 +79,15 @@ class InviteNode(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class JoinCluster(WireMessage, frozen=True, array_like=True, gc=False):
-    """Become a node: reached at ``place`` by the others, at ``advertised`` by clients, at ``kafka`` by Kafka's,
-    listener by listener. ``incarnation`` names the disk; the same one may ask again and is given the same id."""
+    """Adds a node to the cluster.
+
+    Attributes:
+        word: The join token.
+        incarnation: Identifies the disk. A repeated request from the same disk gets the same node id.
+        place: The address for other nodes.
+        advertised: The address for native clients.
+        kafka: The address for Kafka clients, by listener.
+    """
 
     TYPE: ClassVar[int] = 52
     word: str
@@ -91,7 +100,7 @@ class JoinCluster(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class KnownNode(WireMessage, frozen=True, array_like=True, gc=False):
-    """Where a node is reached by the others, by clients, and by Kafka's, listener by listener."""
+    """A node's addresses: for other nodes, for native clients, and for Kafka clients by listener."""
 
     node: NodeId
     place: Place
@@ -101,7 +110,7 @@ class KnownNode(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class JoinClusterReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """What a node has to know before its first start. ``founders``: on whom the groups lay at first."""
+    """The cluster facts that a node needs before its first start. ``founders`` first hosted the groups."""
 
     TYPE: ClassVar[int] = 180
     error: int
@@ -115,8 +124,7 @@ class JoinClusterReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class DrainNode(WireMessage, frozen=True, array_like=True, gc=False):
-    """Have a node hold nothing any more, or (``stay``) as much as others again. ``force``: also if groups have fewer
-    replicas then than are wanted."""
+    """Moves all replicas off a node. ``stay`` cancels the drain; ``force`` allows under-replicated groups."""
 
     TYPE: ClassVar[int] = 53
     node: NodeId
@@ -126,7 +134,7 @@ class DrainNode(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class RemoveNode(WireMessage, frozen=True, array_like=True, gc=False):
-    """Forget a node that holds nothing. Its id is never given again."""
+    """Removes a node that hosts no replicas. Its id is never reused."""
 
     TYPE: ClassVar[int] = 54
     node: NodeId
@@ -134,7 +142,7 @@ class RemoveNode(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class SetReplicas(WireMessage, frozen=True, array_like=True, gc=False):
-    """Have each group lie on so many nodes, or on all if there are fewer."""
+    """Sets the replication factor. If the cluster has fewer nodes, all of them are used."""
 
     TYPE: ClassVar[int] = 55
     replicas: int
@@ -142,7 +150,7 @@ class SetReplicas(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class PauseMoves(WireMessage, frozen=True, array_like=True, gc=False):
-    """Have no further move begin, or (not ``paused``) have them go on."""
+    """Pauses or resumes the start of replica moves."""
 
     TYPE: ClassVar[int] = 56
     paused: bool
@@ -150,7 +158,7 @@ class PauseMoves(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class NodesReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """Of InviteNode, DrainNode, RemoveNode, SetReplicas and PauseMoves."""
+    """The response to InviteNode, DrainNode, RemoveNode, SetReplicas and PauseMoves."""
 
     TYPE: ClassVar[int] = 179
     error: int

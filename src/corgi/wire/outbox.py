@@ -1,4 +1,4 @@
-"""What waits to be sent on one connection, as buffers in order. Payloads are not copied unless they are small."""
+"""The output queue of one connection. Payloads are copied only if they are small."""
 
 from __future__ import annotations
 
@@ -7,12 +7,12 @@ from collections.abc import Sequence
 from corgi.base.command import Buffer
 from corgi.base.limits import KIB
 
-JOIN_BYTES = 4 * KIB  # neighbours smaller than this are joined: copying them is cheaper than a vector entry each
+JOIN_BYTES = 4 * KIB  # adjacent buffers below this size are joined, which is cheaper than separate iovec entries
 _NOTHING: tuple[Buffer, ...] = ()
 
 
 class Outbox:
-    """``put`` frames, ``take`` what one vectored write should send; ``bytes`` counts what waits."""
+    """``put`` queues frames and ``take`` returns the buffers for one vectored write. ``bytes`` is the queued size."""
 
     __slots__ = ("_buffers", "bytes")
 
@@ -21,7 +21,7 @@ class Outbox:
         self.bytes = 0
 
     def put(self, frame: bytes, payload: Sequence[Buffer] = _NOTHING) -> None:
-        """Queue an encoded frame and the payload that its length already counts."""
+        """Queue an encoded frame and its payload, which the frame's length already includes."""
         self._buffers.append(frame)
         size = len(frame)
         for buffer in payload:
@@ -30,7 +30,7 @@ class Outbox:
         self.bytes += size
 
     def take(self) -> list[Buffer]:
-        """Everything that waits, in order; the outbox is empty afterwards."""
+        """Remove and return all queued buffers, in order."""
         buffers = self._buffers
         small = self.bytes <= JOIN_BYTES
         self._buffers = []

@@ -1,4 +1,4 @@
-"""Numbers and texts of requests in their ranges; the checks name what is out of them."""
+"""Range checks for request fields. Each raises "invalid-argument" with the field's name."""
 
 from __future__ import annotations
 
@@ -8,11 +8,10 @@ from corgi.base.limits import PARTITIONS_MAX
 U32 = 2**32 - 1
 I64 = 2**63 - 1
 TIMEOUT_MS_MAX = 2**31 - 1
-NAME_BYTES_MAX = 1024  # of any text that names something; a topic's own rule is stricter
+NAME_BYTES_MAX = 1024  # for any name; the rule for topic names is stricter
 
 
 def check_place(topic: int, partition: int) -> None:
-    """Raises "invalid-argument"; the same for the checks below."""
     check_range("topic id", topic, 0, U32)
     check_range("partition", partition, 0, PARTITIONS_MAX - 1)
 

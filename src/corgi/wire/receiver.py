@@ -1,13 +1,13 @@
-"""From bytes to frames, for a transport that reads into a buffer it is given (``asyncio.BufferedProtocol``).
+"""Splits a byte stream into frames, for transports that read into a given buffer (``asyncio.BufferedProtocol``).
 
-All connections of one event loop read into one ``Scratch``; a connection that waits therefore holds no buffer, however
-many there are. Each complete frame is copied out into bytes of exactly its size. The copy is the price of three things:
-the kernel always writes into memory that is in the cache, a payload that is kept (a value in the acceptor and the tail)
-pins nothing but itself, and nothing read is ever overwritten. It costs 0.4 µs a small frame and 3 µs at 64 KiB; only a
-frame's first piece is copied when it is large, the rest is received in place.
+All connections of an event loop read into one ``Scratch``, so an idle connection holds no buffer. Each complete frame
+is copied into a bytes object of its exact size. The copy has three benefits: the kernel always writes to cached memory,
+a retained payload (a value in the acceptor or the tail cache) pins only itself, and received data is never overwritten.
+It costs 0.4 µs for a small frame and 3 µs at 64 KiB. Of a large frame only the first part is copied, and the rest is
+received in place.
 
-What a peer claims is not believed: memory for a large frame grows with the bytes that arrived. The first frame of a
-connection is limited to HELLO_BYTES_MAX. After a malformed frame nothing is received any more.
+Declared lengths are not trusted: the buffer of a large frame grows only with the bytes that have arrived. The first
+frame of a connection is limited to HELLO_BYTES_MAX. Nothing is received after a malformed frame.
 """
 
 from __future__ import annotations
@@ -19,17 +19,17 @@ from corgi.base.limits import FRAME_BYTES_MAX, HEADER_BYTES_MAX, HELLO_BYTES_MAX
 from corgi.base.tuples import new
 from corgi.wire.frame import FRAME, FRAME_BYTES, LENGTH_BYTES, Frame
 
-SCRATCH_BYTES = 256 * KIB  # one read takes at most that much
-SMALL_BYTES = 32 * KIB  # an incomplete frame up to this size is kept as bytes, and read on in the scratch
-EAGER_BYTES = 64 * KIB  # a large frame's buffer before more of it has arrived
-GROWTH = 4  # its buffer grows to at most so many times what has arrived
+SCRATCH_BYTES = 256 * KIB  # maximum size of one read
+SMALL_BYTES = 32 * KIB  # an incomplete frame up to this size is saved as bytes and completed in the scratch
+EAGER_BYTES = 64 * KIB  # initial buffer size for a large frame
+GROWTH = 4  # the buffer grows to at most this multiple of the bytes received
 
 assert SMALL_BYTES * 2 <= SCRATCH_BYTES
 assert HELLO_BYTES_MAX <= SMALL_BYTES
 
 
 class Scratch:
-    """Where every connection of one event loop reads. Not for two threads; never kept by a frame."""
+    """The read buffer shared by an event loop's connections. Not thread-safe, and never referenced by a frame."""
 
     __slots__ = ("view",)
 
@@ -38,11 +38,10 @@ class Scratch:
 
 
 class Receiving(ABC):
-    """What receivers of any framing share: the scratch, and a buffer of its own for a large frame that is incomplete.
+    """Base class for receivers of any framing: the shared scratch, and a private buffer for a partial large frame.
 
-    The caller fills ``get_buffer()`` from the start and tells how much by ``received()`` before any other receiver of
-    the same scratch is asked: what an event loop does by itself. ``failure`` is set when the bytes turned out not to be
-    frames; the frames before that are still returned.
+    The caller fills ``get_buffer()`` from its start and calls ``received()`` before using another receiver with the
+    same scratch, as an event loop does. ``failure`` is set on malformed input; earlier frames are still returned.
     """
 
     __slots__ = ("_buffer", "_filled", "_need", "_rest", "_scratch", "_view", "eager_bytes", "failure")
@@ -51,14 +50,14 @@ class Receiving(ABC):
         self._scratch = scratch.view
         self._rest = b""  # the incomplete small frame
         self._buffer: bytearray | None = None  # the incomplete large frame
-        self._view = memoryview(b"")  # of _buffer
+        self._view = memoryview(b"")  # a view of _buffer
         self._filled = 0
         self._need = 0
-        self.eager_bytes = eager_bytes  # more may be given to a trusted peer, which saves copies while growing
+        self.eager_bytes = eager_bytes  # may be raised for a trusted peer, to avoid copies while growing
         self.failure: CorgiError | None = None
 
     def get_buffer(self, hint: int = -1) -> memoryview:
-        """Where the next bytes belong; valid until ``received`` is called. Raises ``failure``."""
+        """Return the buffer for the next read, valid until ``received`` is called. Raises ``failure``."""
         if self.failure is not None:
             raise self.failure
         if self._buffer is not None:
@@ -73,7 +72,7 @@ class Receiving(ABC):
         return self._scratch
 
     def received(self, count: int) -> list[Frame]:
-        """``count`` bytes were written into the buffer: the frames that are complete now, in order."""
+        """Process ``count`` new bytes in the buffer and return the completed frames, in order."""
         if self.failure is not None:
             raise self.failure
         if self._buffer is None:
@@ -85,7 +84,7 @@ class Receiving(ABC):
         return [self._whole(view)]
 
     def feed(self, data: bytes | bytearray | memoryview) -> list[Frame]:
-        """Receive bytes that lie elsewhere: for transports that bring their own buffers, and for tests."""
+        """Receive bytes from another buffer, for transports that supply their own and for tests."""
         frames: list[Frame] = []
         view = memoryview(data)
         while view and self.failure is None:
@@ -97,19 +96,19 @@ class Receiving(ABC):
         return frames
 
     def held(self) -> int:
-        """Bytes of memory that this connection's incomplete frame occupies."""
+        """Return the memory used by this connection's incomplete frame."""
         return len(self._rest) if self._buffer is None else len(self._buffer)
 
     @abstractmethod
     def _cut(self, end: int) -> list[Frame]:
-        """Copy out the complete frames of the scratch's first ``end`` bytes; ``_remember`` the incomplete last one."""
+        """Copy out the complete frames in the scratch's first ``end`` bytes, and ``_remember`` a partial last one."""
 
     @abstractmethod
     def _whole(self, view: memoryview) -> Frame:
-        """The frame that these bytes are."""
+        """Parse a complete frame."""
 
     def _remember(self, at: int, end: int, need: int) -> None:
-        """Keep the incomplete frame at ``at`` in the scratch, of ``need`` bytes if that is known, else 0."""
+        """Save the partial frame at ``at`` in the scratch. ``need`` is its full size, or 0 if unknown."""
         if need <= SMALL_BYTES:
             self._rest = bytes(self._scratch[at:end])
             return
@@ -122,11 +121,11 @@ class Receiving(ABC):
         self._allocate(self._view[: self._filled])
 
     def _room(self, arrived: int) -> int:
-        """How large the buffer of a large frame may be of which so many bytes have arrived."""
+        """Return the allowed buffer size for a large frame of which ``arrived`` bytes were received."""
         return max(self.eager_bytes, GROWTH * arrived)
 
     def _allocate(self, arrived: memoryview) -> None:
-        """A larger buffer for the large frame, beginning with what has arrived of it."""
+        """Allocate a larger buffer for the large frame and copy the received bytes into it."""
         buffer = bytearray(min(self._need, self._room(len(arrived))))
         view = memoryview(buffer)
         view[: len(arrived)] = arrived
@@ -135,7 +134,7 @@ class Receiving(ABC):
 
 
 class Receiver(Receiving):
-    """The receiving half of one connection of the native protocol."""
+    """The receiver for the native protocol."""
 
     __slots__ = ("_frame_bytes_max", "_limit", "header_bytes_max")
 
@@ -150,10 +149,10 @@ class Receiver(Receiving):
         super().__init__(scratch, eager_bytes)
         self._frame_bytes_max = frame_bytes_max
         self.header_bytes_max = header_bytes_max
-        self._limit = HELLO_BYTES_MAX  # of the first frame; then frame_bytes_max
+        self._limit = HELLO_BYTES_MAX  # for the first frame; frame_bytes_max applies afterwards
 
     def _cut(self, end: int) -> list[Frame]:
-        """Copy out the complete frames of the scratch's first ``end`` bytes; keep the incomplete last one."""
+        """Copy out the complete frames in the scratch's first ``end`` bytes, and save a partial last one."""
         frames: list[Frame] = []
         scratch = self._scratch
         unpack = FRAME.unpack_from
@@ -189,18 +188,18 @@ class Receiver(Receiving):
         return Frame(kind, correlation, view[FRAME_BYTES:body], view[body:])
 
     def _keep(self, at: int, end: int) -> None:
-        """Remember the incomplete frame, if it can be one."""
+        """Save the partial frame, unless its length is invalid."""
         need = 0
         if end - at >= LENGTH_BYTES:
             need = int.from_bytes(self._scratch[at : at + LENGTH_BYTES]) + LENGTH_BYTES
             if not FRAME_BYTES <= need <= self._limit:
                 self._fail(need, 0)
                 return
-        # Its header is looked at before it gets a buffer of its own.
+        # A frame gets its own buffer only after its prefix has been validated.
         self._remember(at, end, need if end - at >= FRAME_BYTES else 0)
 
     def _fail(self, size: int, header_bytes: int) -> None:
-        """From here on nothing is a frame: name what is wrong."""
+        """Set ``failure`` to describe an invalid frame prefix."""
         self._rest = b""
         if size > self._limit:
             self.failure = CorgiError(

@@ -1,8 +1,7 @@
-"""The node's side of a client connection: frames in, checked requests out; answers and pushes in, buffers out.
+"""The node side of a client connection, without I/O: validates requests and encodes responses and pushes.
 
-A session greets first: nothing but a Hello is taken before it. A request that cannot be read is answered by itself when
-it has a correlation and the stream still makes sense; otherwise the connection ends with an ErrorReply whose
-correlation is 0. Broken stays broken.
+The first frame must be a Hello. An invalid request gets its own error response if it has a correlation id and the
+framing is intact. Otherwise the connection ends with an ErrorReply with correlation 0. A failed session never recovers.
 """
 
 from __future__ import annotations
@@ -35,12 +34,12 @@ from corgi.wire.messages import (
 from corgi.wire.outbox import Outbox
 
 VERSION_MIN = 1
-MESSAGE_CHARACTERS_MAX = 1000  # of an error's text: it may quote what the client sent
+MESSAGE_CHARACTERS_MAX = 1000  # limit on error messages, which may quote client input
 _REQUESTS = Codec(REQUESTS)
 
 
 class Request(NamedTuple):
-    """A request whose fields are in range; ``payload`` is whole. ``correlation`` 0: no answer is expected."""
+    """A validated request with its complete payload. ``correlation`` is 0 if no response is expected."""
 
     correlation: int
     message: WireMessage
@@ -48,7 +47,7 @@ class Request(NamedTuple):
 
 
 def common_version(ours: tuple[int, int], theirs: tuple[int, int]) -> int:
-    """The highest version both ranges (lowest, highest) hold; raises "unsupported-version"."""
+    """Return the highest version in both (lowest, highest) ranges. Raises "unsupported-version"."""
     version = min(ours[1], theirs[1])
     if version < max(ours[0], theirs[0]):
         raise CorgiError(
@@ -59,7 +58,7 @@ def common_version(ours: tuple[int, int], theirs: tuple[int, int]) -> int:
 
 
 def encode_error(correlation: int, error: CorgiError) -> bytes:
-    """The frame that tells an error; its text is cut to a size that cannot hurt."""
+    """Encode an ErrorReply frame, truncating the message."""
     reply = ErrorReply(BY_CODE[error.code].number, error.message[:MESSAGE_CHARACTERS_MAX])
     return encode_frame(ErrorReply.TYPE, reply, correlation, 0)
 
@@ -67,7 +66,7 @@ def encode_error(correlation: int, error: CorgiError) -> bytes:
 class ServerSession:
     """The protocol state of one client connection.
 
-    ``version`` is 0 until the Hello is answered; ``outbox`` is where replies and pushes wait to be written.
+    ``version`` is 0 until the handshake is complete. Responses and pushes collect in ``outbox``.
     """
 
     __slots__ = ("_cluster", "_failed", "_node", "_software", "outbox", "peer_software", "version")
@@ -82,9 +81,9 @@ class ServerSession:
         self.version = 0
 
     def request(self, frame: Frame) -> Request | None:
-        """Take one frame: the request in it, or None when the session answered by itself.
+        """Process one frame. Return its request, or None if the session has already answered it.
 
-        Raises CorgiError when the connection cannot go on; ``fail`` tells the client so.
+        Raises CorgiError if the connection must end. The caller then reports that to the client with ``fail``.
         """
         if self._failed:
             raise CorgiError("closed", "the session has failed")
@@ -104,13 +103,13 @@ class ServerSession:
             return None
         correlation = frame.correlation
         if kind is Credit or (type(message) is Produce and message.acks == 0):
-            correlation = 0  # no answer follows
+            correlation = 0  # no response is sent
         elif not correlation:
             raise CorgiError("malformed-frame", f"a {kind.__name__} needs a correlation for its answer")
         return new(Request, (correlation, message, frame.payload))
 
     def reply(self, correlation: int, response: Message, payload: Sequence[Buffer] = ()) -> None:
-        """Queue the answer to the request ``correlation``; 0: push."""
+        """Queue the response to request ``correlation``, or a push if it is 0."""
         if self.version < LIMITS_VERSION and getattr(response, "error", 0) in LIMITS:
             response = msgspec.structs.replace(response, error=OVERLOADED)  # type: ignore[type-var]
         size = 0
@@ -119,7 +118,7 @@ class ServerSession:
         self.outbox.put(encode_frame(response.TYPE, response, correlation, size), payload)  # type: ignore[arg-type]
 
     def fail(self, error: CorgiError) -> None:
-        """Queue the error that ends the connection; nothing is taken any more."""
+        """Queue the error that ends the connection, and accept no more requests."""
         if not self._failed:
             self._failed = True
             self.outbox.put(encode_error(0, error))

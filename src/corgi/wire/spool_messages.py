@@ -1,4 +1,4 @@
-"""Publishing to topics with ``availability=available`` when no majority answers."""
+"""Messages for publishing to topics with ``availability=available`` when there is no quorum."""
 
 from __future__ import annotations
 
@@ -9,8 +9,10 @@ from corgi.wire.messages import WireMessage
 
 
 class Spool(WireMessage, frozen=True, array_like=True, gc=False):
-    """Keep these batches on this node's disk until their partitions have them. They are of idempotent producers and of
-    one Paxos group; entries and ``placed`` are those of a Produce."""
+    """Stores batches on this node's disk until they can be appended to their partitions.
+
+    The batches must come from idempotent producers and belong to one Paxos group. The fields are as in Produce.
+    """
 
     TYPE: ClassVar[int] = 47
     batches: tuple[tuple[TopicId, int, int], ...]
@@ -18,8 +20,11 @@ class Spool(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class SpoolReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """Per batch: error number (0 ok), base offset, timestamp ms. Offset -1: spooled; otherwise it is in its partition,
-    as is all that this node took before it. ``draining``: a majority takes what this node has spooled for the group."""
+    """For each batch: error number (0 for success), base offset and timestamp in ms.
+
+    Offset -1 means spooled. Otherwise the batch is in its partition, as is everything that this node accepted before
+    it. ``draining`` means that a quorum is accepting this node's spool for the group.
+    """
 
     TYPE: ClassVar[int] = 175
     results: tuple[tuple[int, Offset, int], ...]

@@ -1,4 +1,4 @@
-"""What requests of transactions may say: counts and numbers in their ranges, batches against the bytes there."""
+"""Validation of transaction requests."""
 
 from __future__ import annotations
 
@@ -12,10 +12,10 @@ from corgi.wire.group_bounds import METADATA_CHARS_MAX, NAME_CHARS_MAX, RANGES_M
 from corgi.wire.messages import WireMessage
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_place, check_range
 
-PARTITIONS_MAX = 1_000  # of one transaction
+PARTITIONS_MAX = 1_000  # per transaction
 CHECKPOINTS_MAX = 1_000
-BATCHES_MAX = 512  # of one Atomic or Transact
-WATCHED_MAX = 100  # names of one connection
+BATCHES_MAX = 512  # per Atomic or Transact
+WATCHED_MAX = 100  # producer names per connection
 EPOCH_MAX = 2**15 - 1
 LIFE_MS_MAX = 900_000  # Kafka's transaction.max.timeout.ms
 CHECK_MS_MIN, CHECK_MS_MAX = 100, 86_400_000
@@ -23,7 +23,7 @@ CHECK_LIMIT_MAX = 10_000
 
 
 def check_batches(lengths: Iterable[int], payload: memoryview) -> None:
-    """Raises "malformed-frame" unless the payload is these batches."""
+    """Raise "malformed-frame" unless the batch lengths match the payload."""
     total = 0
     for length in lengths:
         if length < HEADER_BYTES:

@@ -1,6 +1,6 @@
-"""Requests, answers and pushes of transactions and prepared messages; docs/protocol.md tells how they work together.
+"""Requests, responses and pushes of transactions and prepared messages. See the protocol reference.
 
-Any node takes any of them: what was decided is in the log, and who writes it names what he takes it to be.
+Any node can handle any of them: decisions are stored in the log, and each write is conditional on the expected state.
 """
 
 from __future__ import annotations
@@ -13,8 +13,10 @@ from corgi.wire.messages import WireMessage
 
 
 class InitTransactions(WireMessage, frozen=True, array_like=True, gc=False):
-    """Become the producer of this transactional name: what an older one left open is aborted, and it is fenced in every
-    Paxos group before the answer. ``client``: under which name people know it."""
+    """Takes over a transactional name. ``client`` is a human-readable name of the client.
+
+    Before the response, the previous producer's open transaction is aborted and it is fenced in every Paxos group.
+    """
 
     TYPE: ClassVar[int] = 23
     name: str
@@ -23,7 +25,7 @@ class InitTransactions(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class InitTransactionsReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``number`` is that of the last transaction; the next one has the number above it."""
+    """``number`` is that of the last transaction. The next one uses ``number + 1``."""
 
     TYPE: ClassVar[int] = 151
     error: int
@@ -34,9 +36,14 @@ class InitTransactionsReply(WireMessage, frozen=True, array_like=True, gc=False)
 
 
 class Checkpoint(WireMessage, frozen=True, array_like=True, gc=False):
-    """A consumer group's checkpoint that moves with a transaction. ``version``: that of the cursor which it replaces,
-    -1 for any. ``reset``: it may go back. ``leader_epoch``: of the last record done, kept with the checkpoint.
-    ``beyond``: it may lie beyond the end, as those of Kafka's clients may."""
+    """A consumer group checkpoint that is committed with a transaction.
+
+    Attributes:
+        version: The expected cursor version, or -1 for any.
+        reset: The checkpoint may move backwards.
+        leader_epoch: The leader epoch of the last processed record, stored with the checkpoint.
+        beyond: The offset may be past the log end, as Kafka allows.
+    """
 
     group: str
     topic: TopicId
@@ -54,8 +61,11 @@ class Checkpoint(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class OpenTransaction(WireMessage, frozen=True, array_like=True, gc=False):
-    """Begin transaction ``number``, or add to it: from the answer on these partitions take its batches, and these
-    checkpoints are held fast. It is aborted ``life_ms`` after its beginning at the latest."""
+    """Begins transaction ``number``, or adds partitions and checkpoints to it.
+
+    After the response, these partitions accept its batches and these checkpoints are locked. The transaction is aborted
+    if it is still open ``life_ms`` after it began.
+    """
 
     TYPE: ClassVar[int] = 24
     name: str
@@ -75,7 +85,7 @@ class OpenTransactionReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class EndTransaction(WireMessage, frozen=True, array_like=True, gc=False):
-    """Commit or abort; answered when it is so in every partition. May be repeated."""
+    """Commits or aborts a transaction. Idempotent; answered once the result is applied in every partition."""
 
     TYPE: ClassVar[int] = 25
     name: str
@@ -93,9 +103,9 @@ class EndTransactionReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Prepare(WireMessage, frozen=True, array_like=True, gc=False):
-    """Keep the batch in the payload for this partition, unseen, until it is settled. ``id`` is chosen by the client.
+    """Stores the batch in the payload for a partition, invisible until it is settled. The client chooses ``id``.
 
-    ``producer``: who is asked back, ``check_limit`` times every ``check_ms``, when nobody settles it.
+    While it is unsettled, ``producer`` receives a CheckBack every ``check_ms``, up to ``check_limit`` times.
     """
 
     TYPE: ClassVar[int] = 26
@@ -116,7 +126,7 @@ class PrepareReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Settle(WireMessage, frozen=True, array_like=True, gc=False):
-    """Let the prepared message be in its partition, or nowhere. May be repeated for a minute."""
+    """Commits a prepared message to its partition, or rolls it back. May be repeated for a minute."""
 
     TYPE: ClassVar[int] = 27
     id: str
@@ -127,7 +137,7 @@ class Settle(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class SettleReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``offset`` -1: rolled back, or settled by an earlier sending."""
+    """``offset`` is -1 if the message was rolled back, or settled by an earlier attempt."""
 
     TYPE: ClassVar[int] = 155
     error: int
@@ -137,7 +147,7 @@ class SettleReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Watch(WireMessage, frozen=True, array_like=True, gc=False):
-    """Ask this connection back about prepared messages of these producers, and of no others from now on."""
+    """Sets the producers whose CheckBack pushes this connection receives, replacing any earlier list."""
 
     TYPE: ClassVar[int] = 28
     producers: tuple[str, ...]
@@ -148,15 +158,18 @@ class WatchReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class ListTransactions(WireMessage, frozen=True, array_like=True, gc=False):
-    """Everything that is open, confirmed through the log."""
+    """Lists the open transactions and prepared messages, linearizably."""
 
     TYPE: ClassVar[int] = 29
     timeout_ms: int = 10_000
 
 
 class TransactionInfo(WireMessage, frozen=True, array_like=True, gc=False):
-    """``state``: "open", "committing", "aborting", or "prepared" for a prepared message, whose ``name`` is its
-    producer's and ``id`` its own. ``age_ms`` since the beginning."""
+    """An open transaction or prepared message. ``age_ms`` is the time since it began.
+
+    ``state`` is "open", "committing", "aborting" or "prepared". For a prepared message, ``name`` is the producer's name
+    and ``id`` is the message's id.
+    """
 
     name: str
     state: str
@@ -177,10 +190,10 @@ class ListTransactionsReply(WireMessage, frozen=True, array_like=True, gc=False)
 
 
 class Atomic(WireMessage, frozen=True, array_like=True, gc=False):
-    """Batches (topic, partition, bytes in the payload) and checkpoints as one command: all of it or nothing, in one
-    Paxos group. Batches that name an idempotent producer may be sent again; checkpoints name their versions.
+    """Applies batches (topic, partition, length) and checkpoints atomically, as one command in one Paxos group.
 
-    ``producer_id`` and ``producer_epoch``, unless -1: refuse it if that producer was fenced.
+    Batches of an idempotent producer may be resent, and checkpoints name their expected versions. If ``producer_id``
+    and ``producer_epoch`` are not -1, the request is rejected when that producer has been fenced.
     """
 
     TYPE: ClassVar[int] = 30
@@ -192,7 +205,7 @@ class Atomic(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class AtomicReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """Per batch the offset (-1: stored by an earlier sending); the time of all."""
+    """The offset of each batch (-1 if stored by an earlier attempt), and their common timestamp."""
 
     TYPE: ClassVar[int] = 158
     error: int
@@ -202,8 +215,11 @@ class AtomicReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Transact(WireMessage, frozen=True, array_like=True, gc=False):
-    """All of transaction ``number`` at once: batches (topic, partition, bytes in the payload), one for a partition, and
-    checkpoints, in any Paxos groups. Committed when it is answered; may be sent again as it is."""
+    """Runs all of transaction ``number`` in one request, across any Paxos groups.
+
+    It holds at most one batch (topic, partition, length) per partition, plus checkpoints. The transaction is committed
+    when the response arrives. The request may be resent unchanged.
+    """
 
     TYPE: ClassVar[int] = 33
     name: str
@@ -217,8 +233,11 @@ class Transact(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class TransactReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """Per batch offset and time (-1: stored by an earlier sending). ``aborted``: because of ``error`` nothing of it is
-    visible, ever, and the producer begins anew."""
+    """The offset and timestamp of each batch (-1 if stored by an earlier attempt).
+
+    ``aborted`` means that ``error`` aborted the transaction: none of it will be visible, and the producer must start
+    over.
+    """
 
     TYPE: ClassVar[int] = 161
     error: int
@@ -228,7 +247,7 @@ class TransactReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class CheckBack(WireMessage, frozen=True, array_like=True, gc=False):
-    """Pushed to who watches for ``producer``: what has become of what this message was prepared for? Settle it."""
+    """Asks a watcher of ``producer`` to settle a prepared message according to the result of its local transaction."""
 
     TYPE: ClassVar[int] = 245
     producer: str

@@ -343,11 +343,11 @@ class Sender:
     # Timers
 
     def _look_at_the_late(self, now: float) -> None:
-        """Ask another node too where one says nothing at all for unusually long, or is no longer the one to ask.
+        """Hedge requests to a node that has been silent for unusually long or is no longer the preferred node.
 
-        One that was asked in the place of who refused is no better then, and the next is asked: it may be one that
-        nobody hears, which answers our pings and nothing else. Whatever else that node should answer no more goes with
-        the first: patience doubles with each look, and what was left behind would wait that long.
+        If that node was itself a fallback after a refusal, the next one is tried: it may be partitioned and answer only
+        pings. All requests that should leave the node are hedged together, because the timeout doubles with each hedge
+        and any left over would wait that much longer.
 
         The adaptive timeout is seconds long after an outage, because it includes the answers that the outage delayed.
         If the cluster has replaced the node as leader, the minimum timeout applies instead.
