@@ -8,6 +8,7 @@ LONG = (
     "test_transaction_history",
     "test_tutorial",
     "test_grown_cluster",
+    "test_rolling_upgrade",
     "test_groups_on_three_nodes",
     "test_queues_on_three_nodes",
     "test_chaos",

@@ -426,3 +426,11 @@ def test_a_path_that_cannot_be_a_folder_is_told(tmp_path: Path) -> None:
 def test_ids_out_of_range_are_refused(tmp_path: Path, cluster: bytes, node: int) -> None:
     assert code_of(lambda: Folder.bootstrap(tmp_path / "x", cluster, NodeId(node), 8)) == "invalid-argument"
     assert not (tmp_path / "x").exists()
+
+
+def test_a_node_that_joins_does_not_bring_a_newer_feature_level_with_it(tmp_path: Path) -> None:
+    """Peers adopt any level that a node has recorded, which would end the cluster's chance to downgrade."""
+    arguments = {"memory_groups": 0, "incarnation": b"i" * 16, "founders": (1, 2, 3), "members": ()}
+    folder = Folder.join(tmp_path / "node", b"c" * 16, NodeId(4), 1, segment_bytes=2**20, **arguments)
+    folder.close()
+    assert folder.level == 2

@@ -1,4 +1,4 @@
-"""A cluster of the first release is upgraded node by node while it is written to and read."""
+"""A cluster of each earlier release is upgraded node by node while clients publish and consume."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ from corgi.client.messages import Message
 from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.local_node import LocalNode
 
-FIRST_RELEASE = "dd68ce7"  # 0.1.0
+RELEASES = {"0.1.0": ("dd68ce7", 1), "0.2.0": ("4f92b05", 2)}  # commit and feature level
 HERE = Path(__file__).resolve().parent.parent
 PATIENCE_S = 60.0
 LOOK_S = 0.05
@@ -30,15 +30,13 @@ KEYS = 16
 ROUND_S = 0.01  # between as many messages as there are keys
 
 
-@pytest.fixture(scope="module")
-def first_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """The source of 0.1.0, out of the repository's history."""
-    folder = tmp_path_factory.mktemp("release")
+def source_of(commit: str, folder: Path) -> Path:
+    """Unpack the source of a release from the repository's history into ``folder``."""
     git = shutil.which("git")
-    asked = [git or "false", "cat-file", "-e", FIRST_RELEASE]
+    asked = [git or "false", "cat-file", "-e", commit]
     if subprocess.run(asked, cwd=HERE, check=False, capture_output=True).returncode:
-        pytest.skip(f"needs git and the commit {FIRST_RELEASE} in the history")
-    packed = subprocess.run(["git", "archive", FIRST_RELEASE, "src"], cwd=HERE.parent, capture_output=True, check=True)
+        pytest.skip(f"needs git and the commit {commit} in the history")
+    packed = subprocess.run(["git", "archive", commit, "src"], cwd=HERE.parent, capture_output=True, check=True)
     subprocess.run(["tar", "-x", "-C", str(folder)], input=packed.stdout, check=True)
     return folder / "src"
 
@@ -46,10 +44,10 @@ def first_release(tmp_path_factory: pytest.TempPathFactory) -> Path:
 class MixedCluster(LocalCluster):
     """Each node runs the release that ``old`` says."""
 
-    def __init__(self, folder: Path, first_release: Path) -> None:
+    def __init__(self, folder: Path, source: Path) -> None:
         environment = {**os.environ, "PYTHONPATH": str(HERE)}
         super().__init__(LocalOptions(folder=folder, nodes=3, groups=3, environment=environment))
-        self.source = first_release
+        self.source = source
         self.old = {1, 2, 3}
 
     def program(self, node: LocalNode) -> tuple[str, ...]:
@@ -77,10 +75,10 @@ async def look_until(mq: Corgi, good: Callable[[dict[str, Any]], bool]) -> dict[
 
 
 @pytest.mark.timeout(300)
-async def test_nothing_is_lost_doubled_or_differs_while_a_cluster_is_upgraded(
-    tmp_path: Path, first_release: Path
-) -> None:
-    cluster = MixedCluster(tmp_path / "cluster", first_release)
+@pytest.mark.parametrize("release", RELEASES)
+async def test_nothing_is_lost_doubled_or_differs_while_a_cluster_is_upgraded(tmp_path: Path, release: str) -> None:
+    commit, old_level = RELEASES[release]
+    cluster = MixedCluster(tmp_path / "cluster", source_of(commit, tmp_path))
     results: dict[str, list[int]] = defaultdict(list)
     stop = asyncio.Event()
 
@@ -101,12 +99,13 @@ async def test_nothing_is_lost_doubled_or_differs_while_a_cluster_is_upgraded(
         async with corgi.connect(cluster.native) as mq:
             await mq.topics.create("in", partitions=6)
             await mq.topics.create("out", partitions=6, colocate_with="in")
+            await look_until(mq, lambda told: told["feature_level"]["level"] == old_level)
             publishing = asyncio.create_task(publish(mq))
             working = asyncio.create_task(mq.run(double, "in", group="g", semantics="exactly_once", start="earliest"))
             for number, old in ((1, False), (1, True), (2, False), (3, False), (1, False)):  # node 1 goes back once
                 await asyncio.to_thread(cluster.change, number, old=old)
                 told = await look_until(mq, lambda told: bool(told["healthy"]))
-                assert told["feature_level"]["level"] == levels.FIRST
+                assert told["feature_level"]["level"] == old_level
             assert await mq.raise_level() == levels.NEWEST
             await look_until(mq, lambda told: told["feature_level"]["level"] == levels.NEWEST)
             stop.set()

@@ -12,6 +12,7 @@ import msgspec
 
 from corgi.base.gossip import Packet
 from corgi.base.ids import Ballot, GroupId, LeaderEpoch, NodeId, Offset, Origin, Slot
+from corgi.base.levels import FIRST, Level
 from corgi.base.replica_sets import ReplicaSet
 
 
@@ -163,6 +164,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     lives: bool
     whole: bool
     restricted: bool
+    level: Level = FIRST  # the group's feature level; release 0.2.0 neither sends nor reads it
 
 
 class Announce(PeerMessage, frozen=True, array_like=True, gc=False):

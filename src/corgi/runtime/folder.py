@@ -194,7 +194,9 @@ class Folder:
         Raises CorgiError "invalid-configuration" when anything is in the folder, "data-folder-in-use", "disk-full".
         """
         counts, told = (groups, memory_groups), (tuple(founders), ())
-        return cls._create(path, cluster_id, node, counts, segment_bytes, recovering=False, told=told)
+        return cls._create(
+            path, cluster_id, node, counts, segment_bytes, recovering=False, level=levels.NEWEST, told=told
+        )
 
     @classmethod
     def rejoin(
@@ -208,7 +210,9 @@ class Folder:
         segment_bytes: int = SEGMENT_BYTES,
     ) -> Folder:
         """As ``bootstrap``, for a node of a living cluster whose disk was lost: it recovers before it votes."""
-        return cls._create(path, cluster_id, node, (groups, memory_groups), segment_bytes, recovering=True)
+        return cls._create(
+            path, cluster_id, node, (groups, memory_groups), segment_bytes, recovering=True, level=levels.FIRST
+        )
 
     @classmethod
     def join(
@@ -227,8 +231,18 @@ class Folder:
         """As ``bootstrap``, for a node that was let into a living cluster: it has never voted, and so may."""
         told = (tuple(founders), tuple(members))
         counts = (groups, memory_groups)
+        # The lowest level at which nodes can join. A higher one would raise the level of the whole cluster.
+        level = levels.REPLICA_SETS
         return cls._create(
-            path, cluster_id, node, counts, segment_bytes, recovering=False, incarnation=incarnation, told=told
+            path,
+            cluster_id,
+            node,
+            counts,
+            segment_bytes,
+            recovering=False,
+            level=level,
+            incarnation=incarnation,
+            told=told,
         )
 
     def mark_recovered(self) -> None:
@@ -289,6 +303,7 @@ class Folder:
         segment_bytes: int,
         *,
         recovering: bool,
+        level: Level,
         incarnation: bytes = b"",
         told: tuple[tuple[int, ...], tuple[Known, ...]] = ((), ()),
     ) -> Folder:
@@ -305,7 +320,6 @@ class Folder:
             disk = (incarnation or os.urandom(16)).hex()
             boot = next_boot(0, _wall_ms(), SystemRandom())
             groups, memory_groups = counts
-            level = levels.FIRST if recovering else levels.NEWEST  # who rejoins hears it from the others
             facts = (_format_of(level), cluster_id.hex(), node, disk, boot, groups, recovering)
             founders, members = told
             return Identity(*facts, memory_groups, kernel_boot_id(), level=level, founders=founders, members=members)

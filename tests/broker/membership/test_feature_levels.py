@@ -7,11 +7,13 @@ import pytest
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
+from corgi.base.levels import Level
 from corgi.paxos.messages import FeatureLevel
 from memory_cluster import Cluster
 
 ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
 OLD_RELEASE = 2  # what 0.1.0 speaks between nodes
+RELEASE_0_2 = 4
 
 
 def noted(cluster: Cluster) -> list[int]:
@@ -114,3 +116,47 @@ def test_a_node_does_not_go_on_at_a_level_that_it_does_not_know(monkeypatch: pyt
     with pytest.raises(CorgiError, match="is at feature level 3") as stopped:
         cluster.run(3.0)
     assert stopped.value.code == "unsupported-version"
+
+
+def at_level_2(cluster: Cluster, gone: tuple[NodeId, ...] = ()) -> Cluster:
+    """Restart every node with a folder in which release 0.2.0 has recorded level 2."""
+    for node in cluster.members:
+        cluster.kill(node)
+        cluster.levels[node] = (Level(2), frozenset(gone))
+    for node in cluster.members:
+        cluster.start(node)
+    return cluster
+
+
+def test_groups_finish_rising_to_a_level_that_is_not_the_newest() -> None:
+    cluster = at_level_2(Cluster(versions={THREE: RELEASE_0_2}))
+    cluster.run(5.0)
+    assert noted(cluster) == [2] * 3
+    assert applied(cluster) == {2}
+
+
+def test_a_member_named_as_gone_for_one_level_is_awaited_for_the_next() -> None:
+    """It has come back with the older release, and raising the level would lock it out."""
+    cluster = at_level_2(Cluster(rise_after_s=2.0, versions={THREE: RELEASE_0_2}), gone=(THREE,))
+    cluster.run(10.0)
+    assert noted(cluster) == [2] * 3
+    assert cluster.nodes[ONE].levels.gauges()["feature_level_rises_in_s"] == -1
+
+
+def test_a_cluster_at_level_2_rises_to_the_newest() -> None:
+    cluster = at_level_2(Cluster(rise_after_s=10.0))
+    cluster.run(5.0)
+    assert applied(cluster) == {2}
+    cluster.run(10.0)
+    assert applied(cluster) == {levels.NEWEST}
+
+
+def test_a_node_that_hosts_no_group_learns_the_level_of_each() -> None:
+    cluster = at_level_2(Cluster(nodes=4, founders=3))
+    outsider = cluster.nodes[NodeId(4)]
+    cluster.run(3.0)
+    assert not any(group.held for group in outsider.groups)
+    assert outsider.levels.gauges()["feature_level"] == 2
+    outsider.levels.raise_now(())
+    cluster.run(3.0)
+    assert outsider.levels.gauges()["feature_level"] == outsider.meta.level == levels.NEWEST

@@ -87,6 +87,7 @@ class Announcements:
             lives=self._detector.fresh(self._detector.leader_age_of(group.replica)),
             whole=self._replica_sets.is_whole(group),
             restricted=group.id in self._room.restricted,
+            level=group.machine.level,
         )
         return group.announced
 

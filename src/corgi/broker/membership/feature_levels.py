@@ -73,11 +73,11 @@ class FeatureLevels:
         if (self._wanted, self._wanted_gone) != (self.noted, self.gone):
             self._rise()
         elif self.noted < levels.NEWEST:
-            if self.awaited(self.gone):
+            if self.awaited(()):
                 self._complete_since = now
             elif now - self._complete_since >= self._ctx.options.rise_after_s:
                 self._want(levels.NEWEST, ())
-        elif self._all_have_noted():
+        if self._all_have_noted():
             self._propose()
         if now >= self._tell_at and any(group.level < self.noted for group in self._ctx.groups):
             self._tell_all()  # somebody may not have heard it
@@ -108,7 +108,7 @@ class FeatureLevels:
         """For the status: the level of all groups, the one noted, the newest known, and when the cluster rises by
         itself, if nobody leaves (-1: not before all members know the level)."""
         rises_in_s = -1.0
-        if self.noted < levels.NEWEST and not self.awaited(self.gone):
+        if self.noted < levels.NEWEST and not self.awaited(()):
             waited_s = self._ctx.clock.now() - self._complete_since
             rises_in_s = max(0.0, self._ctx.options.rise_after_s - waited_s)
         return {
@@ -149,7 +149,7 @@ class FeatureLevels:
 
     def _tell(self, peer: NodeId) -> None:
         options = self._ctx.options
-        if self._knows[peer] > levels.FIRST:  # the first one's release does not know the message
+        if self._knows[peer] > levels.FIRST and self._knows[peer] >= self.noted:  # else it would reject the message
             self._ctx.network.send(peer, FeatureLevel(self.noted, tuple(sorted(self.gone)), options.first_replicas))
 
     def _propose(self) -> None:

@@ -19,7 +19,7 @@ from functools import partial
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Position, ballot_node
-from corgi.broker.context import NodeContext
+from corgi.broker.context import META_GROUP, NodeContext
 from corgi.broker.membership.local_groups import Holdings
 from corgi.broker.membership.meta_sync import MetaSync
 from corgi.broker.recovery.identity import Identity
@@ -83,6 +83,8 @@ class Migration:
             self._holdings.look_at_neighbours()
         if group.held:
             return
+        if group.id == META_GROUP:  # raising the level changes nothing in `__meta`, so no MetaUpdate reports it
+            self._ctx.meta.level = max(self._ctx.meta.level, told.level)
         self.follow(group)
         if before is None or told.ballot > before.ballot:
             group.proposals.new_leader(told.ballot)

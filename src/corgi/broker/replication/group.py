@@ -49,7 +49,9 @@ class Group:
 
     @property
     def level(self) -> Level:
-        return self.machine.level if self.held else levels.REPLICA_SETS
+        if self.held:
+            return self.machine.level
+        return max(levels.REPLICA_SETS, self.announced.level if self.announced else levels.FIRST)
 
     @property
     def epoch(self) -> LeaderEpoch:
