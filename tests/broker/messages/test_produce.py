@@ -45,7 +45,7 @@ def test_a_record_without_a_key_is_not_for_a_compacted_topic() -> None:
     one = encode_batch([(b"k", b"1", (), 1), (None, b"2", (), 1)], codec="zstd")
     reply = node.client().call(*produce_of(2, (topic, 0, keyed), (topic, 0, one), (topic, 0, keyed)))
     assert [result[:2] for result in reply.results] == [(0, 0), (errors.INVALID_RECORD, -1), (0, 2)]
-    assert reply.message == "the topic is compacted by key, and a record has none"
+    assert reply.message == "the topic is compacted by key, but a record has no key"
     assert node.log(topic, 0).end == 4
 
 

@@ -330,11 +330,13 @@ class Produces(Service):
         """The group that takes the batch; None, and its result noted, if it is refused here."""
         try:
             header = request.headers[i] = check_batch(batch)
-            place = self._router.to_write(topic, partition)
-            check_writable(place, batch, placed=request.message.placed, later=True)
-            group = self._host.groups[place.group]
-            if place.delays is not None:
-                self._divide(request, i, (place.group, topic, partition), batch, header, place.delays())
+            route = self._router.to_write(topic, partition)
+            records = check_writable(route, batch, placed=request.message.placed, later=True)
+            group = self._host.groups[route.group]
+            if route.delays is not None:
+                parts = divide(batch, header, (route.group, topic, partition), route.delays(), self._timer_id, records)
+                if parts is not None:
+                    self._keep_divided(request, i, route.group, parts)
             if not group.held:
                 if header.producer_id >= 0 and not self._known.get((topic, partition, header.producer_id)):
                     self.gaps.begin(request.client, topic, partition, header)
@@ -345,22 +347,11 @@ class Produces(Service):
         except CorgiError as error:
             self._refuse(request, i, error.kind.number, error.message)
             return None
-        return place.group
+        return route.group
 
-    def _divide(
-        self,
-        request: _Request,
-        i: int,
-        place: tuple[GroupId, TopicId, int],
-        batch: memoryview,
-        header: BatchHeader,
-        now_ms: int,
-    ) -> None:
-        """Note what is to be appended instead of the batch, if something of it is to be published later."""
-        parts = divide(batch, header, place, now_ms, self._timer_id)
-        if parts is None:
-            return
-        if self._host.groups[place[0]].level < levels.DELAYS:
+    def _keep_divided(self, request: _Request, i: int, group: GroupId, parts: list[Append]) -> None:
+        """Remember the appends that replace a batch with delayed records."""
+        if self._host.groups[group].level < levels.DELAYS:
             raise CorgiError("unsettled", "the cluster is rising to the feature level that this needs")
         if request.divided is None:
             request.divided = {}

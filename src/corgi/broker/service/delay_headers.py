@@ -15,6 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 
 from corgi.base.batch import ATTRIBUTE_CODEC, ATTRIBUTE_TRANSACTIONAL, BatchHeader
 from corgi.base.command import Buffer
+from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.compression import CODEC_NAMES
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
@@ -63,12 +64,14 @@ def may_delay(batch: Buffer, header: BatchHeader) -> bool:
     return bool(header.attributes & ATTRIBUTE_CODEC) or _MARK in bytes(batch)
 
 
-def check_undelayed(batch: Buffer, header: BatchHeader, now_ms: int) -> None:
+def check_undelayed(
+    batch: Buffer, header: BatchHeader, now_ms: int, records: list[DecodedRecord] | None = None
+) -> None:
     """Raises CorgiError "invalid-record" for a record that is to come later: what belongs to a transaction or a
     checkpoint is stored at once."""
     if not may_delay(batch, header):
         return
-    if any(due_ms(record.headers, now_ms) > now_ms for record in read_batch(batch, checked=True)):
+    if any(due_ms(record.headers, now_ms) > now_ms for record in records or read_batch(batch, checked=True)):
         raise CorgiError(
             "invalid-record",
             f"nothing of a transaction can be delayed: leave the header {DELIVER_AT} or {DELAY_MS} away, or publish the"
@@ -82,6 +85,7 @@ def divide(
     place: tuple[GroupId, TopicId, int],
     now_ms: int,
     new_id: Callable[[], bytes],
+    records: list[DecodedRecord] | None = None,
 ) -> list[Append] | None:
     """What is appended instead of a sound batch, or None if all of it is due.
 
@@ -90,10 +94,10 @@ def divide(
     if not may_delay(batch, header):
         return None
     if header.attributes & ATTRIBUTE_TRANSACTIONAL:
-        check_undelayed(batch, header, now_ms)
+        check_undelayed(batch, header, now_ms, records)
         return None
     by_time: dict[int, list[tuple[bytes | None, bytes | None, Sequence[Header], int]]] = {}
-    for record in read_batch(batch, checked=True):
+    for record in records or read_batch(batch, checked=True):
         due, headers = due_ms(record.headers, now_ms), record.headers
         if due <= now_ms:
             due = 0
@@ -116,11 +120,11 @@ def divide(
         appends.append((topic, partition, encode_claim(header)))
     if present is not None:
         appends.append((topic, partition, encode_batch(present, codec=codec)))
-    records = [
+    timers = [
         timer_record(new_id(), due, topic, partition, encode_batch(some, codec=codec), now_ms)
         for due, some in by_time.items()
     ]
-    appends += [(DELAY, int(group), encode_batch(some)) for some in _portions(records)]
+    appends += [(DELAY, int(group), encode_batch(some)) for some in _portions(timers)]
     if sum(len(part) for _, _, part in appends) > 2 * BATCH_BYTES_MAX:
         raise CorgiError("record-too-large", f"divided by its times, a batch has more than {2 * BATCH_BYTES_MAX} bytes")
     return appends

@@ -1,8 +1,14 @@
-"""Validation of a produced batch against the rules of its topic."""
+"""Validation of a produced batch against the rules of its topic: size, keys, queue placement and delay headers.
+
+A batch is decoded at most once, and not at all for a plain topic.
+"""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, parse_header
+from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.murmur2 import KeyedPartitions
 from corgi.base.records import iter_batch, read_batch
@@ -10,33 +16,55 @@ from corgi.broker.service.delay_headers import check_undelayed
 from corgi.broker.service.router import PartitionRoute
 
 
-def check_writable(route: PartitionRoute, batch: memoryview, *, placed: bool = False, later: bool = False) -> None:
-    """Whether the partition takes a batch that is sound in itself; ``later``: the caller sees to what is to be
-    published later. Raises CorgiError "record-too-large", or "invalid-record" when the topic is compacted by key and a
-    record has none."""
+def check_writable(
+    route: PartitionRoute, batch: memoryview, *, placed: bool = False, later: bool = False
+) -> list[DecodedRecord] | None:
+    """Check that the partition accepts a batch whose framing and checksum are already verified.
+
+    Args:
+        route: The target partition.
+        batch: The encoded record batch.
+        placed: The producer has put each key in the partition of its queue, so that check is skipped.
+        later: The caller handles delay headers. Otherwise a record that asks for a delay is refused.
+
+    Returns:
+        The records if the checks decoded and kept them, so that the caller need not decode them again.
+
+    Raises:
+        CorgiError: "record-too-large", "invalid-record" or "corrupt-batch".
+    """
     if len(batch) > route.bytes_max:
-        raise CorgiError("record-too-large", f"a batch of {len(batch)} bytes, the topic takes {route.bytes_max}")
-    if route.keyed:
-        for record in iter_batch(batch, checked=True):
-            if record.key is None:
-                raise CorgiError("invalid-record", "the topic is compacted by key, and a record has none")
-    if route.queues is not None:
-        _check_queues(route, route.queues, batch, placed=placed)
+        raise CorgiError(
+            "record-too-large", f"the batch has {len(batch)} bytes; the topic's limit is {route.bytes_max}"
+        )
+    records = None
+    if route.queues is not None or (route.keyed and route.delays is not None):
+        records = read_batch(batch, checked=True)
+    if route.keyed:  # if no other check needs the records, they are not held in memory together
+        _check_keys(iter_batch(batch, checked=True) if records is None else records)
+    if route.queues is not None and records is not None:
+        if parse_header(batch).attributes & ATTRIBUTE_TRANSACTIONAL:
+            raise CorgiError("invalid-record", "a topic with queues does not accept transactions across Paxos groups")
+        _check_queues(records, route.queues, route.partition, placed=placed)
     if route.delays is not None and not later:
-        check_undelayed(batch, parse_header(batch), route.delays())
+        check_undelayed(batch, parse_header(batch), route.delays(), records)
+    return records
 
 
-def _check_queues(route: PartitionRoute, queues: KeyedPartitions, batch: memoryview, *, placed: bool) -> None:
-    """Each record has to lie in the partition in which its queue is looked for; ``placed``: its producer has seen to
-    that."""
-    if parse_header(batch).attributes & ATTRIBUTE_TRANSACTIONAL:
-        raise CorgiError("invalid-record", "a topic with queues takes no transactions over several Paxos groups")
-    for record in read_batch(batch, checked=True):
+def _check_keys(records: Iterable[DecodedRecord]) -> None:
+    for record in records:
         if record.key is None:
-            raise CorgiError("invalid-record", "the topic has queues, and a record has no key to name its queue")
-        if not placed and queues[record.key] != route.partition:
+            raise CorgiError("invalid-record", "the topic is compacted by key, but a record has no key")
+
+
+def _check_queues(records: list[DecodedRecord], queues: KeyedPartitions, partition: int, *, placed: bool) -> None:
+    """Check that each record has a key, and is in the partition in which readers look for that key's queue."""
+    for record in records:
+        if record.key is None:
+            raise CorgiError("invalid-record", "the topic has queues, but a record has no key to name its queue")
+        if not placed and queues[record.key] != partition:
             raise CorgiError(
                 "invalid-record",
-                f"the queue of the key {record.key[:40]!r} is in partition {queues[record.key]}, not {route.partition}:"
-                " have the client choose it by murmur2 (librdkafka: partitioner=murmur2_random)",
+                f"the queue of the key {record.key[:40]!r} is in partition {queues[record.key]}, not {partition}:"
+                " configure the client to partition by murmur2 (librdkafka: partitioner=murmur2_random)",
             )
