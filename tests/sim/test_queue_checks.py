@@ -8,8 +8,29 @@ from typing import Any
 
 import pytest
 
-from corgi.history.model import AT_MOST_ONCE, EXACTLY_ONCE, HANDLING_DONE, HANDLING_FAILED, OK, Send
-from corgi.sim.checks.queues import DIED, Handled, Place, QueueHistory, Term, check_queues, stored_in
+from corgi.history.model import (
+    AT_LEAST_ONCE,
+    AT_MOST_ONCE,
+    EXACTLY_ONCE,
+    HANDLING_DONE,
+    HANDLING_FAILED,
+    OK,
+    UNKNOWN,
+    Send,
+)
+from corgi.sim.checks.queue_traces import check_traces
+from corgi.sim.checks.queues import (
+    DIED,
+    HANDLER_ERROR,
+    Handled,
+    Place,
+    QueueHistory,
+    Reset,
+    Term,
+    Traced,
+    check_queues,
+    stored_in,
+)
 
 TERM = Term(1, 1)
 
@@ -30,11 +51,12 @@ def good() -> QueueHistory:
     history.settled = {Place("app", 0, 0): 1.6}
     history.dead, history.made = {"app": Counter()}, {"app": Counter([b"a", b"b"])}
     history.done = {("app", 0): {1: "both", 2: "both"}}
+    history.traces = {(0, 1): [Traced("published", ""), Traced("failed", "app", HANDLER_ERROR), Traced("done", "app")]}
     return history
 
 
 def forget_a_message(history: QueueHistory) -> None:
-    history.stored = {0: [(0, b"a")]}
+    history.stored, history.traces = {0: [(0, b"a")]}, {}
 
 
 def handle_before_its_time(history: QueueHistory) -> None:
@@ -67,6 +89,7 @@ def count_no_failure(history: QueueHistory) -> None:
 
 
 def count_no_death(history: QueueHistory) -> None:
+    history.traces = {}
     history.handled[1:] = [handled(1, at, DIED) for at in (2.0, 3.0)] + [handled(1, 4.0)]
 
 
@@ -79,11 +102,56 @@ def store_a_result_twice(history: QueueHistory) -> None:
 
 
 def store_a_result_beside_a_dead_letter(history: QueueHistory) -> None:
-    history.dead["app"][b"b"] = 1
+    history.dead["app"][b"a"] = 1
 
 
 def let_replicas_differ(history: QueueHistory) -> None:
     history.done["app", 0] = {1: "both", 2: "one"}
+
+
+def delete_a_message(history: QueueHistory) -> None:
+    history.left = {0: [(1, b"b")]}
+
+
+def store_half_a_block(history: QueueHistory) -> None:
+    history.sends[1] = Send("p", stored_in(0), 0, (b"b", b"c"), 0.5, False, status=UNKNOWN)
+
+
+def shuffle_delayed_messages(history: QueueHistory) -> None:
+    history.bursts = [[b"b", b"a"]]
+
+
+def ignore_a_backward_reset(history: QueueHistory) -> None:
+    history.resets = [Reset("app", {0: 0}, 5.0, 5.1)]
+
+
+def ignore_a_forward_reset(history: QueueHistory) -> None:
+    history.resets = [Reset("app", {0: 2}, 2.6, 2.7)]
+    history.handled[2] = handled(1, 3.0, attempt=2, taken=3.0)
+
+
+def expire_without_the_dead_letter(history: QueueHistory) -> None:
+    history.expires = history.keeps_expired = True
+    history.semantics, history.made = {"app": AT_LEAST_ONCE}, {}
+    del history.handled[0]
+
+
+def trace_a_failure_of_another_message(history: QueueHistory) -> None:
+    history.traces[0, 0] = history.traces[0, 1]
+
+
+def trace_a_dead_letter_that_does_not_exist(history: QueueHistory) -> None:
+    history.traces[0, 0] = [Traced("dead", "app")]
+
+
+def trace_an_expired_message_as_done(history: QueueHistory) -> None:
+    history.expires = True
+    del history.handled[0]
+    history.traces[0, 0] = [Traced("done", "app")]
+
+
+def trace_no_outcome(history: QueueHistory) -> None:
+    history.traces[0, 1].pop()
 
 
 BAD: dict[Callable[[QueueHistory], None], str] = {
@@ -100,15 +168,37 @@ BAD: dict[Callable[[QueueHistory], None], str] = {
     store_a_result_twice: "queue-results",
     store_a_result_beside_a_dead_letter: "queue-results",
     let_replicas_differ: "settled-sets-differ",
+    delete_a_message: "lost-write",
+    store_half_a_block: "torn-transaction",
+    shuffle_delayed_messages: "delayed-order",
+    ignore_a_backward_reset: "queue-reset",
+    ignore_a_forward_reset: "queue-reset",
+    expire_without_the_dead_letter: "queue-lost",
+    trace_a_failure_of_another_message: "trace-wrong",
+    trace_a_dead_letter_that_does_not_exist: "trace-wrong",
+    trace_an_expired_message_as_done: "trace-wrong",
+    trace_no_outcome: "trace-incomplete",
 }
 
 
+def names(history: QueueHistory) -> set[str]:
+    return {violation.name for violation in (*check_queues(history), *check_traces(history))}
+
+
+def test_a_reset_allows_redelivery() -> None:
+    history = good()
+    history.resets = [Reset("app", {0: 0}, 5.0, 5.1)]
+    history.handled += [handled(0, 6.0, taken=6.0), handled(1, 7.0, taken=7.0)]
+    history.made["app"].update([b"a", b"b"])
+    assert names(history) == set()
+
+
 def test_a_good_history_passes() -> None:
-    assert check_queues(good()) == []
+    assert names(good()) == set()
 
 
 @pytest.mark.parametrize("spoil", BAD, ids=lambda spoil: spoil.__name__)
 def test_a_bad_history_is_rejected_by_name(spoil: Callable[[QueueHistory], None]) -> None:
     history = good()
     spoil(history)
-    assert {violation.name for violation in check_queues(history)} == {BAD[spoil]}
+    assert names(history) == {BAD[spoil]}

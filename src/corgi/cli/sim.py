@@ -41,6 +41,9 @@ def sim(
     queues: bool | None = None,
     sets: bool | None = None,
     available: bool | None = None,
+    queue_features: str = "",
+    shrink: bool | None = None,
+    background: bool | None = None,
     short: Annotated[bool, Parameter(negative=())] = False,
     mutant: str = "",
     trace: Annotated[bool, Parameter(negative=())] = False,
@@ -101,6 +104,15 @@ def sim(
         The same of Paxos groups that move between the nodes.
     available
         The same of a topic that takes messages without a majority.
+    queue_features
+        What to combine the queue topic with, separated by commas, or "none";
+        by default the seed decides.
+    shrink
+        Shrink capacity limits in every seed, or --no-shrink; by default the
+        seed decides.
+    background
+        --no-background omits the clients of plain topics, which makes runs
+        of one workload faster.
     short
         8 virtual seconds of faults in each seed instead of 24.
     mutant
@@ -115,8 +127,9 @@ def sim(
     count = seeds if seeds is not None else SEEDS_UNLESS_TOLD if seed is None else 1
     first = secrets.randbelow(2**32) if seed is None else seed
     population = {"groups": groups, "transactions": transactions, "years": years, "classic": classic, "queues": queues}
-    population |= {"sets": sets, "available": available}
-    asked = {"nodes": nodes, "rough": rough, **population, "short": short or None}
+    population |= {"sets": sets, "available": available, "shrink": shrink, "background": background}
+    asked: dict[str, Any] = {"nodes": nodes, "rough": rough, **population, "short": short or None}
+    asked["queue_features"] = _queue_features(queue_features)
     task = _task(faults, asked, mutant, trace=trace)
     _check(count, first, jobs)
     if seed is None:
@@ -141,6 +154,19 @@ def _check(seeds: int, first: int, jobs: int) -> None:
         raise CorgiError("invalid-argument", f"--seed {first}: expected 0 to 2^63 - 1")
     if not 1 <= jobs <= JOBS_MAX:
         raise CorgiError("invalid-argument", f"--jobs {jobs}: expected 1 to {JOBS_MAX}")
+
+
+def _queue_features(text: str) -> tuple[str, ...] | None:
+    from corgi.sim.clients.queue_features import FEATURES
+
+    if text in ("", "none"):
+        return () if text else None
+    names = tuple(name.strip() for name in text.split(","))
+    for name in names:
+        if name not in FEATURES:
+            hint = f"choose from {', '.join(FEATURES)}"
+            raise CorgiError("invalid-argument", f"--queue-features: unknown feature {name!r}", hint=hint)
+    return names
 
 
 def _task(faults: str, asked: dict[str, Any], mutant: str, *, trace: bool) -> Task:

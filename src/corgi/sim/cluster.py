@@ -7,7 +7,8 @@ from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 
 from corgi.base import levels
-from corgi.base.ids import NodeId, next_boot
+from corgi.base.command import Buffer
+from corgi.base.ids import NodeId, Slot, next_boot
 from corgi.base.levels import Level
 from corgi.base.limits import APPLY_PER_TURN, PROMISE_CHUNK_BYTES, RESTART_WORK_MAX
 from corgi.base.ports import SnapshotName
@@ -24,6 +25,7 @@ from corgi.sim.network import NetworkOptions, SimNetwork
 from corgi.sim.process import Computer, Process
 from corgi.sim.world import SimClock, World
 from corgi.state.fingerprint import fingerprint
+from corgi.state.machine import Machine
 from corgi.state.nodes import Nodes, View
 from corgi.wire.messages import Produce
 from corgi.wire.spool_messages import Spool
@@ -130,6 +132,7 @@ class Cluster:
         self.coverage: Counter[str] = Counter()
         self.on_exit: list[Callable[[Process], None]] = []
         self.on_batches: Callable[[NodeId, Produce | Spool, memoryview], None] = lambda *_: None  # a node gets some
+        self.on_apply: list[Callable[[Machine, Slot, Buffer], None]] = []  # called after a replica applied a value
         self.on_turn: Callable[[Process], None] | None = None  # a trap of the faults
         self._chance = world.stream("cluster")
         self.computers = {node: self._computer(node) for node in self.members}

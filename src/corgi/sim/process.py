@@ -29,11 +29,12 @@ from corgi.paxos.messages import Accepted, Gossip, Heartbeat, PeerMessage, Rejoi
 from corgi.runtime.drive import LATE_S
 from corgi.sim.checks.disk_memory import DiskMemory
 from corgi.sim.checks.findings import Focus
+from corgi.sim.checks.log_starts import Apply
 from corgi.sim.disk import SimDisk, SimWal
 from corgi.sim.snapshots import SimSnapshots
 from corgi.sim.spool import SimSpool
 from corgi.sim.world import SimClock, World
-from corgi.state.machine import Outcome
+from corgi.state.machine import Machine, Outcome
 from corgi.wire.messages import DeleteRecords, Produce
 from corgi.wire.spool_messages import Spool
 
@@ -45,6 +46,7 @@ TURN_DELAY_S = 0.000_02  # from the first fact to the turn that handles it
 TURN_COST_S = 0.000_05
 FACT_COST_S = 0.000_02
 WAKE_AFTER_S = 0.000_05  # timers fire a little late, as real ones do
+INTERNAL_REBUILDS = "queue_state_rebuilds"  # a real node survives these errors, but they are still bugs
 RESTLESS_TURNS = 100  # in a row that end with a deadline which has come already: of 60 seeds none has more than 2
 
 
@@ -127,7 +129,7 @@ class Process:
 
     def _watch(self, group: Group) -> None:
         apply = self.cluster.log_starts.watched(self.id, group.machine)
-        setattr(group.machine, "apply", self._counted(apply))  # noqa: B010 - it looks, and changes nothing
+        setattr(group.machine, "apply", self._counted(group.machine, apply))  # noqa: B010 - it looks, and changes nothing
         self.seen.append(0)
 
     def start(self) -> bool:
@@ -171,12 +173,14 @@ class Process:
     def _damaged(self, name: SnapshotName, error: CorgiError) -> None:
         self.cluster.findings.violate("node-failed", f"node {self.id}: {name}: {error}")
 
-    def _counted(self, apply: Callable[[Slot, Buffer], list[Outcome]]) -> Callable[[Slot, Buffer], list[Outcome]]:
+    def _counted(self, machine: Machine, apply: Apply) -> Apply:
         """Count what apply refuses, for the coverage of a suite."""
         count = self.cluster.count
 
         def counted(slot: Slot, value: Buffer) -> list[Outcome]:
             outcomes = apply(slot, value)
+            for observer in self.cluster.on_apply:
+                observer(machine, slot, value)
             if self._replaying:
                 return outcomes
             for outcome in outcomes:
@@ -332,6 +336,9 @@ class Process:
     def _look(self) -> None:
         """The end of a turn: the checks look, the disk begins to write, a trap may close."""
         self.cluster.ledger.turn_ended(self)
+        if self.node.counters.get(INTERNAL_REBUILDS):
+            text = f"node {self.id} rebuilt derived state after an internal error"
+            self.cluster.findings.violate("node-failed", text, Focus(self.id))
         self.wal.turn_ended()
         if self.cluster.on_turn is not None:
             self.cluster.on_turn(self)

@@ -12,6 +12,7 @@ from dataclasses import dataclass, field, replace
 from corgi.base.limits import PROMISE_CHUNK_BYTES, RESTART_WORK_MAX
 from corgi.history.checks import check_history
 from corgi.history.model import History, Violation
+from corgi.sim import limits
 from corgi.sim.checks.findings import NOWHERE, Focus
 from corgi.sim.clients.available_topic import AvailableTopic
 from corgi.sim.clients.available_topic import wanted as available_wanted
@@ -71,6 +72,9 @@ class Options:
     sets: bool | None = None  # do replica sets change?
     operator: bool = True  # … perhaps as nodes come and go? Else often and at random, as mutants need it
     available: bool | None = None  # is there a topic that takes messages without a majority?
+    queue_features: tuple[str, ...] | None = None  # what the queue topic is combined with
+    shrink: bool | None = None  # are capacity limits shrunk?
+    background: bool = True  # are there producers and readers of plain topics?
     short: bool = False  # a third of the time under faults
     minimum: bool = True  # a run with too few operations is a failure of the simulator
 
@@ -85,10 +89,14 @@ class Options:
             flags.append(f"--nodes {self.nodes}")
         if self.rough is not None:
             flags.append("--rough" if self.rough else "--smooth")
-        for name in ("groups", "transactions", "years", "classic", "queues", "sets", "available"):
+        for name in ("groups", "transactions", "years", "classic", "queues", "sets", "available", "shrink"):
             wanted = getattr(self, name)
             if wanted is not None:
                 flags.append(f"--{name}" if wanted else f"--no-{name}")
+        if self.queue_features is not None:
+            flags.append(f"--queue-features {','.join(self.queue_features) or 'none'}")
+        if not self.background:
+            flags.append("--no-background")
         if self.short:
             flags.append("--short")
         return " ".join(["", *flags])
@@ -129,8 +137,15 @@ def run_seed(seed: int, options: Options | None = None, *, trace: bool = False) 
     quiet = told.disabled
     gc.disable()  # what a run makes lives until its end
     told.disabled = True  # what befalls simulated users is in the transcript
+    options = options or Options()
+    chosen = limits.choose(World(seed).stream("limits"), options.shrink)
     try:
-        return _Run(seed, options or Options(), trace).run()
+        with limits.shrunk(chosen):
+            run = _Run(seed, options, trace)
+            if chosen:
+                run.cluster.count("runs_with_shrunk_limits")
+                run.world.note("faults", f"limits: {', '.join(f'{m}.{n}={v}' for (m, n), v in chosen.items())}")
+            return run.run()
     finally:
         told.disabled = quiet
         if collecting:
@@ -192,6 +207,8 @@ class _Run:
             transactions=options.transactions,
             classic=options.classic,
             queues=queues,
+            queue_features=options.queue_features,
+            background=options.background,
             available=AvailableTopic(self.context, self.phases.heal_at_s) if available else None,
         )
         ledger = self.cluster.ledger
@@ -248,7 +265,7 @@ class _Run:
         self.cluster.start_all()
         self.workload.start(self.phases.heal_at_s, also=self.years.topic)
         self.years.start(self.phases.heal_at_s)
-        if self.cluster.options.memory_groups:
+        if self.cluster.options.memory_groups and self.options.background:
             self.memory_topic.start()
         if self.workload.available is not None:
             self.workload.available.start()
@@ -334,7 +351,9 @@ class _Run:
 
     def _check_size(self) -> None:
         operations = self.history.operations()
-        too_few = operations < OPERATIONS_PER_S * max(self.phases.seconds_min, self.world.now)
+        too_few = self.options.background and operations < OPERATIONS_PER_S * max(
+            self.phases.seconds_min, self.world.now
+        )
         if self.options.minimum and (too_few or self.faults.injected < 1):
             text = f"{operations} operations and {self.faults.injected} faults are too few to prove anything"
             self.violations.append(Violation("too-small", text, self.world.now))

@@ -125,7 +125,7 @@ class Hands:
 
     def check(self, now: float) -> None:
         """Whether two workers have messages of one queue, or one has some for too long."""
-        held: dict[tuple[str, int, bytes], tuple[Watch, int]] = {}
+        held: dict[tuple[str, int, bytes, int], tuple[Watch, int]] = {}
         for watch in self._watches:
             if watch.believes(now):
                 if watch.overdue(now) and watch.in_hand():
@@ -134,7 +134,7 @@ class Hands:
                     )
                     return
                 for queue, offset in watch.in_hand().items():
-                    place = watch.wish.group, watch.wish.partition, queue
+                    place = watch.wish.group, watch.wish.partition, queue, watch.wish.topic
                     other, another = held.setdefault(place, (watch, offset))
                     if other.wish.worker != watch.wish.worker:
                         where = f"{place[0]} partition {place[1]} queue {queue.decode()}"

@@ -1,8 +1,7 @@
-"""What is checked of a topic with queues when a run is over: each promise by its name, over what clients did and saw.
-What every history is checked for (``history.checks``) is checked in the same way here.
+"""Checks of the queue topic's history at the end of a run, one for each guarantee.
 
-``tests/sim/test_queue_checks.py`` has a bad history for each, which it must reject by name. That no queue is in two
-hands at once is checked while the run goes on (``queue_hands``).
+``tests/sim/test_queue_checks.py`` has a bad history for each check. ``queue_hands`` checks during the run that no two
+workers hold messages of one queue, and ``queue_traces`` checks traces.
 """
 
 from __future__ import annotations
@@ -11,6 +10,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from itertools import pairwise
+from math import inf
 from typing import NamedTuple
 
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
@@ -30,13 +30,14 @@ from corgi.history.model import (
     Violation,
 )
 
-LEFT = "left"  # its worker gave the message back, or lost it
-DIED = "died"  # … or died with it
-ON_ITS_WAY_S = 0.02  # a message may come so long after somebody was told that it is done
+LEFT = "left"  # the worker returned the message or lost its lease
+DIED = "died"  # the worker died while handling it
+HANDLER_ERROR = "simulated failure"  # the text of the exception that handlers raise
+IN_TRANSIT_S = 0.02  # a delivery may arrive this long after the reply that should have ruled it out
 
 
 class Place(NamedTuple):
-    """A message. ``group``: of consumers."""
+    """A message as one consumer group sees it."""
 
     group: str
     partition: int
@@ -44,47 +45,74 @@ class Place(NamedTuple):
 
 
 class Term(NamedTuple):
-    """For how long one node leads a partition."""
+    """One node's period as the leader of a partition."""
 
     node: int
     ballot: int
 
 
 class Handled(NamedTuple):
-    """One try of a message by one worker, from ``started`` to ``ended`` (s). ``term``: who led when it began;
-    ``taken``: when the worker got it (NEVER: nobody knows, for it stood still)."""
+    """One attempt by one worker. Times are in seconds."""
 
     place: Place
     key: str
     worker: str
     attempt: int
-    term: Term
+    term: Term  # when the attempt began
     started: float
     ended: float
     outcome: str
-    taken: float = NEVER
+    taken: float = NEVER  # when the worker received the message; NEVER if it was stalled then
+    value: bytes = b""
+
+
+class Traced(NamedTuple):
+    """One event of a trace."""
+
+    kind: str
+    group: str
+    text: str = ""
+
+
+@dataclass(slots=True)
+class Reset:
+    """A reset of a consumer group. It took effect, if at all, between ``began`` and ``ended`` (s)."""
+
+    group: str
+    targets: Mapping[int, int]  # offset by partition
+    began: float
+    ended: float = inf  # finite only if the reset is certain
 
 
 @dataclass(slots=True)
 class QueueHistory:
-    """``settled``: when somebody was first told that a message is done. ``interrupted``: when a worker died, lost its
-    session, or stood still. ``stored``: the topic as it is read at the end, by partition: offset and value.
-    ``dead``: what lies in the dead letters of each group, ``made``: in its results. ``done``: the settled set of each
-    group and partition, as each replica has it."""
+    """What the clients of the queue topic did and saw, and what the topic stored."""
 
-    attempts: int = 1  # that each message has
-    semantics: dict[str, str] = field(default_factory=dict)
+    attempts: int = 1  # allowed for each message
+    semantics: dict[str, str] = field(default_factory=dict)  # by consumer group
+    expires: bool = False  # retention or queue limits may remove unhandled messages
+    keeps_expired: bool = False  # ... and then they go to the dead letters
+    colocated: bool = True  # the dead letters share the topic's Paxos groups, so they are stored exactly once
     sends: list[Send] = field(default_factory=list)
+    bursts: list[list[bytes]] = field(default_factory=list)  # delayed messages of one key and due time, in order
     handled: list[Handled] = field(default_factory=list)
-    settled: dict[Place, float] = field(default_factory=dict)
-    interrupted: dict[str, list[float]] = field(default_factory=dict)
-    stored: dict[int, Sequence[tuple[int, bytes]]] = field(default_factory=dict)
-    dead: dict[str, Counter[bytes]] = field(default_factory=dict)
-    made: dict[str, Counter[bytes]] = field(default_factory=dict)
-    done: dict[tuple[str, int], Mapping[int, object]] = field(default_factory=dict)
+    settled: dict[Place, float] = field(default_factory=dict)  # when an acknowledgement was first confirmed
+    settled_in: dict[int, dict[Place, float]] = field(default_factory=dict)  # the same for each topic id
+    interrupted: dict[str, list[float]] = field(default_factory=dict)  # when a worker died, stalled or lost its session
+    resets: list[Reset] = field(default_factory=list)
+    purged: set[tuple[str, bytes]] = field(default_factory=set)  # consumer group and key
+    stored: dict[int, Sequence[tuple[int, bytes]]] = field(default_factory=dict)  # (offset, value) ever stored
+    keys: dict[bytes, bytes] = field(default_factory=dict)  # by value
+    left: dict[int, list[tuple[int, bytes]]] = field(default_factory=dict)  # (offset, value) read back at the end
+    starts: dict[int, int] = field(default_factory=dict)  # the offset below which messages may have been deleted
+    joined_at: dict[tuple[str, int], int] = field(default_factory=dict)  # the log start when a group first appeared
+    dead: dict[str, Counter[bytes]] = field(default_factory=dict)  # dead letters of each group
+    made: dict[str, Counter[bytes]] = field(default_factory=dict)  # results of each exactly-once group
+    done: dict[tuple[str, int], Mapping[int, object]] = field(default_factory=dict)  # settled sets, by node
+    traces: dict[tuple[int, int], list[Traced]] = field(default_factory=dict)  # by partition and offset
 
     def by_message(self) -> Iterator[tuple[Place, list[Handled]]]:
-        """The tries of each message, in their order."""
+        """Yield the attempts of each message, in order."""
         found: dict[Place, list[Handled]] = {}
         for one in sorted(self.handled, key=lambda one: one.started):
             found.setdefault(one.place, []).append(one)
@@ -93,126 +121,222 @@ class QueueHistory:
     def was_interrupted(self, worker: str, first: float, last: float) -> bool:
         return any(first <= time <= last for time in self.interrupted.get(worker, ()))
 
+    def was_reset(self, group: str, first: float, last: float) -> bool:
+        """Return whether a reset of the group may have taken effect between the two times."""
+        return any(one.group == group and one.began <= last and first <= one.ended for one in self.resets)
+
+    def was_purged(self, group: str, value: bytes) -> bool:
+        return (group, self.keys.get(value)) in self.purged
+
+    def rewound(self, place: Place, before: float = inf) -> bool:
+        """Return whether a reset that began before this time may have made the message pending again."""
+        resets = [one for one in self.resets if one.group == place.group and one.began <= before]
+        return any(place.offset >= one.targets[place.partition] for one in resets)
+
+    def skipped(self, place: Place) -> bool:
+        """Return whether a reset may have skipped the message, or it was deleted before the group first appeared."""
+        targets = [one.targets[place.partition] for one in self.resets if one.group == place.group]
+        return place.offset < max([self.joined_at.get(place[:2], 0), *targets])
+
+    def may_be_dropped(self, place: Place, value: bytes) -> bool:
+        """Return whether the group may have neither handled the message nor received a dead letter for it."""
+        expired = self.expires and not self.keeps_expired
+        return expired or self.skipped(place) or self.was_purged(place.group, value)
+
 
 def published(history: QueueHistory) -> Iterator[Violation]:
-    """What was acknowledged is stored, once, nothing is that was cancelled, and nobody had anything too early."""
-    told = History(sends=history.sends, limits=Limits(skew_s=CLOCK_SKEW_MS_MAX / 1000))
-    told.final = {stored_in(partition): {"": records} for partition, records in history.stored.items()}
-    told.handlings = [_handling(one) for one in history.handled]
+    """Acknowledged messages are stored once, cancelled ones are not stored, and none is delivered early."""
+    general = History(sends=history.sends, limits=Limits(skew_s=CLOCK_SKEW_MS_MAX / 1000))
+    general.final = {stored_in(partition): {"": records} for partition, records in history.stored.items()}
+    general.handlings = [_handling(one) for one in history.handled]
     for check in (lost_write, duplicate, aborted_read, early):
-        yield from check(told)
+        yield from check(general)
+
+
+def read_back(history: QueueHistory) -> Iterator[Violation]:
+    """The topic still holds every message that it was not allowed to delete, and nothing else."""
+    for partition, left in history.left.items():
+        stored = set(history.stored[partition])
+        kept = {record for record in stored if record[0] >= history.starts.get(partition, 0)}
+        if missing := sorted(kept.difference(left)):
+            yield Violation("lost-write", f"partition {partition} no longer has {missing[:5]}", 0.0)
+        if strange := sorted(set(left) - stored):
+            yield Violation("inconsistent-offsets", f"partition {partition} never stored {strange[:5]}", 0.0)
+
+
+def atomic_blocks(history: QueueHistory) -> Iterator[Violation]:
+    """The messages of an atomic block are all stored, or none is."""
+    stored = {value for records in history.stored.values() for _, value in records}
+    for send in history.sends:
+        if len({value in stored for value in send.values}) > 1:
+            yield Violation("torn-transaction", f"only some of {send.values} are stored", send.invoked)
+
+
+def delayed_order(history: QueueHistory) -> Iterator[Violation]:
+    """Delayed messages with the same key and due time are stored in the order in which they were published."""
+    offsets = {value: offset for records in history.stored.values() for offset, value in records}
+    for burst in history.bursts:
+        found = [offsets[value] for value in burst if value in offsets]
+        if found != sorted(found):
+            yield Violation("delayed-order", f"the delayed messages {burst} were stored at the offsets {found}", 0.0)
 
 
 def queue_lost(history: QueueHistory) -> Iterator[Violation]:
-    """Somebody has handled each message to its end, or it lies in the dead letters."""
+    """Each message was handled successfully or is in the dead letters, unless the topic or its operator dropped it."""
     stored = {(partition, *record) for partition, records in history.stored.items() for record in records}
     finished = {one.place for one in history.handled if one.outcome == HANDLING_DONE}
     for group, semantics in history.semantics.items():
         if semantics == AT_MOST_ONCE:
             continue
         for partition, offset, value in sorted(stored):
-            if Place(group, partition, offset) not in finished and not history.dead[group][value]:
-                text = f"{group} has done {value!r} at {partition}@{offset}, which nobody handled to its end"
+            place = Place(group, partition, offset)
+            if place not in finished and not history.dead[group][value] and not history.may_be_dropped(place, value):
+                text = f"{group} is done with {value!r} at {partition}@{offset}, which no worker handled successfully"
                 yield Violation("queue-lost", text, 0.0)
 
 
 def queue_order(history: QueueHistory) -> Iterator[Violation]:
-    """The messages of a queue are handled for the first time in their order. At most once they are settled before, and
-    another worker may have the next one by then."""
-    queues: dict[tuple[str, int, str], list[Handling]] = {}
+    """The messages of a queue are first handled in offset order, before a reset and again after it.
+
+    At-most-once groups are exempt: a message is settled before its handler runs, so another worker may have the next.
+    """
+    queues: dict[tuple[str, int, str, bool], list[Handling]] = {}
     for one in sorted(history.handled, key=lambda one: one.started):
-        if history.semantics.get(one.place.group) != AT_MOST_ONCE:
-            queues.setdefault((one.place.group, one.place.partition, one.key), []).append(_handling(one))
+        group = one.place.group
+        during_reset = history.was_reset(group, one.taken - IN_TRANSIT_S, one.started)
+        if history.semantics.get(group) != AT_MOST_ONCE and not during_reset:
+            after_reset = history.was_reset(group, 0.0, one.started)
+            queues.setdefault((group, one.place.partition, one.key, after_reset), []).append(_handling(one))
     for handlings in queues.values():
         yield from first_in_order(handlings)
 
 
 def queue_again(history: QueueHistory) -> Iterator[Violation]:
-    """What was told to be done is not given out again, whatever happened. What was handled to its end is not handled
-    again, unless its worker was interrupted or another node leads since; at most once means never."""
+    """Only a reset redelivers a message whose acknowledgement was confirmed.
+
+    Before that confirmation, a message that was handled successfully is redelivered only if its worker was interrupted
+    or the leader changed, and never to an at-most-once group.
+    """
     for place, tries in history.by_message():
-        told = history.settled.get(place, float("inf"))
+        confirmed = history.settled.get(place, inf)
         for one in tries:
-            if one.taken > told + ON_ITS_WAY_S:
-                text = f"{place} was told to be done at {told:.3f}, and given to {one.worker} at {one.taken:.3f}"
+            if one.taken > confirmed + IN_TRANSIT_S and not history.rewound(place, one.taken):
+                text = f"{place} was acknowledged at {confirmed:.3f}, and delivered to {one.worker} at {one.taken:.3f}"
                 yield Violation("queue-again", text, one.started)
         for before, after in pairwise(tries):
+            if history.rewound(place, after.started):
+                continue
             never = history.semantics[place.group] == AT_MOST_ONCE
-            excused = before.term != after.term or history.was_interrupted(before.worker, before.started, after.started)
-            if never or (before.outcome == HANDLING_DONE and not excused):
+            if never or (before.outcome == HANDLING_DONE and not _disturbed(history, before, after)):
                 text = f"{place} was handled by {before.worker} until {before.ended:.3f}, and again by {after.worker}"
                 yield Violation("queue-again", text, after.started)
 
 
 def queue_attempts(history: QueueHistory) -> Iterator[Violation]:
-    """A try that failed counts, unless its worker was interrupted before it could say so. Of two that ended with their
-    workers at least one does: the first may be put down to the message before it, of which nobody knew yet that it was
-    done. A new leader does not know who has died."""
+    """Failures and worker deaths count as attempts, and no message exceeds its limit.
+
+    A failure is not counted if the worker was interrupted before it could report it. Of two deaths in a row at least
+    one counts: the first may be blamed on the previous message, whose acknowledgement had not arrived. A new leader
+    does not know which workers have died.
+    """
     for place, tries in history.by_message():
         for before, after in pairwise(tries):
-            told = before.outcome == HANDLING_FAILED and before.term == after.term
-            told = told and not history.was_interrupted(before.worker, before.started, after.started)
-            if told and after.attempt <= before.attempt:
-                text = f"{place}: attempt {before.attempt} failed, and {after.worker} began {after.attempt}"
+            reported = before.outcome == HANDLING_FAILED and not _disturbed(history, before, after)
+            if reported and after.attempt <= before.attempt:
+                text = f"{place}: attempt {before.attempt} failed, and {after.worker} began attempt {after.attempt}"
                 yield Violation("queue-attempts", text, after.started)
         for before, between, after in zip(tries, tries[1:], tries[2:], strict=False):
             died = before.outcome == between.outcome == DIED and before.term == between.term == after.term
-            if died and after.attempt <= before.attempt:
-                text = f"{place}: two died of attempt {before.attempt}, and {after.worker} began {after.attempt}"
+            if died and after.attempt <= before.attempt and not history.was_reset(place.group, 0.0, after.started):
+                text = (
+                    f"{place}: two workers died in attempt {before.attempt}, and {after.worker} began {after.attempt}"
+                )
                 yield Violation("queue-attempts", text, after.started)
         if tries[-1].attempt > history.attempts:
             text = f"{place}: {tries[-1].worker} began attempt {tries[-1].attempt} of {history.attempts}"
             yield Violation("queue-attempts", text, tries[-1].started)
 
 
+def queue_reset(history: QueueHistory) -> Iterator[Violation]:
+    """After a confirmed reset, nothing below its target is delivered, and everything from the target on is, again."""
+    values = {(partition, offset): value for partition, stored in history.stored.items() for offset, value in stored}
+    for reset in [one for one in history.resets if one.ended < inf]:
+        later = [one for one in history.handled if one.place.group == reset.group and one.started >= reset.began]
+        for one in later:
+            if one.place.offset < reset.targets[one.place.partition] and one.taken > reset.ended + IN_TRANSIT_S:
+                text = f"{one.place} was delivered at {one.taken:.3f}, after {reset}"
+                yield Violation("queue-reset", text, one.started)
+        if history.expires or history.semantics[reset.group] == AT_MOST_ONCE:
+            continue
+        again = {one.place for one in later}
+        for place, confirmed in history.settled.items():
+            if place.group != reset.group or confirmed >= reset.began or place in again:
+                continue
+            value = values[place[1:]]
+            gone = place.offset < history.starts.get(place.partition, 0) or history.dead[place.group][value]
+            if history.rewound(place) and not gone and not history.was_purged(place.group, value):
+                yield Violation("queue-reset", f"{place} was not delivered again after {reset}", reset.ended)
+
+
 def queue_results(history: QueueHistory) -> Iterator[Violation]:
-    """Exactly once: of each message that is done there is one result, or one dead letter."""
+    """A message has at most one dead letter. In an exactly-once group it has either one result or one dead letter."""
     for group, semantics in history.semantics.items():
         dead, made = history.dead[group], history.made.get(group, Counter())
-        for value, count in dead.items():
-            if count > 1:
-                yield Violation("queue-results", f"{value!r} lies {count} times in the dead letters of {group}", 0.0)
-        if semantics != EXACTLY_ONCE:
-            continue
         for partition, records in history.stored.items():
             for offset, value in records:
-                if made[value] + dead[value] != 1:
-                    text = f"of {value!r} at {partition}@{offset} there are {made[value]} results of {group}"
-                    yield Violation("queue-results", f"{text} and {dead[value]} dead letters", 0.0)
+                place = Place(group, partition, offset)
+                least = semantics == EXACTLY_ONCE and not history.may_be_dropped(place, value)
+                most = inf if history.rewound(place) or not history.colocated else 1
+                if not least <= made[value] + dead[value] <= most:
+                    text = f"{group} has {made[value]} results and {dead[value]} dead letters"
+                    yield Violation("queue-results", f"{text} for {value!r} at {partition}@{offset}", 0.0)
 
 
 def settled_sets_differ(history: QueueHistory) -> Iterator[Violation]:
-    """Each replica has the same set."""
+    """Every replica has the same settled sets."""
     for (group, partition), replicas in history.done.items():
         first = next(iter(replicas.values()), None)
         for node, one in replicas.items():
             if one != first:
-                text = f"what {group} has done in partition {partition} is {one} at node {node}, elsewhere {first}"
+                text = f"the settled set of {group} in partition {partition} is {one} on node {node}, elsewhere {first}"
                 yield Violation("settled-sets-differ", text, 0.0)
 
 
 Check = Callable[[QueueHistory], Iterator[Violation]]
 
 OF_HANDLING: tuple[Check, ...] = (queue_order, queue_again, queue_attempts)
-OF_THE_END: tuple[Check, ...] = (
+OF_THE_END: tuple[Check, ...] = (  # these need the audit
     published,
+    read_back,
+    atomic_blocks,
+    delayed_order,
     settled_sets_differ,
     queue_lost,
+    queue_reset,
     queue_results,
-)  # when everything is read back
+)
+
+
+def check_queues(history: QueueHistory, *, over: bool = True) -> list[Violation]:
+    """Return every violation, in a fixed order. ``over`` means that all messages are settled and were read back."""
+    checks = (*OF_HANDLING, *OF_THE_END) if over else OF_HANDLING
+    return [violation for check in checks for violation in check(history)]
 
 
 def stored_in(partition: int) -> Partition:
-    """As the checks of every history name it."""
+    """Return the partition's name for the general history checks."""
     return Partition("queues", partition)
+
+
+def _disturbed(history: QueueHistory, before: Handled, after: Handled) -> bool:
+    """Return whether the outcome of the earlier attempt may never have been recorded."""
+    return (
+        before.term != after.term
+        or history.was_interrupted(before.worker, before.started, after.started)
+        or history.was_reset(before.place.group, before.taken, after.started)
+    )
 
 
 def _handling(one: Handled) -> Handling:
     where = stored_in(one.place.partition)
     return Handling(one.place.group, one.worker, where, one.key, one.place.offset, one.started, one.ended, one.outcome)
-
-
-def check_queues(history: QueueHistory, *, over: bool = True) -> list[Violation]:
-    """Every violation, the checks in a fixed order. ``over``: all messages are done."""
-    checks = (*OF_HANDLING, *OF_THE_END) if over else OF_HANDLING
-    return [violation for check in checks for violation in check(history)]

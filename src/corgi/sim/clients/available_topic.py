@@ -19,7 +19,7 @@ from corgi.client.core.batch import Outcome
 from corgi.client.topics import Topics
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.machines import Machine
-from corgi.sim.clients.queue_topic import REFUSED, RETRY_S
+from corgi.sim.clients.queue_context import REFUSED, RETRY_S
 from corgi.sim.world import WALL_AT_ZERO_MS, World
 from corgi.wire.messages import Produce
 from corgi.wire.spool_messages import Spool

@@ -12,7 +12,7 @@ from random import Random
 
 from corgi.base.errors import CorgiError
 from corgi.client.publish.publishing import Publisher
-from corgi.client.timers import Timers
+from corgi.client.timers import Timer, Timers
 from corgi.history.model import FAILED, NEVER, OK, UNKNOWN, Send
 from corgi.sim.checks.queues import stored_in
 from corgi.sim.clients.machines import Machine
@@ -25,6 +25,7 @@ CANCELLED = 0.4  # of them
 BY_HEADER = 0.3  # of them, as Kafka's clients do it; these are never cancelled one by one
 CLOSE_S = 0.05  # to the time when it is due
 LATE_MS = 4_000  # what is due later when nothing new comes any more, is so by a clock that is behind
+SKEW_MS = 1_000  # more than a node's clock is ahead, unless it jumps
 FOR_EVER_MS = 1 << 60
 SOON_MS = 60_000  # a leader whose clock has yet to catch up with years publishes nothing within a run
 
@@ -42,6 +43,8 @@ class DelayedMessages:
         self.timers: dict[bytes, bytes] = {}
         self.cancelled: set[bytes] = set()
         self.doubtful: set[bytes] = set()
+        self.bursts: list[list[bytes]] = []  # confirmed messages with one key and due time, in publishing order
+        self._sent_at: dict[bytes, float] = {}
         self._nameless_cancelled = False  # some that were delayed by a header
 
     def wanted(self) -> bool:
@@ -50,25 +53,9 @@ class DelayedMessages:
 
     async def send(self, publisher: Publisher, key: str, partition: int, value: bytes) -> None:
         """Raises CorgiError when nothing of it may have been stored."""
-        delay_s = self._chance.random() ** 2 * min(DELAY_S, max(1.0, self.last_s - self._world.now))
-        now_ms = WALL_AT_ZERO_MS + int(self._world.now * 1000)
-        due_ms = now_ms + int(delay_s * 1000)
-        self.due[value] = due_ms, partition
-        if self._chance.random() < BY_HEADER:
-            headers = {"corgi-deliver-at": b"%d" % due_ms}
-            try:
-                await publisher.publish(self._topic, value, key=key, timestamp=due_ms, headers=headers)
-            except CorgiError:
-                self.doubtful.add(value)
-                raise
-            return
-        try:
-            timer = await publisher.publish(self._topic, value, key=key, timestamp=due_ms, deliver_at=due_ms)
-        except CorgiError:
-            self.doubtful.add(value)
-            raise
-        self.timers[value] = bytes.fromhex(timer.id.rpartition("/")[2])
-        if self._chance.random() >= CANCELLED:
+        due_ms = self._draw_due_ms()
+        timer = await self._schedule(publisher, key, partition, value, due_ms, by_header=self._by_header())
+        if timer is None or self._chance.random() >= CANCELLED:
             return
         left_s = (due_ms - WALL_AT_ZERO_MS) / 1000 - self._world.now
         await asyncio.sleep(max(0.0, left_s + (self._chance.random() - 0.5) * 2 * CLOSE_S))
@@ -78,6 +65,42 @@ class DelayedMessages:
         except CorgiError as error:
             if error.code != "timer-over":
                 self.doubtful.add(value)
+
+    async def send_burst(self, publisher: Publisher, key: str, partition: int, values: list[bytes]) -> None:
+        """Publish messages with the same key and due time, each after the previous one was confirmed."""
+        due_ms, by_header = self._draw_due_ms(), self._by_header()
+        burst: list[bytes] = []
+        self.bursts.append(burst)
+        for value in values:
+            await self._schedule(publisher, key, partition, value, due_ms, by_header=by_header)
+            if by_header and WALL_AT_ZERO_MS + self._world.now * 1000 > due_ms - SKEW_MS:
+                return  # a header that is already due may be published at once, ahead of the timers
+            burst.append(value)
+
+    def _by_header(self) -> bool:
+        return self._chance.random() < BY_HEADER
+
+    def _draw_due_ms(self) -> int:
+        delay_s = self._chance.random() ** 2 * min(DELAY_S, max(1.0, self.last_s - self._world.now))
+        return WALL_AT_ZERO_MS + int((self._world.now + delay_s) * 1000)
+
+    async def _schedule(
+        self, publisher: Publisher, key: str, partition: int, value: bytes, due_ms: int, *, by_header: bool
+    ) -> Timer | None:
+        """Publish one delayed message, and return its timer unless a header delays it."""
+        self.due[value] = due_ms, partition
+        self._sent_at[value] = self._world.now
+        try:
+            if by_header:
+                headers = {"corgi-deliver-at": b"%d" % due_ms}
+                await publisher.publish(self._topic, value, key=key, timestamp=due_ms, headers=headers)
+                return None
+            timer = await publisher.publish(self._topic, value, key=key, timestamp=due_ms, deliver_at=due_ms)
+        except CorgiError:
+            self.doubtful.add(value)
+            raise
+        self.timers[value] = bytes.fromhex(timer.id.rpartition("/")[2])
+        return timer
 
     def waiting(self, processes: list[Process], soon_ms: int = SOON_MS) -> set[bytes]:
         """Timers that are to publish something so soon, by the clocks of their leaders."""
@@ -118,4 +141,5 @@ class DelayedMessages:
             status = FAILED if value in self.cancelled else UNKNOWN if doubtful else OK
             due = (due_ms - WALL_AT_ZERO_MS) / 1000
             not_before = due if clocks_right else NEVER
-            yield Send("delayed", stored_in(partition), 0, (value,), 0.0, False, due, status, not_before=not_before)
+            sent_at = self._sent_at[value]
+            yield Send("delayed", stored_in(partition), 0, (value,), sent_at, False, due, status, not_before=not_before)

@@ -11,7 +11,7 @@ import asyncio
 import zlib
 from dataclasses import dataclass
 from random import Random
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.client.consume.consuming import Semantics, read_queue, run_handler
@@ -19,17 +19,13 @@ from corgi.client.consume.queue_reader import QueueReader
 from corgi.client.core.links import Answer
 from corgi.client.messages import Message
 from corgi.history.model import AT_LEAST_ONCE, AT_MOST_ONCE, EXACTLY_ONCE, HANDLING_DONE, HANDLING_FAILED
-from corgi.sim.checks.queues import DIED, LEFT, Handled, Place
+from corgi.sim.checks.queues import DIED, HANDLER_ERROR, LEFT, Handled, Place
 from corgi.sim.clients.machines import Machine
+from corgi.sim.clients.queue_context import ATTEMPTS, KEYS, RESULTS, TOPIC, QueueContext
+from corgi.sim.clients.queue_features import RECREATE
 from corgi.wire.messages import WireMessage
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply
 
-if TYPE_CHECKING:
-    from corgi.sim.clients.queue_topic import QueueTopic
-
-TOPIC, RESULTS = "inbox", "inbox-made"
-KEYS = 40
-ATTEMPTS = 3
 POISONED = 67  # of so many messages one is never handled well
 DEADLY = b"deadly"  # values that end who handles them
 SLOW = 0.05  # share of the handlers that take SLOW_S more: longer than a session, perhaps
@@ -79,7 +75,7 @@ def draw(chance: Random, number: int) -> WorkPlan:
 class QueueWorker:
     """One client, through all its lives. ``reads``: one queue after the other, instead of all at once."""
 
-    def __init__(self, topic: QueueTopic, plan: WorkPlan, number: int, *, reads: bool) -> None:
+    def __init__(self, topic: QueueContext, plan: WorkPlan, number: int, *, reads: bool) -> None:
         self.topic = topic
         self.plan = plan
         self.reads = reads
@@ -146,7 +142,8 @@ class QueueWorker:
             await (self._read(machine) if self.reads else self._run(machine))
         except CorgiError as error:
             self.world.note(machine.name, f"ends: {error}")
-            if machine.alive and error.code not in ENDS:
+            deleted = RECREATE in self.topic.features and error.code == "unknown-topic"
+            if machine.alive and error.code not in ENDS and not deleted:
                 self.context.violate("unjustified-refusal", f"{machine.name} consuming: {error}")
 
     async def _run(self, machine: Machine) -> None:
@@ -213,7 +210,16 @@ class QueueWorker:
         term, now = self.topic.term(message.partition), self.world.now
         taken = self.topic.hands.taken_at(machine, message.partition, message.offset)
         self._working[number] = Handled(
-            place, message.key.decode(), machine.name, message.attempt, term, now, now, HANDLING_DONE, taken
+            place,
+            message.key.decode(),
+            machine.name,
+            message.attempt,
+            term,
+            now,
+            now,
+            HANDLING_DONE,
+            taken,
+            message.value,
         )
         outcome = LEFT
         try:
@@ -229,7 +235,7 @@ class QueueWorker:
             poisoned = zlib.crc32(message.value) % POISONED == 0
             if poisoned or self.chance.random() < plan.fails:
                 outcome = HANDLING_FAILED
-                raise ValueError("now and then")
+                raise ValueError(HANDLER_ERROR)
             outcome = HANDLING_DONE
         finally:
             if self._note(number, outcome):
@@ -256,7 +262,7 @@ class QueueWorker:
         if isinstance(message, SettleMessages) and isinstance(answer, SettleMessagesReply) and not answer.error:
             for offset in message.done:
                 place = Place(message.group, message.partition, offset)
-                self.topic.history.settled.setdefault(place, self.world.now)
+                self.topic.history.settled_in.setdefault(message.topic, {}).setdefault(place, self.world.now)
 
     def _count(self, name: str) -> None:
         self.context.connections.cluster.count(name)

@@ -7,9 +7,8 @@ messages come in the order of their queue, and whether one comes again that is d
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Mapping, Sequence
-from typing import TYPE_CHECKING, Any, NamedTuple
+from collections.abc import Sequence
+from typing import Any, NamedTuple
 
 from corgi.base import errors
 from corgi.base.errors import CorgiError
@@ -17,13 +16,10 @@ from corgi.base.records import read_batch
 from corgi.broker.queues.share_sessions import ACCEPT, REJECT, RELEASE, Answers, AskedPart, SharePart, ShareRequest
 from corgi.broker.service.share_settings import ATTEMPTS, LOCK, START
 from corgi.history.model import Violation
+from corgi.sim.checks.queues import Place, QueueHistory
 from corgi.sim.clients.client import Client
+from corgi.sim.clients.queue_context import SHARE_GROUP, QueueContext
 
-if TYPE_CHECKING:
-    from corgi.sim.clients.queue_topic import QueueTopic
-
-GROUP = "shares"
-SHARE = 0.4  # of the seeds with queues have one
 LOCK_S = 3.0
 TRIES = 4
 SKEW_S = 1.7  # by which the clocks of two nodes may differ, and so a lock that a new leader knows of
@@ -48,20 +44,19 @@ class Held(NamedTuple):
 class ShareGroup:
     """The group as its members see it, and what the check remembers of them."""
 
-    def __init__(self, topic: QueueTopic, partitions: int) -> None:
+    def __init__(self, topic: QueueContext, partitions: int) -> None:
         self.topic = topic
         self.context = topic.context
         self.world = topic.world
         chance = self.world.stream("share group")
         self.members = [
-            ShareMember(self, f"{GROUP}{partition}{name}", partition)
+            ShareMember(self, f"{SHARE_GROUP}{partition}{name}", partition)
             for partition in range(partitions)
             for name in "ab"[: chance.choice((1, 2, 2))]
         ]
         self.configured = False
         self.open = True
         self._held: dict[Queue, Held] = {}
-        self.dead: Counter[bytes] = Counter()  # values of the dead letters
         self.answered: set[tuple[int, int]] = set()  # what some member has accepted, by partition and offset
         self._done: dict[Queue, int] = {}  # the newest message of which it is certain that it is done
 
@@ -77,7 +72,9 @@ class ShareGroup:
         where = f"partition {queue[0]} queue {key.decode()}"
         if held is not None and held.member != member.identity:
             until = held.until if held.ballot == ballot else held.until - SKEW_S
-            if now < until and not self.topic.is_done(GROUP, member.partition, held.offset):  # else it was too old
+            if now < until and not self.topic.is_done(
+                SHARE_GROUP, member.partition, held.offset
+            ):  # else it was too old
                 text = f"{where}: {member.identity} has {offset} while {held.member} has {held.offset}"
                 self.topic.unless_clocks_are_wrong("share-in-two-hands", text)
         if offset <= self._done.get(queue, -1):
@@ -85,11 +82,14 @@ class ShareGroup:
         self._held[queue] = Held(member.identity, offset, asked_at + LOCK_S, ballot)
         self.context.connections.cluster.count("share_messages_taken")
 
-    def verify(self, stored: Mapping[int, Sequence[tuple[int, bytes]]]) -> list[Violation]:
+    def verify(self, history: QueueHistory) -> list[Violation]:
         """At the end every message is settled: somebody has accepted it, or it lies in the dead letters."""
-        for partition, messages in stored.items():
+        for partition, messages in history.stored.items():
             for offset, value in messages:
-                if (partition, offset) not in self.answered and not self.dead[value]:
+                dropped = history.dead[SHARE_GROUP][value] or history.may_be_dropped(
+                    Place(SHARE_GROUP, partition, offset), value
+                )
+                if (partition, offset) not in self.answered and not dropped:
                     text = f"partition {partition}: nobody has accepted {offset}, and it is no dead letter"
                     return [Violation("share-lost", text, self.world.now)]
         return []
@@ -199,7 +199,9 @@ class ShareMember(Client):
 
         self._asking = True
         session.consult(
-            lambda node, done: node.services.share_groups.configure(GROUP, settings, lambda error, _text: done(error)),
+            lambda node, done: node.services.share_groups.configure(
+                SHARE_GROUP, settings, lambda error, _text: done(error)
+            ),
             self._only(told),
         )
 
@@ -221,7 +223,7 @@ class ShareMember(Client):
         answers = [Answers(offset, offset, (kind,)) for offset, kind in kinds.items()]
         part = AskedPart(self.group.topic.topic, self.partition, answers)
         most = self.chance.choice((1, 5, 50))
-        request = ShareRequest(GROUP, self.identity, epoch, (part,), (), epoch >= 0, most, 1 << 16, WAIT_S)
+        request = ShareRequest(SHARE_GROUP, self.identity, epoch, (part,), (), epoch >= 0, most, 1 << 16, WAIT_S)
         asked_at = self.world.now
         keys = {offset: self._has.pop(offset) for offset in kinds}
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 from corgi.base import errors
 from corgi.history.model import Partition
 from corgi.sim.clients import classic_members
@@ -147,6 +149,8 @@ class Workload:
         transactions: bool | None = None,
         classic: bool | None = None,
         queues: bool = False,
+        queue_features: Collection[str] | None = None,
+        background: bool = True,
         available: AvailableTopic | None = None,
     ) -> None:
         """``busy`` asks for bursts of requests, so that several slots are in flight; None leaves it to the seed.
@@ -179,21 +183,46 @@ class Workload:
         drawn = context.world.stream("classic")
         some = drawn.random() < classic_members.SHARE if classic is None else classic
         self.classic = ClassicGroup(context, drawn) if some else None
-        self.queues = QueueTopic(context) if queues else None
+        self.queues = QueueTopic(context, queue_features) if queues else None
         self.available = available
+        self._background = background
 
     @property
     def clients(self) -> list[Client | SdkClient]:
-        return [*self.writers, *self.readers]
+        return [*self.writers, *self.readers] if self._background else [*self.administrators]
 
     @property
     def writers(self) -> list[Client | SdkClient]:
-        return [*self.administrators, *self.idempotent, *self.plain, *self.sdk, *self.topic_users, *self.offset_users]
+        others: list[Client | SdkClient] = [
+            *self.idempotent,
+            *self.plain,
+            *self.sdk,
+            *self.topic_users,
+            *self.offset_users,
+        ]
+        return [*self.administrators, *(others if self._background else ())]
 
     def start(self, until: float, also: Topic | None = None) -> None:
         """Topics now and at some later times before ``until`` (s); ``also`` is one of them."""
         for client in self.clients:
             client.start()
+        if self._background:
+            self._make_topics(until)
+        if also is not None:
+            self.context.topics[also.name] = also
+            self.administrators[0].order("create", also)
+        if self.classic is not None:
+            self.context.topics[self.classic.topic.name] = self.classic.topic
+            self.administrators[0].order("create", self.classic.topic)
+            self.classic.start()
+        for topic in self.population.topics:
+            self.administrators[0].order("create", topic)
+        self.population.start(until)
+        if self.queues is not None:
+            self.queues.start(until)
+
+    def _make_topics(self, until: float) -> None:
+        """Create the topics of the background clients, some of them later."""
         names = iter(range(1, 100))
         for _ in range(self.chance.choice((1, 2))):
             self._make(next(names), "")
@@ -212,18 +241,6 @@ class Workload:
             self.context.topics[user.topic.name] = user.topic
             self.administrators[0].order("create", user.topic)
         self._make_compacted()
-        if also is not None:
-            self.context.topics[also.name] = also
-            self.administrators[0].order("create", also)
-        if self.classic is not None:
-            self.context.topics[self.classic.topic.name] = self.classic.topic
-            self.administrators[0].order("create", self.classic.topic)
-            self.classic.start()
-        for topic in self.population.topics:
-            self.administrators[0].order("create", topic)
-        self.population.start(until)
-        if self.queues is not None:
-            self.queues.start(until)
 
     def heal(self) -> None:
         """All that was wrong is over."""

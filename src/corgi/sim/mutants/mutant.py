@@ -15,7 +15,16 @@ from typing import Any
 from corgi.sim.run import Options
 
 Change = Callable[[], "tuple[object, str, Any]"]
-PLAIN = Options(groups=False, transactions=False, classic=False, queues=False, sets=False, available=False)
+PLAIN = Options(
+    groups=False,
+    transactions=False,
+    classic=False,
+    queues=False,
+    sets=False,
+    available=False,
+    shrink=False,
+    queue_features=(),
+)
 SAFETY = ("agreement", "chosen-without-quorum", "diverged", "learned-unchosen")  # checks that any of them may wake
 MISS = 1e-6  # chance that a mutant goes unnoticed
 

@@ -1,0 +1,64 @@
+"""Checks of message traces against the history that the simulator recorded.
+
+A trace may only claim what happened (``trace-wrong``). It must say how each consumer group finished with the message,
+or that the history is unknown (``trace-incomplete``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from corgi.history.model import AT_MOST_ONCE, HANDLING_DONE, HANDLING_FAILED, Violation
+from corgi.sim.checks.queues import HANDLER_ERROR, Place, QueueHistory, Traced
+
+FINAL = frozenset({"done", "dead", "expired", "purged", "skipped"})
+
+
+def check_traces(history: QueueHistory) -> Iterator[Violation]:
+    """Check the trace of each sampled message for each consumer group."""
+    values = {(partition, offset): value for partition, stored in history.stored.items() for offset, value in stored}
+    outcomes: dict[Place, set[str]] = {}
+    for one in history.handled:
+        outcomes.setdefault(one.place, set()).add(one.outcome)
+    for (partition, offset), events in history.traces.items():
+        value = values[partition, offset]
+        for group in history.semantics:
+            place = Place(group, partition, offset)
+            own = [event for event in events if event.group == group]
+            for event in own:
+                if not _happened(history, place, value, outcomes.get(place, set()), event):
+                    text = f"the trace of {place} claims {event.kind}, which did not happen: {own}"
+                    yield Violation("trace-wrong", text, 0.0)
+            if any(event.kind == "unknown" and event.group in ("", group) for event in events):
+                continue
+            if missing := _missing(history, place, value, {event.kind for event in own}):
+                yield Violation("trace-incomplete", f"the trace of {place} lacks {missing}: {events}", 0.0)
+
+
+def _happened(history: QueueHistory, place: Place, value: bytes, outcomes: set[str], event: Traced) -> bool:
+    """Return whether the history supports the event."""
+    match event.kind:
+        case "done":  # at most once, a message is settled before its handler runs
+            return HANDLING_DONE in outcomes or history.semantics[place.group] == AT_MOST_ONCE
+        case "dead":
+            return history.dead[place.group][value] > 0
+        case "failed":  # other failures are lost workers, which may not have started the message
+            return HANDLING_FAILED in outcomes or HANDLER_ERROR not in event.text
+        case "expired":
+            return history.expires
+        case "purged":
+            return history.was_purged(place.group, value)
+        case "skipped":
+            return history.skipped(place)
+        case "in_flight" | "scheduled" | "cancelled" | "aborted" | "uncommitted":
+            return False  # the message was stored, and every worker has left
+    return True
+
+
+def _missing(history: QueueHistory, place: Place, value: bytes, kinds: set[str]) -> str:
+    """Name what the trace has to contain and does not, if anything."""
+    if history.dead[place.group][value] and "dead" not in kinds and history.colocated:
+        return "its dead letter"
+    if not kinds & FINAL and place.offset >= history.joined_at.get(place[:2], 0):
+        return "an outcome"
+    return ""

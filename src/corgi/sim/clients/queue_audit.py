@@ -1,0 +1,62 @@
+"""The final audit of the queue topic: reads back its messages, dead letters, results and a sample of traces."""
+
+from __future__ import annotations
+
+from collections import Counter
+
+from corgi.base.dead_letters import dead_topic
+from corgi.base.errors import CorgiError
+from corgi.client.consume.replaying import replay
+from corgi.client.topics import Topics
+from corgi.client.trace.search import Traces
+from corgi.history.model import EXACTLY_ONCE, HANDLING_DONE
+from corgi.sim.checks.queues import Place, Traced
+from corgi.sim.clients.machines import Machine
+from corgi.sim.clients.queue_context import RESULTS, TOPIC, QueueContext
+
+TRACED = 5  # messages of each partition that every group handled, and as many that some group did not
+
+
+async def audit(topic: QueueContext, machine: Machine) -> None:
+    """Add everything that can be read back to the topic's history."""
+    history = topic.history
+    history.left = {partition: [] for partition in range(topic.partitions)}
+    async for message in replay(machine.shell, Topics(machine.shell), TOPIC, "earliest", "latest", None, True):
+        history.left[message.partition].append((message.offset, message.value or b""))
+    for group in topic.all_groups:
+        history.dead[group] = await _values(machine, dead_topic(TOPIC, group))
+    results = await _values(machine, RESULTS)
+    for group, semantics in history.semantics.items():
+        if semantics == EXACTLY_ONCE:
+            prefix = f"{group}<".encode()
+            own = {value.removeprefix(prefix): count for value, count in results.items() if value.startswith(prefix)}
+            history.made[group] = Counter(own)
+    for partition in range(topic.partitions):
+        for offset in _sample(topic, partition):
+            [trace] = await Traces(machine.shell).find(TOPIC, at=(partition, offset))
+            history.traces[partition, offset] = [Traced(event.kind, event.group, event.text) for event in trace.events]
+            topic.count("messages_traced")
+
+
+def _sample(topic: QueueContext, partition: int) -> list[int]:
+    """Choose the offsets to trace. Messages that a group never finished have the more interesting traces."""
+    chance = topic.world.stream(f"traced/{partition}")
+    finished = {one.place for one in topic.history.handled if one.outcome == HANDLING_DONE}
+    usual: list[int] = []
+    unusual: list[int] = []
+    for offset, _ in topic.history.left[partition]:
+        handled = all(Place(group, partition, offset) in finished for group in topic.groups)
+        (usual if handled else unusual).append(offset)
+    return [offset for offsets in (usual, unusual) for offset in chance.sample(offsets, min(TRACED, len(offsets)))]
+
+
+async def _values(machine: Machine, name: str) -> Counter[bytes]:
+    """Count the values in a topic, which need not exist."""
+    found: Counter[bytes] = Counter()
+    try:
+        async for message in replay(machine.shell, Topics(machine.shell), name, "earliest", "latest", None, True):
+            found[message.value or b""] += 1
+    except CorgiError as error:
+        if error.code != "unknown-topic":
+            raise
+    return found

@@ -1,0 +1,115 @@
+"""What the clients of the queue topic share: its settings, its history, and a view of the nodes' state."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Collection
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import TopicId
+from corgi.client.topics import Topics, TopicSettings
+from corgi.history.model import EXACTLY_ONCE
+from corgi.sim.checks.queue_hands import Hands
+from corgi.sim.checks.queue_ledger import PartitionRecord, QueueLedger
+from corgi.sim.checks.queues import QueueHistory, Term
+from corgi.sim.clients import queue_features
+from corgi.sim.clients.context import RunContext
+from corgi.sim.clients.delayed import DelayedMessages
+from corgi.sim.clients.machines import Machine
+from corgi.sim.process import Process
+
+TOPIC, RESULTS = "inbox", "inbox-made"
+SHARE_GROUP = "shares"
+KEYS = 40
+ATTEMPTS = 3
+RETRY_S = 0.2
+REFUSED = frozenset({"unsettled", "unsupported-version"})  # until the cluster has the feature level for queues
+
+
+class QueueContext:
+    """Shared state of the queue workload. While ``open`` is true, a worker that exits is restarted."""
+
+    def __init__(
+        self, context: RunContext, features: Collection[str] | None, partitions: int, semantics: dict[str, str]
+    ) -> None:
+        """``semantics`` has the delivery guarantee of each consumer group."""
+        self.context = context
+        self.world = context.world
+        self.features = queue_features.draw_features(self.world, features)
+        self.open = True
+        self.healed = False
+        self.topic = TopicId(0)
+        self.partitions = partitions
+        self.machines: list[Machine] = []
+        self.hands = Hands(ATTEMPTS, self.interrupted, context.violate)
+        self.delayed = DelayedMessages(context.world, TOPIC)
+        self.groups = list(semantics)
+        self.all_groups = self.groups + ([SHARE_GROUP] if queue_features.SHARES in self.features else [])
+        self.history = QueueHistory(ATTEMPTS, semantics)
+        self._settings = queue_features.draw_settings(self.world.stream("queue settings"), self.features)
+        self.history.expires = bool(self.features & {queue_features.RETENTION, queue_features.LIMITS})
+        self.history.keeps_expired = bool(self._settings.get("queue_dead_letters"))
+        self._ledger = QueueLedger(self.world)
+        context.connections.cluster.on_apply.append(self._ledger.applied)
+        self._created_at = 0.0  # when the newest topic of this name was known to exist
+        self._if_clocks_are_right: list[tuple[str, str]] = []
+
+    def interrupted(self, machine: Machine) -> None:
+        """Record that other workers may now receive the messages that this one held."""
+        self.history.interrupted.setdefault(machine.name, []).append(self.world.now)
+
+    def count(self, name: str, by: int = 1) -> None:
+        self.context.connections.cluster.count(name, by)
+
+    def unless_clocks_are_wrong(self, name: str, text: str) -> None:
+        """Report a violation at the end of the run, unless a clock was set wrong during it."""
+        self._if_clocks_are_right.append((name, text))
+
+    # ---- creating topics
+
+    async def create_again(self, machine: Machine) -> None:
+        """Create the topic if it has been deleted. Exactly-once groups need it to be colocated with their results."""
+        self.history.colocated = EXACTLY_ONCE in self.history.semantics.values()
+        topic = await self._create(machine, TOPIC, RESULTS if self.history.colocated else "", self._settings)
+        if topic > self.topic:
+            self.topic, self._created_at = topic, self.world.now
+
+    async def _create(self, machine: Machine, name: str, beside: str, settings: TopicSettings) -> TopicId:
+        topics = Topics(machine.shell)
+        while True:
+            try:
+                found = await topics.create(
+                    name, partitions=self.partitions, colocate_with=beside, exist_ok=True, **settings
+                )
+            except CorgiError as error:
+                if not error.retryable and error.code not in (*REFUSED, "outcome-unknown", "unknown-topic"):
+                    raise
+                await asyncio.sleep(RETRY_S)
+            else:
+                return TopicId(found.id)
+
+    # ---- the state of the nodes
+
+    def record(self, partition: int) -> PartitionRecord:
+        """Return the ledger's record of a partition of the current topic."""
+        return self._ledger.partitions[self.topic, partition]
+
+    def is_done(self, group: str, partition: int, offset: int) -> bool:
+        """Return whether the message is settled or deleted on any replica."""
+        record = self.record(partition)
+        return offset < record.start or record.is_settled(group, offset)
+
+    def term(self, partition: int) -> Term:
+        """Return the leader of a partition according to the highest ballot."""
+        replicas = [
+            group.replica
+            for process in self._processes()
+            for group in process.node.groups
+            if group.held and (self.topic, partition) in group.machine.partitions
+        ]
+        terms = [Term(int(replica.leader), int(replica.ballot)) for replica in replicas]
+        return max(terms, key=lambda term: term.ballot, default=Term(0, 0))
+
+    def _processes(self) -> list[Process]:
+        cluster = self.context.connections.cluster
+        return [process for node in cluster.members if (process := cluster.process_of(node)) is not None]

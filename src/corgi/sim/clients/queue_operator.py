@@ -1,0 +1,132 @@
+"""The operator of the queue topic: resets groups, purges and inspects queues, and deletes and recreates the topic."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from math import inf
+
+from corgi.base.errors import CorgiError
+from corgi.base.murmur2 import partition_of
+from corgi.client.groups import Groups
+from corgi.client.queues import Queues
+from corgi.client.topics import Topics
+from corgi.sim.checks.queues import Reset
+from corgi.sim.clients import queue_features as features
+from corgi.sim.clients.machines import Machine
+from corgi.sim.clients.queue_context import KEYS, TOPIC, QueueContext
+from corgi.wire.group_messages import ResetGroup
+from corgi.wire.messages import WireMessage
+
+PAUSE_S = 0.4
+PEEKED = 3
+TIMEOUT = "3s"
+# Errors that a correct cluster may return: a group has no members yet, or the topic or a message has just been deleted.
+EXPECTED = frozenset({"outcome-unknown", "unknown-group", "unknown-topic", "offset-out-of-range"})
+
+
+class QueueOperator:
+    """Runs one task for each feature that needs an operator, until ``until`` (s)."""
+
+    def __init__(self, topic: QueueContext, until: float) -> None:
+        self._topic = topic
+        self._world = topic.world
+        self._until = until
+        self._chance = topic.world.stream("queue operator")
+        self._resets_sent = 0
+        tasks = {
+            features.RESETS: self._reset,
+            features.PURGES: self._purge,
+            features.LOOKUPS: self._look_up,
+            features.RECREATE: self._recreate,
+        }
+        self.tasks = [task for name, task in tasks.items() if name in topic.features]
+
+    async def run(self, machine: Machine) -> None:
+        machine.asked = self._count_resets
+        await asyncio.gather(*[task(machine) for task in self.tasks])
+
+    def _count_resets(self, message: WireMessage) -> None:
+        self._resets_sent += isinstance(message, ResetGroup)
+
+    async def _some_time(self) -> None:
+        await asyncio.sleep(max(0.0, self._until - self._world.now) * (0.3 + 0.7 * self._chance.random()))
+
+    async def _attempt(self, name: str, call: Callable[[], Awaitable[object]]) -> bool:
+        """Return whether the call succeeded. Report an error that is neither retryable nor expected."""
+        try:
+            await call()
+        except CorgiError as error:
+            if not error.retryable and error.code not in EXPECTED:
+                self._topic.context.violate("unjustified-refusal", f"{name}: {error}")
+            return False
+        self._topic.count(name)
+        return True
+
+    def _queue(self) -> tuple[str, str]:
+        """Draw a consumer group and a key."""
+        return self._chance.choice(self._topic.groups), f"k{int(KEYS * self._chance.random() ** 2)}"
+
+    async def _reset(self, machine: Machine) -> None:
+        await self._some_time()
+        topic, group = self._topic, self._chance.choice(self._topic.groups)
+        targets = {}
+        for partition in range(topic.partitions):
+            record = topic.record(partition)
+            targets[partition] = self._chance.choice((0, record.end, self._chance.randint(record.start, record.end)))
+        reset = Reset(group, targets, self._world.now)
+        topic.history.resets.append(reset)
+        groups = Groups(machine.shell, Topics(machine.shell))
+        confirmed = await self._attempt("queue_resets", lambda: groups.reset(group, TOPIC, targets, timeout=TIMEOUT))
+        # A request that was sent twice, or never answered, may still take effect at any later time.
+        reset.ended = self._world.now if confirmed and self._resets_sent == 1 else inf
+
+    async def _purge(self, machine: Machine) -> None:
+        queues = Queues(machine.shell)
+        for _ in range(3):
+            await self._some_time()
+            group, key = self._queue()
+            self._topic.history.purged.add((group, key.encode()))
+            await self._attempt("queue_purges", lambda: queues.purge(TOPIC, key, group=group))  # noqa: B023
+
+    async def _look_up(self, machine: Machine) -> None:
+        queues = Queues(machine.shell)
+        while self._topic.context.producing:
+            await asyncio.sleep(PAUSE_S * self._chance.random())
+            group, key = self._queue()
+            await self._attempt("queue_lookups", lambda: self._peek(queues, group, key))  # noqa: B023
+            if self._chance.random() < 0.2:
+                await self._attempt("queue_lists", lambda: queues.list(TOPIC, group=group))  # noqa: B023
+                await self._attempt("queue_tops", lambda: queues.top(TOPIC))
+
+    async def _peek(self, queues: Queues, group: str, key: str) -> None:
+        """Check that a lookup finds the oldest message that was waiting both before and after the call."""
+        topic = self._topic
+        partition = partition_of(key.encode(), topic.partitions)
+        record, topic_id = topic.record(partition), topic.topic
+        acknowledged = {send.offset for send in topic.history.sends if send.partition.number == partition}
+        found = [message.offset for message in await queues.peek(TOPIC, key, group=group, most=PEEKED)]
+        if topic.features & {features.RECREATE, features.RESETS, features.LIMITS} or topic_id != topic.topic:
+            return
+        waiting = [
+            offset
+            for offset, message in record.messages.items()
+            if message.key == key.encode() and offset in acknowledged
+            if offset >= record.start and not record.is_settled(group, offset)
+        ]
+        missed = [offset for offset in waiting if offset not in found and (not found or offset < found[-1])]
+        if missed:
+            text = f"a lookup of {key} for {group} returned offsets {found}, but {missed} of partition {partition} wait"
+            topic.context.violate("queue-lookup", text)
+
+    async def _recreate(self, machine: Machine) -> None:
+        await self._some_time()
+        topics = Topics(machine.shell)
+        await self._attempt("queue_topics_deleted", lambda: topics.delete(TOPIC, timeout=TIMEOUT))
+        await asyncio.sleep(self._chance.choice((0.0, 0.5)))
+        while True:  # a delayed copy of the request can delete the new topic too
+            last = not self._topic.context.producing
+            await self._topic.create_again(machine)
+            if last:
+                return
+            await asyncio.sleep(PAUSE_S)

@@ -1,0 +1,121 @@
+"""Shrunken capacity limits, so that short runs reach the code that handles a full table or a long backlog.
+
+A run replaces a random subset of the module constants listed here with tiny values, in every module that imported them.
+The product must therefore read these constants at call time, and must be correct for any of the listed values.
+"""
+
+from __future__ import annotations
+
+import sys
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from importlib import import_module
+from random import Random
+from types import ModuleType
+
+SHARE = 0.0  # of the seeds shrink limits
+EACH = 0.5  # probability that such a seed shrinks a given limit
+
+# Module below ``corgi`` -> constant -> the values that a seed chooses from.
+LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
+    "broker.queues.dispatch": {
+        "KNOWN_MAX": (1, 3),
+        "RUN_MAX": (1, 3),
+        "READ_MAX": (1, 3),
+        "LINE_MAX": (2, 8),
+        "LOOKED_UP": (5, 40),
+    },
+    "broker.queues.workers": {
+        "TAKEN_MAX": (1, 3),
+        "LOOK": (3, 20),
+        "FIRST": (1, 2),
+        "OUT_BYTES_MAX": (100, 500),
+        "OPEN_BYTES_MAX": (100, 2_000),
+    },
+    "broker.queues.limits": {
+        "STEP": (3, 20),
+        "QUEUES_MAX": (5, 20),
+        "TOGETHER_MAX": (1, 3),
+        "COMMANDS_MAX": (1, 2),
+        "HELD_MAX": (1, 3),
+        "LETTERS_MAX": (2, 5),
+    },
+    "broker.queues.dead_letters": {"COMMAND_LETTERS_MAX": (1, 3), "COMMAND_BYTES": (100, 500)},
+    "broker.queues.shares": {"IN_HAND_MAX": (1, 3)},
+    "broker.delays.release": {"TOGETHER_MAX": (1, 3), "READ_TOGETHER": (1, 2), "GATHERED": (1, 5)},
+    "broker.delays.batches": {"TOGETHER_BYTES_MAX": (100, 300)},
+    "broker.service.steps": {"STEPS_PER_TURN": (1, 2)},
+    "broker.topics.compaction": {
+        "STEP_BATCHES": (1, 5),
+        "TIMERS_BYTES_MIN": (200, 2_000),
+        "TIMERS_CHANGED_MAX": (2, 8),
+    },
+    "state.settled": {"TRIES_MAX": (2, 8), "SHORT": (1, 4), "PIECE_BITS": (3, 5)},
+    "state.snapshot": {"PIECE": (1, 4), "SETTLED_PIECES": (1, 2)},
+    "state.timer_table": {"FILLED": (1, 4), "LOOSE_MAX": (1, 5), "PIECE": (1, 4)},
+    "client.consume.queue_consumer": {"SETTLED_MAX": (1, 3)},
+}
+
+Chosen = Mapping[tuple[str, str], int]  # (module, constant) -> value
+
+
+def choose(chance: Random, wanted: bool | None) -> Chosen:
+    """Draw the limits of one run. With ``wanted`` None the seed decides whether any are shrunk."""
+    if not (chance.random() < SHARE if wanted is None else wanted):
+        return {}
+    salt = chance.getrandbits(64)
+    chosen = {}
+    for module, constants in LIMITS.items():
+        for name, values in constants.items():
+            own = Random(f"{salt}/{module}.{name}")  # adding a limit to the table does not change the others
+            if own.random() < EACH:
+                chosen[module, name] = own.choice(values)
+    if bits := chosen.get(("state.settled", "PIECE_BITS")):
+        derived = {"PIECE": 1 << bits, "FULL": (1 << (1 << bits)) - 1, "_IN_PIECE": (1 << bits) - 1}
+        chosen |= {("state.settled", name): value for name, value in derived.items()}
+    return chosen
+
+
+def unknown() -> list[str]:
+    """Return the entries of ``LIMITS`` that name no constant. Runs skip them, and a test reports them."""
+    return [f"{module}.{name}" for module in LIMITS for name in LIMITS[module] if _value(module, name) is None]
+
+
+@contextmanager
+def shrunk(chosen: Chosen) -> Iterator[None]:
+    """Apply the chosen limits inside the block."""
+    originals = {limit: value for limit in chosen if (value := _value(*limit)) is not None}
+    loaded = _modules() if chosen else []
+    patched = [
+        (module, name, original, chosen[owner, name])
+        for (owner, name), original in originals.items()
+        for module in loaded
+        if _holds(module, owner, name, original)
+    ]
+    for module, name, _, small in patched:
+        setattr(module, name, small)
+    try:
+        yield
+    finally:
+        for module, name, original, _ in patched:
+            setattr(module, name, original)
+        for module in set(_modules() if chosen else ()) - set(loaded):  # imported during the run, with small values
+            for (owner, name), original in originals.items():
+                if vars(module).get(name) is chosen[owner, name]:
+                    setattr(module, name, original)
+
+
+def _holds(module: ModuleType, owner: str, name: str, value: int) -> bool:
+    """Return whether ``module`` defines the constant or has imported it from ``owner``."""
+    return module.__name__ == f"corgi.{owner}" or vars(module).get(name) is value
+
+
+def _value(module: str, name: str) -> int | None:
+    try:
+        return getattr(import_module(f"corgi.{module}"), name, None)
+    except ModuleNotFoundError:
+        return None
+
+
+def _modules() -> list[ModuleType]:
+    return [module for name, module in sys.modules.items() if name.startswith("corgi.")]
