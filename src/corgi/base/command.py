@@ -63,6 +63,8 @@ class CommandKind(IntEnum):
     COMPACTED = 14  # replaces batches with their compacted versions
     LOG_TIME = 15  # resets log time after it ran ahead (feature level 2)
     SPOOLED = 16  # batches that a node accepted without a quorum (feature level 2)
+    TRIM_SETTLED = 17  # moves log starts over messages that all declared groups have settled (feature level 3)
+    RECLAIM = 18  # drops, rewrites or moves batches of a topic with cleanup=settled (feature level 3)
 
 
 class Command(NamedTuple):

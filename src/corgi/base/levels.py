@@ -27,6 +27,8 @@ SPOOLS = Level(2)  # topics may accept messages without a majority
 REPLICA_SETS = Level(2)  # a Paxos group may move away from the cluster's founding nodes
 
 # Level 3, release 0.3.0
+SETTLED_CLEANUP = Level(3)  # topics may delete the messages that their consumer groups have settled
+ORDERED_TIMERS = Level(3)  # a timer may require that its predecessor was stored first
 LARGE_RETRY_TABLES = Level(3)  # a million messages may wait for a retry; queue consumer groups can be reset
 LARGE_DEAD_LETTERS = Level(3)  # a dead-letter topic may accept batches slightly above the 8 MiB limit
 TRACE_NOTES = Level(3)  # `__checkpoints` records failed attempts, and which messages a commit handled

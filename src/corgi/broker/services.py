@@ -56,6 +56,7 @@ from corgi.broker.topics.compaction import Compaction
 from corgi.broker.topics.deletions import Deletions
 from corgi.broker.topics.metadata import MetadataQueries
 from corgi.broker.topics.offsets import PLACES, OffsetQueries
+from corgi.broker.topics.reclaiming import Reclaiming
 from corgi.broker.topics.requests import TopicRequests
 from corgi.broker.topics.retention import Retention
 from corgi.broker.transactions import questions as transactions
@@ -111,6 +112,7 @@ class Services:
         )
         self.retention = Retention(node, node.timekeeper.settled_ms)
         self.compaction = Compaction(node, node.values.read)
+        self.reclaiming = Reclaiming(node, node.values.read)
         self.liveness = LivenessChecks(node, node.detector, node.beat_soon)
         self.delivering = Delivering(node, node.values.read)
         self.produces = Produces(node, self.router)
@@ -169,6 +171,7 @@ class Services:
             Deletions(node, self.router, offsets),
             self.administration,
             TopicRequests(self.administration),
+            self.reclaiming,
             Forgetting(node),
             self.transactions,
             self.terms,

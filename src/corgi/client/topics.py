@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from collections.abc import Callable, Mapping, Sequence
 from typing import TypedDict, TypeVar, Unpack
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import RESERVED_NAMES, TopicId
-from corgi.client.arguments import Duration, Time, moment, seconds, topic_name
+from corgi.client.arguments import Duration, Time, group_name, moment, seconds, topic_name
 from corgi.client.core.asks import Ask, Judge
 from corgi.client.core.links import Answer
 from corgi.client.core.routing import TopicRoute
@@ -176,6 +177,7 @@ class TopicSettings(TypedDict, total=False):
     retention_ms: int | str | None
     retention_bytes: int | str | None
     cleanup: str | None
+    cleanup_groups: Sequence[str] | str | None
     queues: bool | str | None
     delays: bool | str | None
     queue_messages_max: int | str | None
@@ -506,12 +508,21 @@ def _check_partitions(partitions: int, least: int) -> None:
 
 def _config_text(config: Mapping[str, object]) -> dict[str, str | None]:
     """Convert settings to their wire form, text. Raises "invalid-argument" for an unsupported type."""
+    groups = config.get("cleanup_groups")
+    if isinstance(groups, Sequence) and not isinstance(groups, str | bytes):
+        config = {**config, "cleanup_groups": _group_list([group_name(name, "a cleanup group") for name in groups])}
     for key, value in config.items():
         if value is not None and not isinstance(value, str | int | float):
             raise CorgiError("invalid-argument", f"{key} is text, a number or None, not {value!r}")
     return {
         key: value if value is None or isinstance(value, str) else str(value).lower() for key, value in config.items()
     }
+
+
+def _group_list(names: Sequence[str]) -> str:
+    """Join consumer group names with commas, or as a JSON array if a name would be ambiguous that way."""
+    plain = all(name == name.strip() and "," not in name and not name.startswith("[") for name in names)
+    return ",".join(names) if plain else json.dumps(names)
 
 
 def _description(

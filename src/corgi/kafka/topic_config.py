@@ -83,6 +83,7 @@ class Fixed:
 
 
 CLEANUP = "cleanup.policy"
+CLEANUP_GROUPS = "corgi.cleanup.groups"
 DURABILITY = "corgi.durability"
 QUEUES = "corgi.queues"
 _OWN = {DURABILITY: "durability", QUEUES: "queues"}  # keys that Kafka does not have
@@ -101,7 +102,10 @@ APPLIED: dict[str, Applied] = {
     "retention.bytes": Applied(
         "retention_bytes", str(UNLIMITED), Kind.LONG, "log.retention.bytes", "how much of a partition stays"
     ),
-    CLEANUP: Applied("cleanup", "delete", Kind.LIST, "log.cleanup.policy", "delete, compact, or both"),
+    CLEANUP: Applied("cleanup", "delete", Kind.LIST, "log.cleanup.policy", "delete, compact, both, or settled"),
+    CLEANUP_GROUPS: Applied(
+        "cleanup_groups", "", Kind.LIST, "", "the groups that must settle a record before cleanup.policy=settled deletes it"
+    ),
     "delete.retention.ms": Applied(
         "delete_retention_ms",
         str(DELETE_RETENTION_MS_DEFAULT),
@@ -243,6 +247,8 @@ class TopicKeys:
             applied = APPLIED.get(key)
             if applied is not None:
                 text = value if value is None or key != CLEANUP else _cleanup(value)
+                if key == CLEANUP_GROUPS and not text:
+                    text = None  # tools send back the default that they were shown
                 found.update(_checked(key, applied.setting, text))
             elif key in _OWN:
                 found.update(_checked(key, _OWN[key], value))
@@ -278,7 +284,8 @@ def list_value(config: Mapping[str, str], key: str) -> list[str]:
     applied = APPLIED.get(key)
     if applied is None or applied.kind != Kind.LIST:
         raise CorgiError("invalid-argument", f"{key} is no list that something could be added to or taken from")
-    return config.get(applied.setting, applied.default).split(",")
+    text = config.get(applied.setting, applied.default)
+    return text.split(",") if text else []
 
 
 def settings_but(keys: Mapping[str, object]) -> dict[str, str | None]:

@@ -133,12 +133,13 @@ def _check_changes(log: PartitionLog, value: Buffer, changes: list[Change]) -> V
         entry = log.entry(i)
         if entry.base_offset != change.base_offset:
             return errors.UNSETTLED, "a batch is no longer stored"
-        if change.length and not _fits(value, change, entry.records):
+        if change.length and not fits_span(value, change, entry.records):
             return errors.CORRUPT_BATCH, "what is left of a batch is no batch in its place"
     return _DONE
 
 
-def _fits(value: Buffer, change: Change, span: int) -> bool:
+def fits_span(value: Buffer, change: Change, span: int) -> bool:
+    """Return whether a replacement is a batch that covers ``span`` offsets."""
     if change.length < HEADER_BYTES:
         return False
     header = parse_header(value, change.at)

@@ -35,6 +35,7 @@ from corgi.state.compaction import apply_compacted
 from corgi.state.group_state import GroupState
 from corgi.state.index import Dropped, PartitionLog
 from corgi.state.outcomes import AppendResult, Outcome, admit
+from corgi.state.reclaim import apply_reclaim
 from corgi.state.spooled import apply_spooled
 from corgi.state.transaction_rules import apply_marker
 
@@ -169,6 +170,8 @@ class Machine(GroupState):
     def _other(self, kind: int, value: Buffer, at: int, end: int) -> rules.Verdict:
         if kind == CommandKind.COMPACTED:
             return apply_compacted(self, value, at, end)
+        if kind == CommandKind.RECLAIM:
+            return apply_reclaim(self, value, at, end)
         if kind == CommandKind.MARKER:
             return apply_marker(self, value, at, end)
         return rules.apply_rule(self, kind, value[at:end])

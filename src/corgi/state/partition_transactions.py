@@ -23,12 +23,12 @@ class Aborted(NamedTuple):
 class PartitionTransactions:
     """What readers of one partition have to know. ``open``: first offset by producer, in the order of the offsets."""
 
-    __slots__ = ("_aborted", "_count", "open")
+    __slots__ = ("_aborted", "_markers", "open")
 
     def __init__(self, aborted: Iterable[Aborted] = ()) -> None:
         self.open: dict[int, Offset] = {}
         self._aborted: dict[int, list[tuple[Offset, Offset]]] = {}  # (first, last) by producer, ascending
-        self._count = 0
+        self._markers: dict[Offset, None] = {}  # the last offset of each aborted range
         for one in aborted:
             self.abort(*one)
 
@@ -46,6 +46,10 @@ class PartitionTransactions:
         at = bisect_right(ranges, offset, key=_first) - 1
         return at >= 0 and offset < ranges[at][1]
 
+    def is_abort_marker(self, offset: Offset) -> bool:
+        """Return whether the control batch that ends an aborted transaction is at ``offset``."""
+        return offset in self._markers
+
     def aborted(self, start: Offset = Offset(0), end: Offset | None = None) -> list[Aborted]:  # noqa: B008 (a number)
         """Those that overlap [start, end), by their first offset."""
         found = [
@@ -58,15 +62,16 @@ class PartitionTransactions:
 
     def abort(self, producer_id: int, first: Offset, last: Offset) -> None:
         self._aborted.setdefault(producer_id, []).append((first, last))
-        self._count += 1
+        self._markers[last] = None
 
     def trim(self, start: Offset) -> None:
         """What ended below the log start is forgotten."""
-        if not self._count:
+        if not self._markers:
             return
         for producer_id, ranges in list(self._aborted.items()):
             kept = [pair for pair in ranges if pair[1] >= start]
-            self._count -= len(ranges) - len(kept)
+            for _, last in ranges[: len(ranges) - len(kept)]:
+                self._markers.pop(last, None)
             if kept:
                 self._aborted[producer_id] = kept
             else:

@@ -34,6 +34,7 @@ from corgi.state.cursors import CursorKey
 from corgi.state.group_state import GroupState
 from corgi.state.index import PartitionLog
 from corgi.state.outcomes import AppendResult
+from corgi.state.reclaim import apply_trim_settled
 from corgi.state.settings import batch_bytes_max
 from corgi.state.transaction_rules import apply_open
 
@@ -348,6 +349,7 @@ _RULES: dict[int, Callable[[GroupState, Buffer], Verdict]] = {
     CommandKind.FEATURE_LEVEL: _feature_level,
     CommandKind.TRANSACTION_OPEN: apply_open,
     CommandKind.LOG_START: _log_start,
+    CommandKind.TRIM_SETTLED: apply_trim_settled,
     CommandKind.LOG_TIME: _log_time,
     CommandKind.BARRIER: _nothing,
     CommandKind.RECONFIGURE: _reconfigure,

@@ -6,6 +6,9 @@ Invariant: what `__meta` holds has passed ``check_settings``, so readers of a st
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
+from functools import lru_cache
+
+import msgspec
 
 from corgi.base import levels
 from corgi.base.batch import HEADER_BYTES
@@ -32,7 +35,9 @@ _HINT_CHARACTERS_MAX = 100
 QUEUE_LIMITS = ("queue_messages_max", "queue_age_ms")
 # The first feature level has none of these.
 _SECOND_LEVEL = ("availability", "queues", "delays", "queue_dead_letters", *QUEUE_LIMITS)
-_CLEANUPS = ("delete", "compact", "compact,delete")
+_CLEANUPS = ("delete", "compact", "compact,delete", "settled")
+CLEANUP_GROUPS_MAX = 64
+_GROUP_NAME_MAX = 249
 DELETE_RETENTION_MS_DEFAULT = 24 * 3600 * 1000
 DIRTY_RATIO_DEFAULT = 0.5
 _RATIO_DIGITS_MAX = 6
@@ -78,6 +83,7 @@ def check_together(config: Mapping[str, str]) -> None:
     """Raises CorgiError "invalid-argument" for settings of one topic that exclude each other."""
     if has_queues(config) and compacted(config):
         raise CorgiError("invalid-argument", "a topic with queues is not compacted: of a queue every message counts")
+    _check_settled_cleanup(config)
     if in_memory(config) and own_replicas(config):
         raise CorgiError("invalid-argument", "a topic with durability memory has as many replicas as the cluster")
     if is_available(config) and (in_memory(config) or has_delays(config)):
@@ -86,10 +92,25 @@ def check_together(config: Mapping[str, str]) -> None:
         raise CorgiError("invalid-argument", f"{' and '.join(QUEUE_LIMITS)} are for topics with queues")
 
 
+def _check_settled_cleanup(config: Mapping[str, str]) -> None:
+    settled = config.get("cleanup") == "settled"
+    if settled and not has_queues(config):
+        text = "cleanup=settled needs a topic with queues=true, because only its messages are settled one by one"
+        raise CorgiError("invalid-argument", text)
+    if settled and "cleanup_groups" not in config:
+        text = "cleanup=settled needs cleanup_groups: the consumer groups that must settle a message before its deletion"
+        raise CorgiError("invalid-argument", text)
+    if not settled and "cleanup_groups" in config:
+        raise CorgiError("invalid-argument", "cleanup_groups needs cleanup=settled; set both, or remove both")
+
+
 def check_level(config: Mapping[str, str] | Mapping[str, str | None], level: Level) -> None:
     """Raises CorgiError "unsupported-version" for a setting that releases of this feature level do not know."""
     if level < levels.LARGE_DEAD_LETTERS and _integer(config.get("max_batch_bytes") or "") == LETTER_BYTES_MAX:
         text = f"max_batch_bytes is at most {BATCH_BYTES_MAX} until the cluster is upgraded"
+        raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
+    if level < levels.SETTLED_CLEANUP and (config.get("cleanup") == "settled" or config.get("cleanup_groups")):
+        text = f"cleanup=settled needs feature level {levels.SETTLED_CLEANUP}, and the cluster is at level {level}"
         raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
     if level == levels.FIRST:
         for key, value in config.items():
@@ -125,6 +146,29 @@ def retention(config: Mapping[str, str]) -> tuple[int, int]:
 def compacted(config: Mapping[str, str]) -> bool:
     """Whether of the records with one key only the newest is sure to stay."""
     return "compact" in config.get("cleanup", "")
+
+
+def cleanup_groups(config: Mapping[str, str]) -> tuple[str, ...]:
+    """Return the consumer groups declared for ``cleanup=settled``. The result is empty for any other policy."""
+    return _group_names(config.get("cleanup_groups", "")) if config.get("cleanup") == "settled" else ()
+
+
+@lru_cache(maxsize=256)
+def _group_names(text: str) -> tuple[str, ...]:
+    """Parse names separated by commas, or a JSON array, which can hold any name. Return () for invalid JSON."""
+    if not text.startswith("["):
+        return tuple([name.strip() for name in text.split(",")])
+    try:
+        return msgspec.json.decode(text, type=tuple[str, ...])
+    except (msgspec.DecodeError, UnicodeError):
+        return ()
+
+
+def _check_group_names(key: str, text: str) -> None:
+    names = _group_names(text) if len(text) <= 8 * CLEANUP_GROUPS_MAX * _GROUP_NAME_MAX else ()
+    if not 1 <= len(names) <= CLEANUP_GROUPS_MAX or not all(1 <= len(name) <= _GROUP_NAME_MAX for name in names):
+        form = f"1 to {CLEANUP_GROUPS_MAX} consumer group names, separated by commas or as a JSON array"
+        raise CorgiError("invalid-argument", f"{key} must be {form}, not {text[:100]!r}")
 
 
 def has_queues(config: Mapping[str, str]) -> bool:
@@ -241,6 +285,7 @@ _KEYS: dict[str, Callable[[str, str], None]] = {
     "retention_ms": _within(1, _INT64_MAX, unlimited=True),
     "retention_bytes": _within(1, _INT64_MAX, unlimited=True),
     "cleanup": _one_of(*_CLEANUPS),
+    "cleanup_groups": _check_group_names,
     "durability": _one_of("fsync", "memory"),
     "availability": _one_of("consistent", "available"),
     "queues": _one_of("true", "false"),

@@ -1,5 +1,5 @@
 """IncrementalAlterConfigs (44), versions 0 to 1: some keys of topics: 0 set, 1 delete, 2 append to, 3 subtract from a
-list. The only list that can be changed is cleanup.policy, which cannot become empty."""
+list. The lists that can be changed are cleanup.policy, which cannot become empty, and corgi.cleanup.groups."""
 
 from __future__ import annotations
 
