@@ -104,7 +104,11 @@ APPLIED: dict[str, Applied] = {
     ),
     CLEANUP: Applied("cleanup", "delete", Kind.LIST, "log.cleanup.policy", "delete, compact, both, or settled"),
     CLEANUP_GROUPS: Applied(
-        "cleanup_groups", "", Kind.LIST, "", "the groups that must settle a record before cleanup.policy=settled deletes it"
+        "cleanup_groups",
+        "",
+        Kind.LIST,
+        "",
+        "the groups that must settle a record before cleanup.policy=settled deletes it",
     ),
     "delete.retention.ms": Applied(
         "delete_retention_ms",

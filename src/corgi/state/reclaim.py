@@ -140,7 +140,7 @@ def encode_reclaim(topic: TopicId, partition: int, version: int, rewrites: Seque
     Args:
         topic: The topic's id.
         partition: The partition's number.
-        version: The value of ``log.cleaned.commands`` when the batches were read.
+        version: The partition's ``Cleaned.commands`` when the batches were read.
         rewrites: At most CHANGES_MAX replacements, in offset order.
     """
     table: list[bytes] = []

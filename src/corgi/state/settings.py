@@ -98,7 +98,7 @@ def _check_settled_cleanup(config: Mapping[str, str]) -> None:
         text = "cleanup=settled needs a topic with queues=true, because only its messages are settled one by one"
         raise CorgiError("invalid-argument", text)
     if settled and "cleanup_groups" not in config:
-        text = "cleanup=settled needs cleanup_groups: the consumer groups that must settle a message before its deletion"
+        text = "cleanup=settled needs cleanup_groups: the consumer groups that must settle each message"
         raise CorgiError("invalid-argument", text)
     if not settled and "cleanup_groups" in config:
         raise CorgiError("invalid-argument", "cleanup_groups needs cleanup=settled; set both, or remove both")

@@ -207,9 +207,10 @@ class Reclaiming(Service):
                 self._propose(running, request)
                 return
             elif isinstance(request, Read):
-                result = self._read_value(running, request.slot)
-                if result is None:
+                value = self._read_value(running, request.slot)
+                if value is None:
                     return
+                result = None if isinstance(value, CorgiError) else value
                 work += 1
             else:
                 work += request
@@ -217,8 +218,8 @@ class Reclaiming(Service):
                 yield
             work %= STEP
 
-    def _read_value(self, running: _Running, slot: Slot) -> Buffer | None:
-        """Return a value that is in memory. Otherwise return None, and resume the pass when the read ends."""
+    def _read_value(self, running: _Running, slot: Slot) -> Buffer | CorgiError | None:
+        """Return a result that is available at once. Otherwise return None, and resume the pass when the read ends."""
 
         def arrived(value: bytes | CorgiError) -> None:
             self._resume(running, None if isinstance(value, CorgiError) else value)
