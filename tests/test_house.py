@@ -10,10 +10,12 @@ import subprocess
 import tomllib
 from collections import Counter
 from collections.abc import Iterator
+from itertools import pairwise
 from pathlib import Path
 from typing import Any
 
 import pytest
+from tools.contracts import find_cycles
 
 from long_tests import LONG
 
@@ -58,6 +60,16 @@ def complaints_about_test(text: str) -> Iterator[str]:
                 yield f"line {node.lineno} sleeps"
             case ast.ImportFrom(module="time", names=names) if any(name.name == "sleep" for name in names):
                 yield f"line {node.lineno} imports sleep"
+
+
+def complaints_about_imports(text: str) -> Iterator[str]:
+    """Shared helpers live in support modules: nothing imports a test module."""
+    for node in ast.walk(ast.parse(text)):
+        if isinstance(node, ast.Import | ast.ImportFrom):
+            package = getattr(node, "module", None) or ""
+            parts = [part for alias in node.names for part in f"{package}.{alias.name}".split(".")]
+            if found := next((part for part in parts if part.startswith("test_")), None):
+                yield f"line {node.lineno} imports {found}: move the shared helper to a support module"
 
 
 def complaints_about_text(text: str) -> Iterator[str]:
@@ -207,6 +219,30 @@ def test_tests_do_not_sleep() -> None:
     tests = sorted((ROOT / "tests").rglob("*.py"))
     assert Path(__file__) in tests
     assert not [line for path in tests for line in told(path, complaints_about_test(text_of(path)))]
+
+
+@pytest.mark.parametrize(
+    ("text", "count"),
+    [
+        ("from test_a import b", 1),
+        ("import tests.a.test_b", 1),
+        ("from a import test_b", 1),
+        ("from world import a", 0),
+    ],
+)
+def test_an_import_of_a_test_module_is_noticed(text: str, count: int) -> None:
+    assert len(list(complaints_about_imports(text))) == count
+
+
+def test_no_test_module_is_imported() -> None:
+    tests = sorted((ROOT / "tests").rglob("*.py"))
+    assert not [line for path in tests for line in told(path, complaints_about_imports(text_of(path)))]
+
+
+def test_import_cycles_are_found() -> None:
+    assert find_cycles({"a": {"b", "c"}, "b": {"c"}, "c": set()}) == []
+    (cycle,) = find_cycles({"a": {"b"}, "b": {"c"}, "c": {"a", "d"}, "d": set()})
+    assert set(pairwise(cycle)) == {("a", "b"), ("b", "c"), ("c", "a")}
 
 
 def test_no_file_names_a_registry_or_a_machine() -> None:

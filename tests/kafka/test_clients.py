@@ -8,19 +8,15 @@ from typing import Any
 
 import aiokafka
 import pytest
-from confluent_kafka import OFFSET_BEGINNING, Consumer, Producer, ShareConsumer, TopicPartition
+from confluent_kafka import Producer, ShareConsumer
 from confluent_kafka.admin import AdminClient, NewTopic
+from keyed_records import COUNT, by_key, keys_of, read_by_confluent
 
 from corgi.client.blocking.corgi import connect as connect_sync
 from corgi.client.corgi import connect
 from corgi.server.local import LocalCluster
 
 CODECS = ["none", "gzip", "snappy", "lz4", "zstd"]
-COUNT = 300
-
-
-def keys_of(count: int = COUNT) -> list[tuple[bytes, bytes]]:
-    return [(f"key-{i % 7}".encode(), f"value-{i}".encode()) for i in range(count)]
 
 
 def publish_by_confluent(servers: str, topic: str, codec: str = "none", **more: Any) -> list[tuple[int, int]]:
@@ -37,28 +33,6 @@ def publish_by_confluent(servers: str, topic: str, codec: str = "none", **more: 
     assert producer.flush(20) == 0
     assert failed == []
     return told
-
-
-def read_by_confluent(servers: str, topic: str, partitions: int, count: int = COUNT) -> list[tuple[bytes, bytes]]:
-    consumer = Consumer({"bootstrap.servers": servers, "group.id": "none", "enable.auto.commit": False})
-    try:
-        consumer.assign([TopicPartition(topic, i, OFFSET_BEGINNING) for i in range(partitions)])
-        found: list[tuple[bytes, bytes]] = []
-        while len(found) < count:
-            messages = consumer.consume(count, 10)
-            assert messages
-            assert [message.error() for message in messages if message.error()] == []
-            found += [(message.key(), message.value()) for message in messages]
-        return found
-    finally:
-        consumer.close()
-
-
-def by_key(records: list[tuple[bytes, bytes]]) -> dict[bytes, list[bytes]]:
-    found: dict[bytes, list[bytes]] = {}
-    for key, value in records:
-        found.setdefault(key, []).append(value)
-    return found
 
 
 @pytest.mark.parametrize("codec", CODECS)

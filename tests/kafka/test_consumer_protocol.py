@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from confluent_kafka import Consumer, TopicPartition
 from foreign import Member, command, until
-from test_foreign_clients import coordinator_of, publish
+from group_support import coordinator_of, publish
 
 from corgi.server.local import LocalCluster
 

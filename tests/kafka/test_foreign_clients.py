@@ -2,29 +2,18 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
-from confluent_kafka import Producer
 from foreign import CLIENTS, Member, run, until
-from test_clients import COUNT, by_key, keys_of, read_by_confluent
+from group_support import PARTITIONS, coordinator_of, publish
+from keyed_records import COUNT, by_key, keys_of, read_by_confluent
 
-from corgi.client.corgi import connect
 from corgi.server.local import LocalCluster
 
-PARTITIONS = 3
 CODECS = [
     ("kafkajs", "none"), ("kafkajs", "gzip"), ("kafka-python", "none"), ("kafka-python", "gzip"),
     *[(client, codec) for client in ("java", "franz-go") for codec in ("none", "gzip", "snappy", "lz4", "zstd")],
 ]  # fmt: skip  # others would need more packages
 PLACES = {"kafkajs"}  # it tells the place of a batch's first record only
-
-
-def publish(servers: str, topic: str, values: range) -> None:
-    producer = Producer({"bootstrap.servers": servers, "retry.backoff.ms": 100})
-    for value in values:
-        producer.produce(topic, str(value).encode(), partition=value % PARTITIONS)
-    assert producer.flush(30) == 0
 
 
 @pytest.mark.parametrize(("client", "codec"), CODECS)
@@ -56,15 +45,6 @@ def test_it_administers(cluster: LocalCluster, topic: str, client: str) -> None:
         "group": ["Empty", True, False],
         "exists": False,
     }
-
-
-def coordinator_of(cluster: LocalCluster, group: str) -> int:
-    async def find() -> int:
-        async with connect(cluster.native) as mq:
-            (summary,) = [one for one in await mq.groups.list() if one.name == group]
-            return int(summary.coordinator)
-
-    return asyncio.run(find())
 
 
 @pytest.mark.parametrize("client", CLIENTS)

@@ -6,7 +6,7 @@ import shutil
 from pathlib import Path
 
 from net_world import CLUSTER
-from test_repair import SEGMENT_BYTES, trio
+from three_drivers import SEGMENT_BYTES, trio
 
 import corgi
 from corgi.base.ids import NodeId

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator
 
 import pytest
 from net_world import CLUSTER, HOST, Probe, Witness, until
+from peer_witness import PeerWitness
 
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
@@ -23,24 +24,15 @@ from corgi.base.ports import ClientSession
 from corgi.broker.messages.produce import Pausable
 from corgi.paxos.messages import PeerHello
 from corgi.runtime import listening, net
-from corgi.runtime.connection import FRAMES_PER_TURN, FrameConnection, Hold
+from corgi.runtime.connection import FRAMES_PER_TURN, Hold
 from corgi.runtime.net import Listener
 from corgi.runtime.turn import Turn
 from corgi.wire import messages as m
-from corgi.wire.frame import FRAME, Frame, encode_frame
+from corgi.wire.frame import FRAME, encode_frame
 from corgi.wire.receiver import Scratch
 
 ONE_BATCH = ((TopicId(16), 0, 61),)
 BATCH = b"b" * 61
-
-
-class PeerWitness:
-    def __init__(self) -> None:
-        self.frames: list[Frame] = []
-
-    def accept(self, connection: FrameConnection, frame: Frame) -> None:
-        self.frames.append(frame)
-        connection.abort()
 
 
 class Port:

@@ -14,7 +14,7 @@ from pathlib import Path
 import pytest
 from disk_world import NO_FILL, SEGMENT_BYTES, running
 from net_world import CLUSTER, HOST, Probe, Witness, until
-from test_net import PeerWitness
+from peer_witness import PeerWitness
 
 import corgi
 from corgi.base.errors import CorgiError

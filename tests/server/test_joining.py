@@ -5,28 +5,17 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
-import threading
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
 import pytest
+from joining_support import PATIENCE_S, wait_until
 
 from corgi.base.errors import CorgiError
 from corgi.client.blocking.corgi import connect
 from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.ports import reserve_free
-
-PATIENCE_S = 60.0
-
-
-def wait_until(condition: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    pause = threading.Event()
-    while not condition():
-        assert time.monotonic() < deadline
-        pause.wait(0.05)
 
 
 @contextmanager

@@ -7,10 +7,11 @@ import subprocess
 import sys
 from pathlib import Path
 
+from joining_support import wait_until
+
 from corgi.client.blocking.corgi import connect
 from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.ports import reserve_free
-from server.test_joining import wait_until
 
 
 def test_a_copied_node_is_refused_and_the_original_goes_on(tmp_path: Path) -> None:

@@ -13,13 +13,13 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from joining_support import PATIENCE_S, wait_until
 
 from corgi.base.errors import CorgiError
 from corgi.cli.main import main
 from corgi.server.joining import Entry
 from corgi.server.ports import Reservation, reserve_free, reserve_from
 from corgi.server.processes import Machine
-from server.test_joining import PATIENCE_S, wait_until
 
 
 def ports_in_a_row(count: int) -> Reservation:

@@ -6,8 +6,8 @@ from dataclasses import replace
 from functools import partial
 
 import pytest
-from test_full_disks import FullScene
-from test_storage import BUSY, KIB
+from full_disk_scene import FullScene
+from storage_scene import BUSY, KIB
 
 from corgi.base import errors
 from corgi.base.command import CommandKind, encode_data

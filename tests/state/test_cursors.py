@@ -7,8 +7,8 @@ from random import Random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from snapshot_support import restore
 from state_values import TOPIC, Driver, batch
-from test_state_snapshot import restore
 
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_data

@@ -7,9 +7,9 @@ from random import Random
 
 from hypothesis import given
 from hypothesis import strategies as st
+from snapshot_support import joined, restore
 from state_values import TOPIC, Driver, batch, data
-from test_state_snapshot import joined, restore
-from test_transaction_rules import KEY, PID, begin, checkpoint, code, end, owned
+from transaction_commands import KEY, PID, begin, checkpoint, code, end, owned
 
 from corgi.base.command import CommandKind, encode_value
 from corgi.base.ids import CHECKPOINTS, GROUPS, TRANSACTIONS, Offset, Slot

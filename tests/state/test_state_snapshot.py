@@ -7,8 +7,9 @@ from random import Random
 import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
+from random_commands import random_values
+from snapshot_support import joined, restore
 from state_values import GROUPS, Driver, batch, data
-from test_replicas_are_equal import random_values
 
 from corgi.base import levels
 from corgi.base.command import CommandKind
@@ -18,21 +19,7 @@ from corgi.state.blocks import BLOCK_BATCHES
 from corgi.state.commands import encode_feature_level, encode_log_start
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture, Restorer, SectionKind
-
-
-def joined(sections: list[tuple[int, list[bytes]]]) -> list[tuple[int, bytes]]:
-    return [(kind, b"".join(chunks)) for kind, chunks in sections]
-
-
-def restore(sections: list[tuple[int, bytes]], group: int = 0, into: Machine | None = None) -> Machine:
-    restorer = Restorer(GroupId(group), GROUPS)
-    for kind, body in sections:
-        restorer.take(kind, body)
-    restorer.finish()
-    machine = into or Machine(GroupId(group), GROUPS)
-    restorer.adopt_into(machine)
-    return machine
+from corgi.state.snapshot import Capture, SectionKind
 
 
 def capture_at(values: list[bytes], at: int, random: Random) -> tuple[Machine, str, list[tuple[int, bytes]]]:

@@ -7,13 +7,13 @@ from random import Random
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from snapshot_support import restore
 from state_values import TOPIC, Driver, batch, data
-from test_state_snapshot import restore
+from transaction_commands import KEY, PID, begin, checkpoint, code, end, owned
 
 from corgi.base import levels
 from corgi.base.batch import parse_header
 from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import CHECKPOINTS, TRANSACTIONS, Offset, TopicId
 from corgi.base.records import decode_batch
 from corgi.state.commands import (
@@ -26,7 +26,7 @@ from corgi.state.commands import (
     guard_producer_at,
     guard_record_at,
 )
-from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
+from corgi.state.cursors import CheckpointRecord, encode_checkpoint
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
 from corgi.state.partition_transactions import Aborted
@@ -36,32 +36,7 @@ from corgi.state.transaction_rules import (
     StagedCheckpoint,
     control_batch,
     encode_marker,
-    encode_transaction_open,
 )
-
-PID = 700
-KEY = CursorKey("billing", TOPIC, 3, 0)
-
-
-def code(number: int) -> str:
-    return BY_NUMBER[number].code if number else "ok"
-
-
-def begin(
-    driver: Driver,
-    number: int,
-    *partitions: int,
-    pid: int = PID,
-    epoch: int = 0,
-    staged: tuple[StagedCheckpoint, ...] = (),
-) -> str:
-    body = encode_transaction_open(pid, epoch, number, [(TOPIC, p) for p in partitions], staged)
-    return code(driver.run(CommandKind.TRANSACTION_OPEN, body).error)
-
-
-def end(driver: Driver, number: int, *, commit: bool, pid: int = PID, epoch: int = 0) -> str:
-    body = encode_marker(pid, epoch, number, 5, commit=commit)
-    return code(driver.run(CommandKind.MARKER, body).error)
 
 
 def end_unless_whole(driver: Driver, number: int, *, epoch: int = 0) -> str:
@@ -84,17 +59,6 @@ def put(driver: Driver, partition: int, sequence: int, *, pid: int = PID, epoch:
 def stable(driver: Driver, partition: int = 3) -> int:
     log = driver.machine.partitions[TOPIC, partition]
     return log.end if log.transactions is None else log.transactions.stable_end(log.end)
-
-
-def checkpoint(offset: int, version: int = -1, epoch: int = 1, member: str = "m") -> StagedCheckpoint:
-    return StagedCheckpoint("billing", int(TOPIC), 3, 0, epoch, member, version, offset)
-
-
-def owned(records: int = 10) -> Driver:
-    driver = Driver(3, 11)
-    driver.append(3, batch(records))
-    driver.run(CommandKind.OWNER, encode_owner(Owner("billing", int(TOPIC), 3, 0, 1, "m")))
-    return driver
 
 
 # -- openings, appends, markers -----------------------------------------------------------------------------------

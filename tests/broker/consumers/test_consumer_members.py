@@ -10,7 +10,7 @@ import random
 from typing import Any
 
 import pytest
-from test_group_takeover import GROUP, PARTITIONS, Connection, Member, World
+from consumer_world import GROUP, PARTITIONS, Connection, Member, World
 
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER

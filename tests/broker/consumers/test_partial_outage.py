@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import pytest
-from test_group_takeover import GROUP, PARTITIONS, Member, World, even, rounds
+from consumer_world import GROUP, PARTITIONS, Member, World, even, rounds
 
 from corgi.base.errors import BY_NUMBER
 from corgi.broker.consumers.records import kept_in

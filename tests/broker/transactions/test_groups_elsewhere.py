@@ -6,8 +6,8 @@ from collections.abc import Sequence
 from typing import Any
 
 import pytest
-from test_transaction_takeover import ALL, Caller, code, end_of, opened
-from test_whole_transactions import RisenWorld
+from staged_world import RisenWorld
+from transaction_world import ALL, Caller, code, end_of, opened
 
 from corgi.base.command import Buffer
 from corgi.base.errors import NOT_LEADER, OK, UNSETTLED

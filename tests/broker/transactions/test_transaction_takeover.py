@@ -2,112 +2,16 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from typing import Any
-
 import pytest
+from transaction_world import Caller, World, code, end_of, opened
 
-from corgi.base.command import Buffer
-from corgi.base.errors import BY_NUMBER
-from corgi.base.ids import NodeId, TopicId
-from corgi.base.records import restamped
+from corgi.base.ids import NodeId
 from corgi.broker.transactions.decided import Phase
 from corgi.broker.transactions.transactions import LAST_ONE
 from corgi.state.fingerprint import fingerprint
 from corgi.wire import messages as m
 from corgi.wire import transaction_messages as t
-from memory_cluster import Cluster
-from one_node import a_batch, values_of
-
-ALL = 2**20
-
-
-class Caller:
-    """A client of one node."""
-
-    def __init__(self, cluster: Cluster, node: int) -> None:
-        self.cluster = cluster
-        self.node = NodeId(node)
-        self.closed = False
-        self.replies: dict[int, tuple[Any, bytes]] = {}
-        self.correlation = 0
-
-    def reply(self, correlation: int, response: Any, payload: Sequence[Buffer] = ()) -> None:
-        self.replies[correlation] = (response, b"".join(payload))
-
-    def push(self, message: Any, payload: Sequence[Buffer]) -> None: ...
-
-    def buffered(self) -> int:
-        return 0
-
-    def fail(self, error: Exception) -> None:
-        raise AssertionError(error)
-
-    def ask(self, message: Any, payload: bytes = b"") -> int:
-        self.correlation += 1
-        node = self.cluster.nodes[self.node]
-        node.client_request(self, self.correlation, message, memoryview(payload))
-        node.flush()
-        return self.correlation
-
-    def call(self, message: Any, payload: bytes = b"", seconds: float = 5.0) -> Any:
-        correlation = self.ask(message, payload)
-        for _ in range(int(seconds / 0.05)):
-            self.cluster.run(0.05)
-            if correlation in self.replies:
-                return self.replies[correlation][0]
-        raise AssertionError(f"no answer to {message}")
-
-
-class World:
-    """Three nodes with four groups, and a topic with a partition in each."""
-
-    def __init__(self) -> None:
-        self.cluster = Cluster(3, 4)
-        self.cluster.run(0.5)
-        reply = Caller(self.cluster, 1).call(m.CreateTopic("t", 4))
-        assert reply.error == 0
-        self.topic: TopicId = reply.topic.topic
-        self.cluster.run(0.5)
-
-    def read(self, node: int, partition: int) -> list[bytes | None]:
-        caller = Caller(self.cluster, node)
-        correlation = caller.ask(m.Fetch(0, 0, ALL, ((self.topic, partition, 0, ALL),)))  # type: ignore[arg-type]
-        self.cluster.run(0.01)
-        reply, body = caller.replies[correlation]
-        return values_of(body, reply.partitions[0][3])
-
-    def everywhere(self) -> list[list[list[bytes | None]]]:
-        """What committed readers find in partitions 0 and 1, at each living node."""
-        return [[self.read(node, 0), self.read(node, 1)] for node in sorted(self.cluster.nodes)]
-
-    def kill_and_start(self, member: NodeId) -> None:
-        self.cluster.kill(member)
-        self.cluster.run(2.0)
-        self.cluster.start(member)
-        self.cluster.run(3.0)
-
-
-def code(reply: Any) -> str:
-    return BY_NUMBER[reply.error].code if reply.error else "ok"
-
-
-def opened(world: World, node: int, name: str = "p", life_ms: int = 60_000) -> tuple[Caller, Any]:
-    """A transaction with a batch in partition 0 and one in partition 1."""
-    caller = Caller(world.cluster, node)
-    who = caller.call(t.InitTransactions(name))
-    places = ((world.topic, 0), (world.topic, 1))
-    message = t.OpenTransaction(name, who.producer_id, who.producer_epoch, who.number + 1, places, life_ms=life_ms)
-    assert code(caller.call(message)) == "ok"
-    for partition in (0, 1):
-        batch = bytes(restamped(a_batch(b"x"), who.producer_id, who.producer_epoch, 0, transactional=True))
-        reply = caller.call(m.Produce(2, 5000, ((world.topic, partition, len(batch)),)), batch)
-        assert reply.results[0][0] == 0
-    return caller, who
-
-
-def end_of(who: Any, *, commit: bool, name: str = "p") -> t.EndTransaction:
-    return t.EndTransaction(name, who.producer_id, who.producer_epoch, who.number + 1, commit)
+from one_node import a_batch
 
 
 def mute(world: World, *nodes: int) -> None:

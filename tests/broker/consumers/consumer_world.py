@@ -1,0 +1,142 @@
+"""Three in-memory nodes and scripted members of a consumer group."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from corgi.base.command import CommandKind
+from corgi.base.errors import BY_NUMBER, CorgiError
+from corgi.base.ids import GroupId, NodeId, TopicId
+from corgi.broker.consumers.terms import kept_in
+from corgi.wire import group_messages as g
+from corgi.wire import messages as m
+from memory_cluster import Cluster
+
+GROUP = "billing"
+PARTITIONS = 6
+SESSION_MS = 2_000
+
+
+class Connection:
+    """A connection to a node that remembers answers and pushes."""
+
+    def __init__(self) -> None:
+        self.closed = False
+        self.answers: dict[int, Any] = {}
+        self.pushes: list[Any] = []
+        self.count = 0
+
+    def reply(self, correlation: int, response: Any, payload: Any = ()) -> None:
+        self.answers[correlation] = response
+
+    def push(self, message: Any, payload: Any) -> None:
+        self.pushes.append(message)
+
+    def buffered(self) -> int:
+        return 0
+
+    def fail(self, error: CorgiError) -> None:
+        raise AssertionError(f"the connection was failed: {error}")
+
+    def pause(self) -> None: ...
+
+    def resume(self) -> None: ...
+
+
+class World:
+    def __init__(self) -> None:
+        self.cluster = Cluster(groups=4)
+        self.cluster.run(0.5)
+        self.home = kept_in(GROUP, 4)
+        reply = self.call(self.any(), m.CreateTopic("t", PARTITIONS))
+        assert reply.error == 0
+        self.topic = TopicId(reply.topic.topic)
+        self.take_turns()
+
+    def any(self) -> NodeId:
+        return min(self.cluster.nodes)
+
+    def take_turns(self) -> None:
+        """Every Paxos group has a leader."""
+        for group in range(4):
+            self.cluster.nodes[self.any()].submit(
+                GroupId(group), CommandKind.BARRIER, b"", lambda _: None, timeout_s=5.0
+            )
+        self.cluster.run(0.3)
+
+    def call(self, node: NodeId, message: Any, connection: Connection | None = None) -> Any:
+        connection = connection or Connection()
+        connection.count += 1
+        correlation = connection.count
+        self.cluster.nodes[node].client_request(connection, correlation, message, memoryview(b""))  # type: ignore[arg-type]
+        for _ in range(200):
+            self.cluster.nodes[node].flush()
+            self.cluster.run(0.01)
+            if correlation in connection.answers:
+                return connection.answers[correlation]
+            if node not in self.cluster.nodes:
+                break
+        return None
+
+    def owners(self) -> dict[int, tuple[str, int]]:
+        """(member, owner epoch) of each partition, the same at every node."""
+        found: list[dict[int, tuple[str, int]]] = []
+        for node in self.cluster.nodes.values():
+            cursors = {
+                key.partition: (cursor.member, cursor.owner_epoch)
+                for group in node.groups
+                for key, cursor in group.machine.cursors.of_group(GROUP)
+            }
+            found.append(dict(sorted(cursors.items())))
+        assert all(one == found[0] for one in found)
+        return found[0]
+
+
+class Member:
+    """Beats at whoever coordinates; lets go at once unless ``busy``."""
+
+    def __init__(self, world: World, name: str, *, busy: bool = False) -> None:
+        self.world = world
+        self.name = name
+        self.busy = busy
+        self.connections: dict[NodeId, Connection] = {}
+        self.epoch = 0
+        self.held: dict[int, g.Assigned] = {}
+        self.taken: list[int] = []
+        self.error = ""
+
+    def beat(self) -> None:
+        owned = tuple((self.world.topic, p, 0, one.owner_epoch) for p, one in self.held.items())
+        message = g.GroupHeartbeat(
+            GROUP, self.name, self.epoch, ("t",), session_ms=SESSION_MS, rebalance_ms=60_000, owned=owned
+        )
+        for node in sorted(self.world.cluster.nodes):
+            reply = self.world.call(node, message, self.connections.setdefault(node, Connection()))
+            if reply is None or not isinstance(reply, g.GroupHeartbeatReply):
+                continue
+            self.error = BY_NUMBER[reply.error].code if reply.error else ""
+            if self.error == "not-leader":
+                continue
+            if not self.error:
+                self.epoch = reply.epoch
+                if reply.assignment is not None:
+                    given = {one.partition: one for one in reply.assignment}
+                    self.taken += [p for p in given if p not in self.held]
+                    self.held = {**self.held, **given} if self.busy else given
+            return
+
+    def commit(self, partition: int) -> str:
+        entry = g.CommitEntry(self.world.topic, partition, 0, self.held[partition].owner_epoch, -1, 0)  # type: ignore[arg-type]
+        reply = self.world.call(self.world.any(), g.Commit(GROUP, self.name, 2_000, (entry,)))
+        return BY_NUMBER[reply.entries[0]].code if reply.entries[0] else ""
+
+
+def rounds(count: int, *members: Member) -> None:
+    for _ in range(count):
+        for member in members:
+            member.beat()
+
+
+def even(*members: Member) -> bool:
+    held = [p for member in members for p in member.held]
+    return sorted(held) == list(range(PARTITIONS)) and len({len(member.held) for member in members}) == 1

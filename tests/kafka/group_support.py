@@ -1,0 +1,28 @@
+"""Helpers for tests of consumer groups with real Kafka clients."""
+
+from __future__ import annotations
+
+import asyncio
+
+from confluent_kafka import Producer
+
+from corgi.client.corgi import connect
+from corgi.server.local import LocalCluster
+
+PARTITIONS = 3
+
+
+def publish(servers: str, topic: str, values: range) -> None:
+    producer = Producer({"bootstrap.servers": servers, "retry.backoff.ms": 100})
+    for value in values:
+        producer.produce(topic, str(value).encode(), partition=value % PARTITIONS)
+    assert producer.flush(30) == 0
+
+
+def coordinator_of(cluster: LocalCluster, group: str) -> int:
+    async def find() -> int:
+        async with connect(cluster.native) as mq:
+            (summary,) = [one for one in await mq.groups.list() if one.name == group]
+            return int(summary.coordinator)
+
+    return asyncio.run(find())

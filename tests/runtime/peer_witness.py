@@ -1,0 +1,13 @@
+"""A peer handler that records the connections that it is given."""
+
+from corgi.runtime.connection import FrameConnection
+from corgi.wire.frame import Frame
+
+
+class PeerWitness:
+    def __init__(self) -> None:
+        self.frames: list[Frame] = []
+
+    def accept(self, connection: FrameConnection, frame: Frame) -> None:
+        self.frames.append(frame)
+        connection.abort()

@@ -1,0 +1,62 @@
+"""A simulated cluster whose disks fill up."""
+
+from __future__ import annotations
+
+from storage_scene import BUSY, TOPIC, WALL_MS, Scene
+
+from corgi.base import errors
+from corgi.base.command import CommandKind, encode_data
+from corgi.base.ids import NodeId
+from corgi.base.records import encode_batch
+from corgi.state.outcomes import Outcome
+from corgi.wire.messages import AlterTopic
+
+SEGMENTS = 6
+
+
+class FullScene(Scene):
+    """Disks with room for a few segments."""
+
+    def limit(self, *nodes: NodeId, segments: int = SEGMENTS) -> None:
+        for node in nodes:
+            self.cluster.computers[node].disk.segments_max = segments
+
+    def full(self, node: NodeId) -> bool:
+        process = self.cluster.process_of(node)
+        return process is not None and process.node.room.full
+
+    def try_write(self, node: int) -> int:
+        """One batch of 2 KiB; the error."""
+        self.number += 1
+        batch = encode_batch([(None, self.number.to_bytes(4, "big") * 512, (), WALL_MS + int(self.world.now * 1000))])
+        outcomes: list[Outcome] = []
+        process = self.cluster.process_of(NodeId(node))
+        body = encode_data([(TOPIC, 0, batch)])
+        self.call(node, lambda: process.node.submit(BUSY, CommandKind.DATA, body, outcomes.append, timeout_s=2.0))
+        self.until(lambda: bool(outcomes))
+        if outcomes[0].error:
+            self.number -= 1
+        return outcomes[0].error
+
+    def write_until_full(self, node: int = 1) -> int:
+        """Messages until they are refused; the error of the refusal."""
+        for _ in range(2000):
+            error = self.try_write(node)
+            if error:
+                return error
+        raise AssertionError("the disks took everything")
+
+    def write_on(self, node: int, batches: int) -> None:
+        """Messages, each again for as long as it is refused: small disks are full now and then."""
+        for _ in range(batches):
+            self.until(lambda: self.try_write(node) == errors.OK)
+
+    def alter(self, node: int, config: dict[str, str | None]) -> list[tuple[int, str]]:
+        """Ask for other settings; where the answer will be."""
+        told: list[tuple[int, str]] = []
+        services = self.cluster.process_of(NodeId(node)).node.services
+        message = AlterTopic("busy", 0, config)
+        self.call(
+            node, lambda: services.administration.alter(message, lambda error, text, _: told.append((error, text)))
+        )
+        return told
