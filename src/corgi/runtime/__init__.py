@@ -1,1 +1,1 @@
-"""The server's sockets, files, clocks and tasks: the only ones it has. Drives the pure node, decides nothing for it."""
+"""All of the server's I/O: sockets, files, clocks and threads. It drives the I/O-free node."""

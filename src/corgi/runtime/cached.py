@@ -1,7 +1,7 @@
-"""What the system holds of the log in memory, read on the event loop: a change of threads costs more than the bytes.
+"""Non-blocking reads of the log from the page cache, on the event loop, which is cheaper than a thread switch.
 
-Nothing here waits for a disk. What is not in memory is not found, nor is anything on file systems that cannot tell; and
-a file is opened only when a thread has read it.
+Nothing here waits for the disk. A read misses if the data is not cached or the file system lacks RWF_NOWAIT. A file is
+opened only after a reader thread has accessed it.
 """
 
 from __future__ import annotations
@@ -13,24 +13,24 @@ from pathlib import Path
 from corgi.base.limits import KIB
 from corgi.runtime.segments import segment_path
 
-LENGTH_MAX = 256 * KIB  # of one read: a longer one is worth a change of threads
+LENGTH_MAX = 256 * KIB  # per read; a longer one is worth a thread switch
 OPEN_MAX = 16  # files kept open
 
-NOWAIT: int = getattr(os, "RWF_NOWAIT", 0)  # 0: the system does not know it
+NOWAIT: int = getattr(os, "RWF_NOWAIT", 0)  # 0 if the platform lacks it
 
 
 class CachedSegments:
-    """Of one log, whose ``freed`` segments are deleted or about to be. ``usable``: it is worth asking."""
+    """Page cache reader for one log. ``freed`` segments are being deleted. ``usable`` is False if unsupported."""
 
     def __init__(self, folder: Path, freed: Container[int]) -> None:
         self._folder = folder
         self._freed = freed
-        self._files: dict[int, int] = {}  # number to descriptor, the one opened first goes first
+        self._files: dict[int, int] = {}  # segment number to descriptor, evicted in FIFO order
         self._room = memoryview(bytearray(LENGTH_MAX))
         self.usable = NOWAIT != 0
 
     def read(self, number: int, offset: int, length: int) -> bytes | None:
-        """So many bytes of a segment if all of them are in memory, else None."""
+        """Return the bytes if they are all in the page cache, else None."""
         fd = self._files.get(number)
         if fd is None or length > LENGTH_MAX:
             return None
@@ -39,29 +39,29 @@ class CachedSegments:
             found = os.preadv(fd, (room,), offset, NOWAIT)
         except BlockingIOError:
             return None
-        except OSError:  # this file system has no such reads
+        except OSError:  # this file system does not support RWF_NOWAIT
             self.close()
             return None
         return room.tobytes() if found == length else None
 
     def open(self, number: int) -> None:
-        """A thread has read this segment, so that opening it waits for no disk."""
+        """Open a segment that a thread has just read, so that the open does not block."""
         if not self.usable or number in self._files or number in self._freed:
             return
         try:
             fd = os.open(segment_path(self._folder, number), os.O_RDONLY)
-        except OSError:  # it is deleted, or too many files are open: then threads read on
+        except OSError:  # deleted, or out of descriptors: the threads keep reading it
             return
         if len(self._files) >= OPEN_MAX:
             self.forget([next(iter(self._files))])
         self._files[number] = fd
 
     def forget(self, numbers: Iterable[int]) -> None:
-        """Close these files."""
+        """Close the files of these segments."""
         for number in self._files.keys() & set(numbers):
             os.close(self._files.pop(number))
 
     def close(self) -> None:
-        """Nothing is found from here on."""
+        """Close all files. Every later read misses."""
         self.usable = False
         self.forget(list(self._files))

@@ -1,4 +1,4 @@
-"""The clock and the chance of a real machine: two of the ports of the core."""
+"""The real implementations of the ``Clock`` and ``Random`` ports."""
 
 from __future__ import annotations
 
@@ -7,19 +7,19 @@ import time
 
 
 class MonotonicClock:
-    """``Clock`` of this machine."""
+    """The system's clocks."""
 
     __slots__ = ()
 
     def now(self) -> float:
-        """Monotonic seconds; differences only. The same clock as the event loop's."""
+        """Return monotonic seconds, from the same clock as the event loop's."""
         return time.monotonic()
 
     def wall_ms(self) -> int:
-        """Milliseconds since 1970, as this machine believes."""
+        """Return the wall clock time in ms since the Unix epoch."""
         return time.time_ns() // 1_000_000
 
 
 def system_random() -> random.Random:
-    """``Random`` seeded by the operating system: for jitter and names, not for secrets."""
+    """Return a generator seeded by the operating system, for jitter and names but not for secrets."""
     return random.Random()

@@ -1,8 +1,8 @@
-"""One TCP connection that carries frames, whoever is at the other end: buffers, back-pressure and fairness, no meaning.
+"""A framed TCP connection to a client or a peer: buffering, backpressure and fairness.
 
-Its owner gives frames their meaning and may change while it lives: the first frame tells whether a client or a node
-calls. Reading stops while anybody has a reason to hold it; output is written once per turn of the loop. No connection
-occupies the loop: after FRAMES_PER_TURN frames or BYTES_PER_TURN bytes the others have their turn.
+Its owner interprets the frames. The owner may change, since only the first frame shows whether a client or a node has
+connected. Reading pauses while any hold is set. Output is written once per event loop iteration. A connection yields to
+the others after FRAMES_PER_TURN frames or BYTES_PER_TURN bytes.
 """
 
 from __future__ import annotations
@@ -22,44 +22,43 @@ from corgi.wire.receiver import Receiver, Receiving, Scratch
 
 FRAMES_PER_TURN = 128
 BYTES_PER_TURN = 1 * MIB
-LINGER_S = 2.0  # after an error a connection is read and ignored for so long, so that the error is not lost in a reset
-KEEPALIVE_S = 60  # silence after which the kernel asks whether the other machine is still there
+LINGER_S = 2.0  # input is discarded this long after an error, so that a TCP reset does not drop the error frame
+KEEPALIVE_S = 60  # idle time before TCP keepalive probes
 
 
 class Hold(IntEnum):
-    """Why a connection is not read at the moment: bits of an integer."""
+    """The reasons for pausing reads, as bit flags."""
 
-    FAIRNESS = 1  # its frames wait for the next turn
+    FAIRNESS = 1  # its frames wait for the next loop iteration
     PENDING = 2  # too many of its requests are unanswered
-    OUTPUT = 4  # it does not read what it is sent
-    ASKED = 8  # the broker has asked for a pause
+    OUTPUT = 4  # the other side is not reading its output
+    ASKED = 8  # the broker requested a pause
 
 
 class Owner(Protocol):
-    """Who gives a connection's frames their meaning."""
+    """The handler of a connection's frames and events."""
 
     def frame_received(self, frame: Frame) -> None: ...
 
     def protocol_failed(self, error: CorgiError) -> None:
-        """The bytes are not frames; nothing more will be received."""
+        """Handle malformed input. Nothing more will be received."""
         ...
 
     def output_drained(self) -> None:
-        """The output fell below CLIENT_OUTPUT_LOW after ``buffered`` had told more to somebody."""
+        """Handle the output falling below CLIENT_OUTPUT_LOW after ``buffered`` had reported more."""
         ...
 
     def output_overflowed(self) -> None:
-        """More waits than ``output_max``, and the kernel takes nothing."""
+        """Handle more than ``output_max`` bytes remaining unsent."""
         ...
 
     def connection_lost(self) -> None:
-        """The last call."""
+        """Handle the end of the connection. This is the last call."""
         ...
 
 
 class FrameConnection(asyncio.BufferedProtocol):
-    """A connection; ``owner`` must be set before the first frame comes. ``outbox`` may be filled directly, then
-    ``written`` must be called."""
+    """Set ``owner`` before the first frame arrives. After filling ``outbox`` directly, call ``written``."""
 
     def __init__(self, turn: Turn, scratch: Scratch, output_max: int, receiver: Receiving | None = None) -> None:
         self.owner: Owner
@@ -75,18 +74,18 @@ class FrameConnection(asyncio.BufferedProtocol):
         self._linger: asyncio.TimerHandle | None = None
         self._transport: asyncio.Transport | None = None
         self._waiting: deque[Frame] = deque()
-        self._holds = 0  # of Hold
+        self._holds = 0  # a mask of Hold flags
         self._dirty = False
         self._ending = False
-        self._unwanted = False  # aborted before it was made
+        self._unwanted = False  # aborted, possibly before it was established
         self._said_eof = False
         self._tell_drained = False
-        self._kernel_full = False  # when it was last written
+        self._kernel_full = False  # as of the last write
         self._turn_number = 0
         self._turn_frames = 0
         self._turn_bytes = 0
 
-    # what the event loop calls
+    # Called by the event loop
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
@@ -129,7 +128,7 @@ class FrameConnection(asyncio.BufferedProtocol):
             self.hold(Hold.FAIRNESS)
 
     def eof_received(self) -> None:
-        """The other end is gone or will say nothing more: both mean the same here."""
+        """Treat a half-close as the end of the connection."""
         self._lost()
         self.abort()
 
@@ -137,27 +136,27 @@ class FrameConnection(asyncio.BufferedProtocol):
         self._lost()
 
     def pause_writing(self) -> None:
-        """The kernel takes no more for now; ``flush`` looks at the amount by itself."""
+        """Do nothing. ``flush`` checks the buffer size itself."""
 
     def resume_writing(self) -> None:
         self._drained()
 
-    # what owners call
+    # Called by owners
 
     def written(self) -> None:
-        """Something was put into the outbox."""
+        """Schedule a flush of the outbox."""
         if not self._dirty and not self.closed:
             self._dirty = True
             self._turn.will_write(self)
 
     def waiting(self) -> int:
-        """Bytes queued here and not yet taken by the kernel."""
+        """Return the queued bytes that the kernel has not yet accepted."""
         if self._transport is None or self.closed:
             return self.outbox.bytes
         return self.outbox.bytes + self._transport.get_write_buffer_size()
 
     def buffered(self) -> int:
-        """As ``waiting``; who is told CLIENT_OUTPUT_LOW or more may wait for ``output_drained``."""
+        """Like ``waiting``. A result of CLIENT_OUTPUT_LOW or more also requests an ``output_drained`` call."""
         if not self._kernel_full and self.outbox.bytes < CLIENT_OUTPUT_LOW:
             return self.outbox.bytes
         size = self.waiting()
@@ -167,11 +166,11 @@ class FrameConnection(asyncio.BufferedProtocol):
         return size
 
     def sent(self) -> int:
-        """Bytes that the kernel has taken so far."""
+        """Return the total bytes that the kernel has accepted."""
         return self.bytes_queued + self.outbox.bytes - self.waiting()
 
     def hold(self, reason: Hold) -> None:
-        """Do not read until ``release`` of every reason."""
+        """Pause reading until every reason has been released."""
         if not self._holds and self._transport is not None and not self.closed:
             self._transport.pause_reading()
         if reason is Hold.FAIRNESS and not self._holds & Hold.FAIRNESS:
@@ -190,7 +189,7 @@ class FrameConnection(asyncio.BufferedProtocol):
             self._transport.resume_reading()
 
     def flush(self) -> None:
-        """Write what waits; called once per turn."""
+        """Write the queued output. Called once per loop iteration."""
         self._dirty = False
         transport = self._transport
         if transport is None or self.closed:
@@ -216,8 +215,7 @@ class FrameConnection(asyncio.BufferedProtocol):
             self._drained()
 
     def close(self) -> None:
-        """Take nothing any more; write what is queued, then end the connection when the other side does or after
-        LINGER_S. The owner hears of the end."""
+        """Close gracefully: ignore input, write the queued output, and wait up to LINGER_S for the other side."""
         if self._ending or self.closed or self._transport is None:
             return
         self._ending = True
@@ -227,18 +225,18 @@ class FrameConnection(asyncio.BufferedProtocol):
         self.written()
 
     def abort(self) -> None:
-        """End the connection now; what waits is dropped. The owner hears of it later."""
+        """Close immediately, dropping queued output. The owner is notified later."""
         self._unwanted = True
         if self._transport is not None:
             self._transport.abort()
 
     @property
     def ending(self) -> bool:
-        """``close`` was called."""
+        """Whether ``close`` was called."""
         return self._ending
 
     def _take(self, frames: list[Frame]) -> None:
-        """Hand frames to the owner; what comes after a hold waits."""
+        """Pass frames to the owner. If a hold is set, queue the rest."""
         for index, frame in enumerate(frames):
             if self._ending or self.closed:
                 return
@@ -248,7 +246,7 @@ class FrameConnection(asyncio.BufferedProtocol):
             self.owner.frame_received(frame)
 
     def _continue(self) -> None:
-        """The others had their turn: handle frames that waited, at most FRAMES_PER_TURN."""
+        """Handle up to FRAMES_PER_TURN queued frames, after yielding to the other connections."""
         self._holds &= ~Hold.FAIRNESS
         count = 0
         while self._waiting and not self._holds:

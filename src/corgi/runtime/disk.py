@@ -1,10 +1,11 @@
 """The write-ahead log on real files: drives ``log.writer.Journal`` from an event loop.
 
-One batch is under way at a time; what is appended meanwhile goes into the next (group commit). Records are given
-back only after a sync that covers them succeeded, lazy ones (log.writer) once they are written.
-A failed write or sync breaks the object for good: it never syncs again and releases nothing. A full disk breaks
-nothing: room for the current segment is taken when it is made, so only making the next one can find no room; until that
-succeeds records wait and ``full`` is told.
+One batch is in flight at a time, and records appended during that write form the next (group commit). A record is
+released only after a successful sync that covers it, or once written if it is lazy (log.writer).
+
+A failed write or sync is permanent: the log never syncs or releases anything again. A full disk is not a failure.
+Segments are preallocated, so only creating the next one can run out of space. Until that succeeds, ``full`` is reported
+and records that need the segment wait.
 """
 
 from __future__ import annotations
@@ -40,40 +41,40 @@ from corgi.runtime.segments import (
 )  # fmt: skip
 from corgi.runtime.syncer import Syncer, best_syncer
 
-SAMPLES = 1024  # latencies kept for percentiles
+SAMPLES = 1024  # latency samples kept for percentiles
 
 
 @dataclass(frozen=True, slots=True)
 class DiskOptions:
-    """How a log is kept. Sizes in bytes, times in seconds."""
+    """Settings of the log. Sizes are in bytes and times in seconds."""
 
     segment_bytes: int = SEGMENT_BYTES
     batch_bytes_max: int = BATCH_BYTES_MAX
     close_after_s: float = CLOSE_AFTER_S
-    segments_ahead: int = 1  # prepared in the background beyond the current one
-    spare_bytes: int = 16 * MIB  # of the file system left free when a segment is made, for snapshots
-    retry_s: float = 1.0  # a full disk is tried again after this
+    segments_ahead: int = 1  # segments prepared in the background after the current one
+    spare_bytes: int = 16 * MIB  # disk space that a new segment must leave free, for snapshots
+    retry_s: float = 1.0  # retry interval on a full disk
     fill: FillOptions = field(default_factory=FillOptions)
     make_syncer: Callable[[asyncio.AbstractEventLoop], Syncer] = best_syncer
 
 
 @dataclass(frozen=True, slots=True)
 class DiskStatistics:
-    """A snapshot of what the log did since it was started. Times in seconds, over the last 1,024 writes."""
+    """Log statistics since the start. Latencies are in seconds and cover the last 1,024 writes."""
 
     writer: str
     writes: int
     records: int
     bytes: int
     syncs: int
-    sync_p50_s: float  # from giving the write to the system until it is known durable
+    sync_p50_s: float  # from submitting the write until it is known to be durable
     sync_p99_s: float
     sync_max_s: float
-    release_p50_s: float  # from the return of the sync until its records are released; 0 where not known
+    release_p50_s: float  # from the sync returning until its records are released; 0 if not measured
     release_p99_s: float
     segment: int
     segments_made: int
-    filled_bytes: int  # zeros written ahead
+    filled_bytes: int  # bytes zero-filled ahead of the writer
     pending_records: int
     pending_bytes: int
     reads: int
@@ -83,7 +84,7 @@ class DiskStatistics:
 
 
 class DiskLog:
-    """The ``Wal`` port on files in ``folder``/wal: exhaust ``recover``, then ``start``, at the end ``close``."""
+    """The ``Wal`` port on files in ``folder``/wal. Exhaust ``recover``, then call ``start``, and finally ``close``."""
 
     def __init__(
         self,
@@ -99,9 +100,11 @@ class DiskLog:
         on_full: Callable[[bool], None] | None = None,
         on_written: Callable[[Sequence[LogRecord]], None] | None = None,
     ) -> None:
-        """``folder`` is the node's data folder, held by this process alone. All callbacks come on ``loop``. Lazy
-        records may come through ``on_written``; the next ``on_synced``, which may bring none, says that they are
-        durable too."""
+        """``folder`` is the node's data folder, locked by this process. All callbacks run on ``loop``.
+
+        Lazy records may be reported to ``on_written``. The next ``on_synced`` call, even without records, means that
+        they are durable too.
+        """
         self._folder = folder / "wal"
         self._identity = LogIdentity(cluster, node)
         self._loop = loop
@@ -144,17 +147,17 @@ class DiskLog:
 
     @property
     def full(self) -> bool:
-        """No room for the next segment: new client commands should be refused with "disk-full"."""
+        """Whether there is no space for the next segment, so that client writes should fail with "disk-full"."""
         return self._full
 
     @property
     def failed(self) -> CorgiError | None:
-        """Why the log is broken for good, if it is."""
+        """The error that permanently stopped the log, if any."""
         return self._failure
 
     @property
     def at_rest(self) -> bool:
-        """All that was appended is durable."""
+        """Whether all appended records are durable."""
         return self._failure is None and self._journal is not None and self._journal.at_rest
 
     @property
@@ -163,32 +166,32 @@ class DiskLog:
 
     @property
     def room(self) -> int:
-        """Bytes for records in the segments that there are."""
+        """Free bytes in the existing segments."""
         return self._journal.room if self._journal else 0
 
     @property
     def segment(self) -> int:
-        """The last segment of which something is durable."""
+        """The last segment with durable data."""
         return self._journal.synced_segment if self._journal else 0
 
     @property
     def synced_position(self) -> Position:
-        """Everything below is durable."""
+        """The position below which everything is durable."""
         return self._journal.synced_position if self._journal else Position(0)
 
     def segments(self) -> list[int]:
-        """Those that are there, ascending. Raises CorgiError "log-damaged" for a file that is none."""
+        """Return the existing segments in ascending order. Raises "log-damaged" for an invalid file name."""
         return segment_numbers(self._folder)
 
     def free(self, segments: Sequence[int]) -> None:
-        """Delete these; a read that comes too late finds "record-damaged"."""
+        """Delete these segments. A late read of one fails with "record-damaged"."""
         self._reads.freed(segments)
         self._preparer.delete(segments)
 
     def recover(self, first_segment: int = 1) -> Iterator[LogRecord | Hole]:
-        """Every record of the log in order from a segment on, and what of it is lost.
+        """Yield the log's records and holes in order, starting at ``first_segment``.
 
-        Raises CorgiError "log-damaged", "wrong-cluster", "unsupported-version".
+        Raises CorgiError "log-damaged", "wrong-cluster" or "unsupported-version".
         """
         self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
         for leftover in self._folder.glob(f"*{UNFINISHED}"):
@@ -199,9 +202,9 @@ class DiskLog:
         self._end = scan.end
 
     def start(self) -> None:
-        """Repair the tail, make sure of a segment to write to, and take records from here on.
+        """Repair the tail, ensure that a writable segment exists, and start accepting records.
 
-        Raises CorgiError "disk-full" when there is no segment to write to and no room for one, "disk-failed".
+        Raises CorgiError "disk-full" if a segment is needed and does not fit, or "disk-failed".
         """
         if self._end is None:
             raise RuntimeError("a log is started after it was recovered to its end")
@@ -228,7 +231,7 @@ class DiskLog:
         self._schedule()
 
     def append(self, record: LogRecord) -> None:
-        """Queue a record. Dropped when the log is broken: it would never be released."""
+        """Queue a record. After a failure it is dropped, since it could never be released."""
         journal = self._journal
         if journal is None:
             raise RuntimeError("the log is not started")
@@ -240,7 +243,7 @@ class DiskLog:
         self._schedule()
 
     def flush(self) -> None:
-        """Begin to write what was appended, if nothing is under way; else it goes with the next batch."""
+        """Start writing the queued records, unless a batch is in flight."""
         journal = self._journal
         if journal is None or journal.outstanding is not None or self._failure is not None or self._closed:
             return
@@ -249,7 +252,7 @@ class DiskLog:
         except CorgiError as error:
             self._fail(error)
             return
-        except Exception as error:  # noqa: BLE001 - a fault of our own must not leave records waiting for ever
+        except Exception as error:  # noqa: BLE001 - an internal error must not leave records waiting forever
             self._fail(InvariantError(f"the log cannot be planned: {error!r}"))
             return
         if batch is None:
@@ -261,21 +264,24 @@ class DiskLog:
         self._write(batch)
 
     def read(self, position: Position, length: int, done: Done) -> None:
-        """Read a payload without holding up the loop. Errors: "closed", "record-damaged" (another node may help)."""
+        """Read a payload without blocking the loop. Fails with "closed" or "record-damaged"."""
         self._reads.read(position, length, done)
 
     def read_many(
         self, places: Sequence[tuple[Position, int]], done: Callable[[list[bytes | CorgiError]], None]
     ) -> None:
-        """As ``read`` of all of these, by one reader."""
+        """Read several payloads in one job of a reader thread."""
         self._reads.read_many(places, done)
 
     def read_disk(self, position: Position, length: int, done: Done) -> None:
-        """As ``read``, past the system's cache."""
+        """Like ``read``, bypassing the page cache."""
         self._reads.read_disk(position, length, done)
 
     def repair(self, position: Position, payload: bytes, done: Callable[[CorgiError | None], None]) -> None:
-        """Put a damaged payload back in place, off the loop. Only below what is synced: the writer is not there."""
+        """Rewrite a corrupt payload in place, off the loop.
+
+        It must be below the synced position, clear of the writer.
+        """
         journal = self._journal
         if journal is None or position + len(payload) > journal.synced_position:
             raise InvariantError(f"a repair at {position} would meet the writer")
@@ -283,14 +289,14 @@ class DiskLog:
 
         def repaired(error: CorgiError | None) -> None:
             if error is not None and error.code == "disk-failed":
-                self._fail(error)  # what the sync had to cover besides this may be gone
+                self._fail(error)  # other writes covered by that sync may be lost
             elif error is None or error.code != "closed":
                 done(error)
 
         self._reads.call(lambda: repair_record(folder, identity, size, position, payload), repaired)
 
     def unsynced_age(self) -> float:
-        """Seconds that the oldest record not yet durable has waited; 0.0 if there is none."""
+        """Return how many seconds the oldest unsynced record has waited, or 0.0 if there is none."""
         journal = self._journal
         if journal is None:
             return 0.0
@@ -324,12 +330,12 @@ class DiskLog:
         )
 
     def abort(self) -> None:
-        """Write and release nothing more, as if the process had been killed. ``close`` ends the threads."""
+        """Stop writing and releasing records, as if the process were killed. ``close`` then stops the threads."""
         self._failure = self._failure or CorgiError("closed", "the log was given up")
         self._finish_closing()
 
     async def close(self) -> None:
-        """Write what waits and a closing batch, unless the log is broken or the disk full; end the threads."""
+        """Write the queued records and a CLOSE batch, unless the log has failed or is full. Then stop the threads."""
         if self._journal is not None and self._failure is None and self._closing is None:
             self._closing = self._loop.create_future()
             self.flush()
@@ -346,11 +352,15 @@ class DiskLog:
         self._closed = True
 
     def _schedule(self) -> None:
-        """Flush soon, so that what one turn of the loop appends goes together.
+        """Schedule a flush, so that the records of one loop iteration are written together.
 
-        1. A fact is appended: this is called. 2. Whoever drives the node asks the loop for the end of its turn. 3. We
-        would come before that, and what it appends would miss the write: so we go to the end of the queue once more.
-        4. The driver ends its turn and flushes. 5. We find nothing to do.
+        The callback is deferred twice:
+
+        1. A record is appended, which calls this method.
+        2. The driver schedules its end-of-iteration pass.
+        3. Our callback would run before that pass and miss the records it appends, so it requeues itself.
+        4. The driver's pass runs and flushes the log.
+        5. Our callback finds nothing to do.
         """
         if not self._scheduled:
             self._scheduled = True
@@ -361,7 +371,7 @@ class DiskLog:
         self.flush()
 
     def _rest(self, journal: Journal) -> None:
-        """Nothing can be written now: come back for the closing batch, or be done with closing."""
+        """With nothing to write, finish closing or set the timer for the CLOSE batch."""
         if self._closing is not None:
             self._finish_closing()
             return
@@ -398,12 +408,12 @@ class DiskLog:
         )
 
     def _written(self, batch: WriteBatch) -> None:
-        """What a sync need not cover is released. The batch remains the one under way."""
+        """Release the records that need no sync. The batch stays in flight."""
         if self._failure is None and not self._closed:
             self._on_written(batch.early)
 
     def _synced(self, batch: WriteBatch, error: OSError | None, at: float | None) -> None:
-        """1. The sync returned. 2. Its records are released. 3. What waits is written, with what that appended."""
+        """Complete a batch: release its records, then schedule the next write, including any that they cause."""
         if self._failure is not None:
             return
         if error is not None:
@@ -416,7 +426,7 @@ class DiskLog:
             self._journal.written(batch)
             self._schedule()
             return
-        now = time.monotonic()  # a loop's clock may be too coarse
+        now = time.monotonic()  # the loop's clock may be too coarse
         self._sync_times.append(now - self._written_at)
         if at is not None:
             self._release_times.append(max(0.0, now - at))
@@ -447,10 +457,11 @@ class DiskLog:
         return self._fd
 
     def _repair(self, end: LogEnd) -> None:
-        """Make durable what the scan relied upon, and clear what it cut.
+        """Make the data that recovery relied on durable, and zero a torn tail.
 
-        What was read may be in the page cache only (the process was killed before its sync, or the sync failed and the
-        kernel forgot that the pages are dirty), so it is written again; see ``LogEnd``. So may the names of segments.
+        That data may exist only in the page cache: the process was killed before its sync, or the sync failed and the
+        kernel marked the pages clean. It is therefore rewritten; see ``LogEnd``. The directory entries are synced for
+        the same reason.
         """
         make_folder(self._folder)
         sync_folder(self._folder)
@@ -466,7 +477,7 @@ class DiskLog:
                 os.close(fd)
 
     def _prepare(self) -> None:
-        """Have the next segment made in the background if it is missing."""
+        """Create the next segment in the background if it is missing."""
         journal = self._journal
         if journal is not None and journal.segments_ahead < self._options.segments_ahead and self._failure is None:
             self._preparer.make(journal.segment_wanted)

@@ -1,8 +1,8 @@
-"""Runs a node in an event loop: joins it with its log, its links, its port and its timer.
+"""The driver: runs a node in an event loop and connects it to its log, peer links, listeners and timer.
 
-Facts come in through this object, each at once handed to the node; at the end of the loop's turn the node is flushed
-once, then every socket is written, then the log. A fault of the node itself or of its disk stops it: from then on
-nothing is handed over or sent any more.
+Each event is passed to the node immediately. At the end of the loop iteration the node is flushed once, then all
+sockets are written, and then the log. An internal error or a disk failure stops the node: no more events are delivered
+and nothing more is sent.
 """
 
 from __future__ import annotations
@@ -40,9 +40,9 @@ from corgi.runtime.turn import Turn
 from corgi.wire.messages import ErrorReply, WireMessage
 from corgi.wire.receiver import Scratch
 
-LATE_S = 0.020  # a timer that fires so late tells of a stall: what arrived meanwhile is looked at first
-RECOVERY_SLICE_S = 0.004  # recovery lets the loop turn after this
-STOP_S = 3.5  # for a graceful stop, before it is cut short
+LATE_S = 0.020  # a timer this late indicates a stall, so pending input is read first
+RECOVERY_SLICE_S = 0.004  # recovery yields to the event loop after this long
+STOP_S = 3.5  # time limit of a graceful shutdown
 
 logger = logging.getLogger("corgi.node")
 P = ParamSpec("P")
@@ -50,7 +50,7 @@ P = ParamSpec("P")
 
 @dataclass(frozen=True, slots=True)
 class DriverStatistics:
-    """A snapshot. Lag in seconds: how late timers fired, the last one and the latest of all."""
+    """Driver statistics. ``lag_s`` is how late the last timer fired, in seconds, and ``lag_max_s`` the maximum."""
 
     turns: int
     lag_s: float
@@ -64,17 +64,17 @@ class DriverStatistics:
 
 @dataclass(frozen=True, slots=True)
 class Notes:
-    """What a node has to note in its folder, by calls that return when it is durable; all may raise CorgiError."""
+    """Callbacks that durably record node state in the data folder before they return. All may raise CorgiError."""
 
-    memory_recovered: Callable[[], None]  # its memory groups, from a power loss
-    stopped: Callable[[], None]  # and all that it wrote is durable
-    sync_failed: Callable[[], None]  # so what it wrote may be lost
-    level: Callable[[Level, Iterable[NodeId]], None]  # the feature level that it is at, and who is gone
-    founders: Callable[[Iterable[NodeId]], None]  # on whom the groups lay at first
+    memory_recovered: Callable[[], None]  # the memory groups have recovered from a power loss
+    stopped: Callable[[], None]  # clean shutdown: all writes are durable
+    sync_failed: Callable[[], None]  # a sync failed, so writes may be lost
+    level: Callable[[Level, Iterable[NodeId]], None]  # the feature level, and the members that are gone
+    founders: Callable[[Iterable[NodeId]], None]  # the nodes that first hosted the groups
 
     @classmethod
     def of(cls, folder: Folder) -> Notes:
-        """Those of an open folder."""
+        """Return the callbacks of an open folder."""
         return cls(
             folder.mark_memory_recovered,
             folder.mark_clean,
@@ -85,18 +85,24 @@ class Notes:
 
 
 class Driver:
-    """One node on the running event loop (uvloop in the server, asyncio's own will do).
+    """Runs one node on the current event loop. The server uses uvloop; asyncio's own loop also works.
 
         driver = Driver(options, folder.path, host="127.0.0.1", port=7450, recovered=folder.mark_recovered)
-        port = await driver.start()      # recovers, then takes part; raises CorgiError
+        port = await driver.start()      # recovers, then joins the cluster; raises CorgiError
         await driver.wait()              # returns after stop(); raises the CorgiError that stopped the node
-        await driver.stop()              # hands leaderships over, closes everything; also after a failure
+        await driver.stop()              # hands over leadership and closes everything; also after a failure
 
-    ``data`` is the node's folder, locked by the caller; ``options`` come from its identity. ``addresses`` tells where
-    the members are reached (host, port), ``options.addresses`` where clients are sent to; either defaults to the other.
-    With port 0 the system chooses: ``bind`` tells which before ``start``, so that nodes can be told of each other.
-    ``recovered`` is called once when a replaced disk may be trusted again, ``notes`` for what else the folder has to
-    know. ``kafka_listen``: (host, port) by name, where Kafka's clients are served; ``kafka`` says what they are told.
+    The ``addresses`` given to ``start`` are the members' peer addresses, and ``options.addresses`` are those advertised
+    to clients. Each defaults to the other.
+
+    Args:
+        options: The node's options, derived from the folder's identity.
+        data: The data folder, locked by the caller.
+        port: 0 picks a free port. ``bind`` returns it before ``start``, so that nodes can exchange addresses.
+        recovered: Called once when a replaced disk can be trusted again.
+        notes: Records other state in the data folder.
+        kafka: The settings of the Kafka listeners.
+        kafka_listen: The (host, port) of each Kafka listener, by name.
     """
 
     def __init__(
@@ -123,8 +129,8 @@ class Driver:
         self._recovered = recovered
         self._note_level = notes.level if notes is not None else None
         self._note_founders = notes.founders if notes is not None else None
-        self._notes = notes if options.memory_groups else None  # of others nothing depends on how a life ends
-        self._sync_failed = False  # and that is not noted yet
+        self._notes = notes if options.memory_groups else None  # a clean shutdown matters only to memory groups
+        self._sync_failed = False  # a failed sync is not yet recorded
         self._clock = clock or MonotonicClock()
         self._random = random or system_random()
         self._make_node = make_node
@@ -154,10 +160,10 @@ class Driver:
         self._lag_max = 0.0
         self._late = 0
 
-    # -- life -----------------------------------------------------------------------------------------------------
+    # -- lifecycle ------------------------------------------------------------------------------------------------
 
     async def bind(self) -> int:
-        """Take the port without answering on it yet. Raises CorgiError "port-in-use", "invalid-configuration"."""
+        """Bind the ports without accepting connections. Raises "port-in-use" or "invalid-configuration"."""
         if self.listener is not None:
             return self.port
         self._loop = asyncio.get_running_loop()
@@ -183,9 +189,9 @@ class Driver:
         return self.port
 
     async def start(self, addresses: Mapping[NodeId, tuple[str, int]] | None = None) -> int:
-        """Recover from the log, then take part in the cluster and serve clients; returns the port.
+        """Recover from the log, then join the cluster and serve clients. Return the port.
 
-        Raises CorgiError as ``bind``, ``DiskLog`` and ``Node.recover`` do; the driver is closed then.
+        Raises the errors of ``bind``, ``DiskLog`` and ``Node.recover``, after closing the driver.
         """
         try:
             await self.bind()
@@ -196,15 +202,15 @@ class Driver:
         return self.port
 
     async def wait(self) -> None:
-        """Until the node is stopped. Raises the CorgiError that stopped it, if it was not ``stop``."""
+        """Wait until the node stops. If it failed, raise the CorgiError that stopped it."""
         await asyncio.shield(self._ended)
         if self.failure is not None:
             raise self.failure
 
     async def stop(self, timeout_s: float = STOP_S) -> None:
-        """Hand leaderships over, answer what can be answered, close everything. At most ``timeout_s`` and a moment.
+        """Shut down gracefully: hand over leadership, answer pending requests and close everything.
 
-        Called again meanwhile, it closes at once.
+        This takes little more than ``timeout_s``. A second call during that time closes immediately.
         """
         if self.listener is None:
             return
@@ -220,7 +226,7 @@ class Driver:
         await self._close()
 
     def statistics(self) -> DriverStatistics:
-        """Of a started driver."""
+        """Return the statistics of a started driver."""
         assert self.listener is not None
         return DriverStatistics(
             turns=self._turn.number,
@@ -233,7 +239,7 @@ class Driver:
             kafka=self.kafka.statistics(),
         )
 
-    # -- facts: whatever happens calls one of these ---------------------------------------------------------------
+    # -- events ---------------------------------------------------------------------------------------------------
 
     def peer_connected(self, peer: NodeId, incarnation: bytes, version: int) -> None:
         self._fact(self.node.peer_connected, peer, incarnation, version)
@@ -242,11 +248,11 @@ class Driver:
         self._fact(self.node.peer_lost, peer)
 
     def peer_message(self, peer: NodeId, message: PeerMessage, payload: memoryview) -> None:
-        """Raises CorgiError when the message makes no sense: the link is cut."""
+        """Raises CorgiError for an invalid message, which closes the link."""
         self._fact(self.node.peer_message, peer, message, payload)
 
     def heartbeat(self, peer: NodeId, message: Heartbeat) -> None:
-        """Most of them tell nothing new, and need no turn."""
+        """Deliver a heartbeat. Most contain nothing new and need no flush."""
         self._hear(self._take_heartbeat, peer, message)
 
     def _take_heartbeat(self, peer: NodeId, message: Heartbeat) -> None:
@@ -256,11 +262,14 @@ class Driver:
     def client_request(
         self, session: ClientSession, correlation: int, message: WireMessage, payload: memoryview
     ) -> None:
-        """One client's request. An unexpected fault in taking it ends that client's connection, not the node: the same
-        request would come again, to the next node and the next."""
+        """Deliver a client request.
+
+        An unexpected exception closes that client's connection instead of stopping the node. Otherwise the client's
+        retries would stop one node after another.
+        """
         if self.failure is not None or not self._started:
             return
-        self._turn.wake()  # as in _fact, which is not called: nothing comes as often
+        self._turn.wake()  # _fact, inlined because this is the hottest path
         try:
             self.node.client_request(session, correlation, message, payload)
         except InvariantError as error:
@@ -291,7 +300,7 @@ class Driver:
     def _log_full(self, full: bool) -> None:
         self._own(self.node.log_full, full)
 
-    # -- starting and ending --------------------------------------------------------------------------------------
+    # -- startup and shutdown -------------------------------------------------------------------------------------
 
     async def _start(self, addresses: Mapping[NodeId, tuple[str, int]] | None) -> None:
         options = self._advertised(addresses)
@@ -341,7 +350,7 @@ class Driver:
         self._turn.wake()
 
     async def _recover(self) -> None:
-        """Have the node begin where its snapshots and its log end. Raises CorgiError."""
+        """Restore the node from its snapshots and its log. Raises CorgiError."""
         first_segment = restore(self.node, self.snapshots)
         since = self._loop.time()
         for record in self.disk.recover(first_segment):
@@ -357,14 +366,14 @@ class Driver:
         self.peers.require(level)
 
     def _advertised(self, addresses: Mapping[NodeId, tuple[str, int]] | None) -> NodeOptions:
-        """The options with what is known only now: the addresses, and which process this is."""
+        """Return the options completed with the addresses and the process id, which are known only now."""
         told = {**(addresses or {}), **self._options.addresses}
         if told.get(self._options.node, ("", 0))[1] == 0:
             told[self._options.node] = (self._host, self.port)
         return replace(self._options, addresses=told, process_id=os.getpid())
 
     def _fail(self, error: CorgiError) -> None:
-        """The node must not go on: nothing is handed over or sent any more."""
+        """Stop the node after a fatal error. No more events are delivered and nothing more is sent."""
         self._sync_failed |= error.code == "disk-failed"
         if self.failure is not None:
             return
@@ -378,7 +387,7 @@ class Driver:
         self.peers.abort()
         if self._stopped is not None:
             self._stopped.set()
-        self._loop.call_soon(self._note_failed_sync)  # behind what ends the links: the note may hang as the disk does
+        self._loop.call_soon(self._note_failed_sync)  # after the links close: this write may hang
         if not self._ended.done():
             self._ended.set_result(None)
 
@@ -410,12 +419,12 @@ class Driver:
             if rests and self.failure is None and self._notes is not None and self.disk.at_rest:
                 try:
                     self._notes.stopped()
-                except CorgiError as error:  # as if it had been killed
+                except CorgiError as error:  # the next start treats this as a crash
                     logger.warning("stopped in good order, which cannot be noted: %s", error)
             self._note_failed_sync()
 
     def _note_failed_sync(self) -> None:
-        """So what was written may be lost with the power, although the next life can read it."""
+        """Record a failed sync: a restarted process may read data that a power loss would still destroy."""
         if not self._sync_failed or self._notes is None:
             return
         self._sync_failed = False
@@ -425,17 +434,17 @@ class Driver:
             what = "that cannot be noted, restart the computer before the node: votes of memory groups may be lost: %s"
             logger.critical(what, error)
 
-    # -- the turn of the loop -------------------------------------------------------------------------------------
+    # -- the event loop iteration ---------------------------------------------------------------------------------
 
     def _fact(self, tell: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
-        """Hand a fact of the outside world to the node; raises the CorgiError with which the node rejects it."""
+        """Deliver an external event to the node. Raises the CorgiError with which the node rejects it."""
         if self.failure is not None or not self._started:
             return
-        self._turn.wake()  # first, so that the turn comes before whatever this causes: the log then writes once
+        self._turn.wake()  # first, so that the flush precedes the callbacks this causes and the log writes once
         self._hear(tell, *arguments, **named)
 
     def _hear(self, tell: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
-        """As ``_fact``, without a turn behind it."""
+        """Like ``_fact``, without scheduling a flush."""
         if self.failure is not None or not self._started:
             return
         try:
@@ -444,18 +453,18 @@ class Driver:
             self._fail(error)
         except CorgiError:
             raise
-        except Exception as error:  # noqa: BLE001 - a fault of our own, whatever it is, ends the node
+        except Exception as error:  # noqa: BLE001 - any internal error stops the node
             self._fail(fault_of(error))
 
     def _own(self, call: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
-        """As ``_fact`` for what nobody outside can be blamed for: any error ends the node."""
+        """Like ``_fact``, for an event of local origin: any error stops the node."""
         try:
             self._fact(call, *arguments, **named)
         except CorgiError as error:
             self._fail(error)
 
     def _work(self) -> None:
-        """The middle of a turn: after the facts, before the sockets are written."""
+        """Flush the node, after the iteration's events and before the sockets are written."""
         if not self._started or self.failure is not None:
             return
         try:
@@ -471,13 +480,13 @@ class Driver:
                 self._stopped.set()
 
     def _finish(self) -> None:
-        """The end of a turn: what was appended goes to the disk, and the timer is set."""
+        """End the iteration: write the appended records and set the timer."""
         if self._started and self.failure is None:
             self.disk.flush()
             self._arm()
 
     def _arm(self) -> None:
-        """Have the timer fire at the node's next deadline; one that fires too early arms anew."""
+        """Set the timer to the node's next deadline. A timer that fires early is set again."""
         if self._catching_up:
             return
         deadline = self.node.next_deadline()
@@ -486,16 +495,20 @@ class Driver:
         if self._timer is not None:
             self._timer.cancel()
         self._due = deadline
-        # Loops count timers in ms: rounded up, or they fire before the deadline and spin.
+        # Event loop timers have ms resolution. Round up, or they fire early and spin.
         now = self._clock.now()
         delay_s = max(1, math.ceil((deadline - now) * 1000)) / 1000
         self._fires_at = now + delay_s
         self._timer = self._loop.call_later(delay_s, self._timed)
 
     def _timed(self) -> None:
-        """The deadline has come. After a stall the beats of the others lie unread in the sockets: (1) a timer fires
-        late; (2) the node is told, so that it blames nobody for that time; (3) the loop reads what is there, once
-        around; (4) only then the node looks at the clock."""
+        """Handle the timer. After a stall, the peers' heartbeats are still unread in the sockets, so:
+
+        1. The timer fires late.
+        2. The stall is reported to the node, so that it does not count that time against its peers.
+        3. The loop runs once to read the pending input.
+        4. Only then does the node check its timeouts.
+        """
         self._due = math.inf
         self._timer = None
         self._lag = max(0.0, self._clock.now() - self._fires_at)

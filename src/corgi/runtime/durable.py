@@ -1,7 +1,7 @@
-"""Names that outlive a power loss: a file or folder is durable only when the folder that names it was synced.
+"""Durable file operations. A file or folder survives a power loss only after its parent folder has been synced.
 
-A process that is killed leaves names which the next one finds, and which may be in the system's memory only: who relies
-on a name that he did not make himself syncs its folder first.
+A killed process can leave directory entries that are visible but only in the page cache. Code that relies on an entry
+that it did not create must sync the parent folder first.
 """
 
 from __future__ import annotations
@@ -10,11 +10,11 @@ import contextlib
 import os
 from pathlib import Path
 
-UNFINISHED = ".new"  # ends the name of a file that is being written
+UNFINISHED = ".new"  # suffix of a file that is being written
 
 
 def sync_folder(folder: Path) -> None:
-    """Make the names in ``folder`` durable."""
+    """Make the entries of ``folder`` durable."""
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
         os.fsync(fd)
@@ -23,17 +23,17 @@ def sync_folder(folder: Path) -> None:
 
 
 def make_folder(folder: Path) -> None:
-    """Make sure of a folder of ours, and make all names that lead to it in its file system durable. Raises OSError."""
+    """Create a folder if necessary, and sync its ancestors up to the mount point. Raises OSError."""
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     at = folder.resolve()
     while not at.is_mount():
         at = at.parent
-        with contextlib.suppress(PermissionError):  # who may not read a folder did not make the one below
+        with contextlib.suppress(PermissionError):  # if we cannot read a folder, we did not create its child
             sync_folder(at)
 
 
 def replace_file(path: Path, content: bytes) -> None:
-    """Have a small file hold this, or what it held before, whatever happens. Raises OSError."""
+    """Atomically and durably replace the contents of a small file. Raises OSError."""
     beside = path.with_name(path.name + UNFINISHED)
     fd = os.open(beside, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
     try:

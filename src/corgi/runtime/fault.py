@@ -1,4 +1,4 @@
-"""Any other exception of our own code as the fault that it is."""
+"""Conversion of unexpected exceptions to InvariantError."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ logger = logging.getLogger("corgi.node")
 
 
 def fault_of(error: Exception) -> InvariantError:
-    """Any other exception of the node as what it is, with its place, for people; the rest goes to the debug log."""
+    """Return an InvariantError that names the exception and its location. The traceback is logged at debug level."""
     logger.debug("the fault in full", exc_info=error)
     frames = traceback.extract_tb(error.__traceback__)
     place = f"{Path(frames[-1].filename).name}:{frames[-1].lineno}" if frames else "?"

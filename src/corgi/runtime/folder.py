@@ -1,8 +1,8 @@
-"""The data folder: whose it is, which start this is, and that one process alone uses it.
+"""The data folder: the node's identity, its boot counter, and the lock that gives one process exclusive use.
 
-An identity is written by an explicit act only, ``bootstrap`` for a new cluster or ``rejoin`` for a node whose disk was
-lost; an empty folder never becomes a node by itself, because a node that forgot its votes must not vote. ``node.json``
-is always written beside, synced, renamed and the folder synced, so a crash leaves the old one or the new one.
+An identity is created only explicitly: by ``bootstrap`` for a new cluster, ``join`` for a new node, or ``rejoin`` for a
+node that lost its disk. An empty folder never becomes a node automatically, because a node that has lost its votes must
+not vote. ``node.json`` is replaced atomically, so a crash leaves either the old or the new version.
 """
 
 from __future__ import annotations
@@ -28,30 +28,34 @@ from corgi.runtime.durable import UNFINISHED, make_folder, replace_file
 from corgi.runtime.power import kernel_boot_id
 from corgi.runtime.segments import NO_ROOM, make_segment, segment_numbers, segment_path
 
-FORMAT_OF_FIRST_LEVEL = 1  # as release 0.1.0 reads it
-FORMAT_VERSION = 2  # with a feature level above the first: older releases refuse the folder
+FORMAT_OF_FIRST_LEVEL = 1  # readable by release 0.1.0
+FORMAT_VERSION = 2  # used above the first feature level, so that older releases refuse the folder
 IDENTITY = "node.json"
 LOCK = "lock"
 WAL = "wal"
 SNAPSHOTS = "snapshots"
 _OF_MEMORY = frozenset({"memory_groups", "kernel", "clean", "memory_lost"})
 _OF_LEVELS = frozenset({"level", "gone", "founders", "members"})
-ASKING = "joining"  # holds the incarnation of a node until it was let in
-_NOT_OURS = frozenset({LOCK, "lost+found", IDENTITY + UNFINISHED, ASKING})  # may lie in a folder that counts as empty
+ASKING = "joining"  # file that holds a node's incarnation until it has joined
+_NOT_OURS = frozenset({LOCK, "lost+found", IDENTITY + UNFINISHED, ASKING})  # allowed in a folder that counts as empty
 
-Known = dict[str, str | int]  # one of the members, as a configuration has it
+Known = dict[str, str | int]  # a member, in the form used by the configuration
 
 
 @dataclass(frozen=True, slots=True)
 class Identity:
-    """What ``node.json`` holds, ids as hex digits. ``boot`` grows with each start, ``recovering``: may not vote yet.
+    """The contents of ``node.json``. Ids are in hex.
 
-    ``level`` is the feature level that the node has noted, ``gone`` are members for which it does not wait. On the
-    ``founders`` the Paxos groups lay at first; a node that joined later begins with these ``members``, as a
-    configuration lists them.
-
-    ``kernel`` is the boot id of the computer at the last start, ``clean``: the node has stopped since, with all that it
-    wrote durable. ``memory_lost`` names the power loss after which the memory groups have not recovered yet.
+    Attributes:
+        boot: Increases with each start.
+        recovering: The node may not vote yet.
+        kernel: The machine's boot id at the last start.
+        clean: The node has since shut down with all writes durable.
+        memory_lost: Identifies the power loss from which the memory groups have not yet recovered.
+        level: The node's feature level.
+        gone: Members that the feature level does not wait for.
+        founders: The nodes that first hosted the Paxos groups.
+        members: The initial member list of a node that joined later.
     """
 
     format: int
@@ -72,7 +76,7 @@ class Identity:
 
 
 class Folder:
-    """An open data folder; holds its lock until ``close``. Made by ``open``, ``bootstrap`` or ``rejoin``."""
+    """An open data folder, locked until ``close``. Created by ``open``, ``bootstrap``, ``join`` or ``rejoin``."""
 
     def __init__(self, path: Path, lock: int, identity: Identity) -> None:
         self._lock = lock
@@ -90,47 +94,47 @@ class Folder:
 
     @property
     def incarnation(self) -> bytes:
-        """16 random bytes: which life of this node id it is."""
+        """16 random bytes that identify this disk among all that have had this node id."""
         return bytes.fromhex(self._identity.incarnation)
 
     @property
     def boot(self) -> int:
-        """Which start it is; grows with each, never the same twice, not even on a replaced or restored disk."""
+        """The boot counter. It increases with each start and never repeats, even on a replaced or restored disk."""
         return self._identity.boot
 
     @property
     def groups(self) -> int:
-        """Number of Paxos groups of the cluster."""
+        """The number of Paxos groups in the cluster."""
         return self._identity.groups
 
     @property
     def memory_groups(self) -> int:
-        """Number of Paxos groups, behind the others, whose votes are answered before they are synced."""
+        """The number of additional Paxos groups whose votes are acknowledged before they are synced."""
         return self._identity.memory_groups
 
     @property
     def memory_lost(self) -> str:
-        """Names the power loss after which the memory groups have not recovered yet; "": there is none."""
+        """The id of the power loss from which the memory groups have not yet recovered, or ""."""
         return self._identity.memory_lost
 
     @property
     def level(self) -> Level:
-        """The feature level that the node has noted."""
+        """The node's recorded feature level."""
         return Level(self._identity.level)
 
     @property
     def gone(self) -> tuple[NodeId, ...]:
-        """Members for which the feature level does not wait."""
+        """The members that the feature level does not wait for."""
         return tuple(map(NodeId, self._identity.gone))
 
     @property
     def founders(self) -> tuple[NodeId, ...]:
-        """On whom the Paxos groups lay at first; nobody: the configuration tells."""
+        """The nodes that first hosted the Paxos groups. If empty, the configuration defines them."""
         return tuple(map(NodeId, self._identity.founders))
 
     @property
     def recovering(self) -> bool:
-        """The node replaces a lost disk and may not vote until it has recovered from a majority."""
+        """Whether the node replaces a lost disk and must recover from a majority before it votes."""
         return self._identity.recovering
 
     @classmethod
@@ -145,15 +149,20 @@ class Folder:
         kernel: str | None = None,
         founders: Iterable[int] = (),
     ) -> Folder:
-        """Take an existing folder and count this start durably. ``founders``: the nodes that the configuration lists,
-        for a folder that does not tell yet who they were. ``kernel``: the boot id of the computer, if not the one
-        that the system tells; another one than at the last start, which did not end cleanly, is a power loss.
+        """Lock an existing folder and durably increment its boot counter.
 
-        If every segment of the log is gone, the disk is as good as replaced: the node begins a new log and recovers
-        from the others before it votes, unless it is ``alone``. Raises CorgiError "data-folder-empty",
-        "data-folder-in-use", "wrong-cluster" (it belongs to another node, or to another cluster than ``cluster_id``),
-        "unsupported-version", "log-damaged" (the identity is gone, or the log of a cluster of one), "disk-full",
-        "invalid-configuration".
+        If all log segments are missing, the disk is treated as replaced: the node starts a new log and recovers from
+        its peers before it votes.
+
+        Args:
+            alone: The node has no peers, so a missing log is an error.
+            kernel: Overrides the machine's boot id. A changed boot id after an unclean stop means a power loss.
+            founders: The configured nodes, for a folder that does not record its founders yet.
+
+        Raises:
+            CorgiError: "data-folder-empty", "data-folder-in-use", "wrong-cluster" (another node or cluster id),
+                "unsupported-version", "log-damaged" (the identity or a lone node's log is missing), "disk-full" or
+                "invalid-configuration".
         """
         if not path.is_dir():
             raise CorgiError("data-folder-empty", f"the data folder {path} does not exist")
@@ -189,9 +198,9 @@ class Folder:
         founders: Iterable[int] = (),
         segment_bytes: int = SEGMENT_BYTES,
     ) -> Folder:
-        """Make ``path`` the folder of a node of a new cluster, once; its first start. ``founders``: all its nodes.
+        """Initialise ``path`` for the first start of a node of a new cluster. ``founders`` lists all its nodes.
 
-        Raises CorgiError "invalid-configuration" when anything is in the folder, "data-folder-in-use", "disk-full".
+        Raises CorgiError "invalid-configuration" if the folder is not empty, "data-folder-in-use" or "disk-full".
         """
         counts, told = (groups, memory_groups), (tuple(founders), ())
         return cls._create(
@@ -209,7 +218,7 @@ class Folder:
         memory_groups: int = 0,
         segment_bytes: int = SEGMENT_BYTES,
     ) -> Folder:
-        """As ``bootstrap``, for a node of a living cluster whose disk was lost: it recovers before it votes."""
+        """Like ``bootstrap``, for a node of a running cluster that lost its disk. It recovers before it votes."""
         return cls._create(
             path, cluster_id, node, (groups, memory_groups), segment_bytes, recovering=True, level=levels.FIRST
         )
@@ -228,7 +237,7 @@ class Folder:
         members: Iterable[Known],
         segment_bytes: int = SEGMENT_BYTES,
     ) -> Folder:
-        """As ``bootstrap``, for a node that was let into a living cluster: it has never voted, and so may."""
+        """Like ``bootstrap``, for a new node of a running cluster. It has never voted, so it needs no recovery."""
         told = (tuple(founders), tuple(members))
         counts = (groups, memory_groups)
         # The lowest level at which nodes can join. A higher one would raise the level of the whole cluster.
@@ -246,29 +255,31 @@ class Folder:
         )
 
     def mark_recovered(self) -> None:
-        """Note durably that the node may vote. Raises CorgiError "disk-full" or "invalid-configuration"."""
+        """Durably record that the node may vote.
+
+        Like all ``mark_`` methods, it raises CorgiError "disk-full" or "invalid-configuration".
+        """
         self._note(replace(self._identity, recovering=False))
 
     def mark_memory_recovered(self) -> None:
-        """Note durably that the memory groups may vote. Raises as ``mark_recovered``."""
+        """Durably record that the memory groups may vote."""
         self._note(replace(self._identity, memory_lost=""))
 
     def mark_level(self, level: Level, gone: Iterable[NodeId] = ()) -> None:
-        """Note durably that the node is at a feature level: older releases refuse the folder. Raises as
-        ``mark_recovered``."""
+        """Durably record the feature level. Releases that do not support it then refuse the folder."""
         self._note(replace(self._identity, format=_format_of(level), level=level, gone=tuple(sorted(gone))))
 
     def mark_founders(self, founders: Iterable[NodeId]) -> None:
-        """Note on whom the Paxos groups lay at first. Raises as ``mark_recovered``."""
+        """Durably record the nodes that first hosted the Paxos groups."""
         self._note(replace(self._identity, founders=tuple(founders)))
 
     def mark_clean(self) -> None:
-        """Note durably that the node has stopped and all that it wrote is durable. Raises as ``mark_recovered``."""
+        """Durably record a clean shutdown, with all writes durable."""
         if self.memory_groups:
             self._note(replace(self._identity, clean=True))
 
     def mark_sync_failed(self) -> None:
-        """Note that the system may lose what was written, as in a power loss. Raises as ``mark_recovered``."""
+        """Record a failed sync, which the next start treats as a power loss."""
         if self.memory_groups:
             self._note(replace(self._identity, kernel=""))
 
@@ -280,7 +291,7 @@ class Folder:
         self._identity = identity
 
     def close(self) -> None:
-        """Let another process have the folder. Closing again does nothing."""
+        """Release the lock. Safe to call twice."""
         if self._lock >= 0:
             os.close(self._lock)
             self._lock = -1
@@ -332,7 +343,7 @@ class Folder:
 
     @classmethod
     def _take(cls, path: Path, identify: Callable[[], Identity]) -> Folder:
-        """Lock the folder, then learn or decide whose it is and write that down."""
+        """Lock the folder, then read or create its identity and write it back."""
         held = lock_folder(path)
         try:
             identity = identify()
@@ -351,8 +362,10 @@ def _format_of(level: int) -> int:
 
 
 def _noticed(identity: Identity, kernel: str) -> Identity:
-    """The start of a life on the computer's life ``kernel``; was there a power loss since the node's last one? Where
-    the system does not tell, each end that was not clean counts as one."""
+    """Update the identity for a start under boot id ``kernel``, detecting a power loss since the last run.
+
+    If the platform has no boot id, every unclean stop counts as a power loss.
+    """
     lost = identity.memory_lost
     if identity.memory_groups and not identity.clean and (not kernel or kernel != identity.kernel):
         lost = os.urandom(8).hex()
@@ -360,9 +373,10 @@ def _noticed(identity: Identity, kernel: str) -> Identity:
 
 
 def _begin_anew(path: Path, identity: Identity, segment_bytes: int) -> Identity:
-    """A new life behind a lost log: nothing of the old one is left to be taken for the new one's.
+    """Start a new incarnation after the log was lost, removing the old snapshots.
 
-    The doubt is durable before the new log is there, so no crash leaves a node that forgot and may vote.
+    ``recovering`` is durable before the new log exists, so a crash cannot leave a node that has lost votes and may
+    vote.
     """
     shutil.rmtree(path / SNAPSHOTS, ignore_errors=True)
     fresh = replace(identity, incarnation=os.urandom(16).hex(), recovering=True)
@@ -374,8 +388,10 @@ def _begin_anew(path: Path, identity: Identity, segment_bytes: int) -> Identity:
 
 
 def joined(path: Path) -> tuple[NodeId, bytes, tuple[Known, ...]] | None:
-    """Who lives in a folder that joined a cluster: its id, the cluster's, and the nodes that it began with. None:
-    nobody, or a node whose configuration tells that. Raises as ``Folder.open``."""
+    """Return (node id, cluster id, initial members) of a node that joined a running cluster.
+
+    Return None for an empty folder or a node that is defined by its configuration. Raises like ``Folder.open``.
+    """
     if not (path / IDENTITY).exists():
         return None
     identity = _read(path)
@@ -383,8 +399,10 @@ def joined(path: Path) -> tuple[NodeId, bytes, tuple[Known, ...]] | None:
 
 
 def lock_folder(path: Path) -> int:
-    """The descriptor that holds a folder's lock, with our process id in the file. Raises CorgiError
-    "data-folder-in-use"."""
+    """Lock the folder, write our process id to the lock file, and return its descriptor.
+
+    Raises CorgiError "data-folder-in-use".
+    """
     try:
         fd = os.open(path / LOCK, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
@@ -402,7 +420,7 @@ def lock_folder(path: Path) -> int:
 
 
 def _check_empty(path: Path) -> None:
-    """Nothing but what an interrupted bootstrap leaves. Raises CorgiError "invalid-configuration"."""
+    """Raise "invalid-configuration" unless the folder holds only the remains of an interrupted bootstrap."""
     if (path / IDENTITY).exists():
         identity = _read(path)
         what = f"the data folder {path} already holds node {identity.node} of cluster {identity.cluster}"
@@ -416,7 +434,7 @@ def _check_empty(path: Path) -> None:
 
 
 def _only_an_unused_segment(folder: Path) -> bool:
-    """Whether bootstrap may have been interrupted behind the log's first segment and before the identity."""
+    """Return whether the log folder holds at most an unused first segment, as an interrupted bootstrap leaves."""
     names = {entry.name for entry in folder.iterdir() if not entry.name.endswith(UNFINISHED)}
     first = segment_path(folder, 1)
     if names - {first.name}:
@@ -429,7 +447,7 @@ def _only_an_unused_segment(folder: Path) -> bool:
 
 
 def _read(path: Path) -> Identity:
-    """The identity in the folder, checked."""
+    """Read and validate the folder's identity."""
     try:
         text = (path / IDENTITY).read_bytes()
     except FileNotFoundError:
@@ -459,9 +477,9 @@ def _read(path: Path) -> Identity:
 
 
 def _write(path: Path, identity: Identity) -> None:
-    """Replace the identity durably. Raises OSError and leaves the old one."""
+    """Durably replace the identity. On OSError the old one is left in place."""
     told = asdict(identity)
-    if not identity.memory_groups:  # so that builds without memory groups read it
+    if not identity.memory_groups:  # keep it readable by releases without memory groups
         told = {key: value for key, value in told.items() if key not in _OF_MEMORY}
     if identity.format == FORMAT_OF_FIRST_LEVEL:
         told = {key: value for key, value in told.items() if key not in _OF_LEVELS}

@@ -1,4 +1,4 @@
-"""Who may be whose peer: what a node says of itself, and which introductions it refuses. Decides, and does nothing."""
+"""The peer handshake: builds this node's PeerHello and validates a peer's. Does no I/O."""
 
 from __future__ import annotations
 
@@ -12,12 +12,12 @@ from corgi.wire.session import common_version
 
 DATA = "data"
 BEAT = "beat"
-PURPOSES = (DATA, BEAT)  # of links
-KNOCK = "knock"  # of a connection that only asks to be dialled
+PURPOSES = (DATA, BEAT)  # the two links to each peer
+KNOCK = "knock"  # a connection that only asks to be dialled
 
 
 def introduction(options: NodeOptions, purpose: str, level: Level = levels.FIRST) -> PeerHello:
-    """The first frame of this node on a connection for ``purpose``; ``level``: the feature level that it has noted."""
+    """Return this node's first frame on a connection for ``purpose``, at feature level ``level``."""
     return PeerHello(
         levels.PEER_VERSIONS[level],
         PEER_VERSION,
@@ -39,11 +39,11 @@ def check_introduction(
     purpose: str | None = None,
     level: Level = levels.FIRST,
 ) -> int:
-    """The version to speak with the node that sent ``hello``; ``expected`` and ``purpose`` when this node dialled.
+    """Validate ``hello`` and return the protocol version to use. The dialling side sets ``expected`` and ``purpose``.
 
-    Raises CorgiError "unsupported-version" (also for a node that does not know ``level``), "wrong-cluster", or
-    "invalid-configuration" for a node that is not a member, is not the one expected, is this node itself, or has
-    another number of groups.
+    Raises CorgiError "unsupported-version" (also if the peer does not support ``level``) or "wrong-cluster". Raises
+    "invalid-configuration" if the peer is not a member, is not the expected node, is this node, or has a different
+    number of groups.
     """
     version = common_version((levels.PEER_VERSIONS[level], PEER_VERSION), (hello.version_min, hello.version_max))
     if hello.cluster != options.cluster:
@@ -53,7 +53,7 @@ def check_introduction(
         )
     if hello.node == options.node:
         raise _misconfigured(f"node {options.node} has reached itself, or a second node has its id")
-    newer = hello.purpose == KNOCK and options.node < hello.node < 2**16  # it may have joined while this one was away
+    newer = hello.purpose == KNOCK and options.node < hello.node < 2**16  # it may have joined while this node was down
     if hello.node not in options.members and not newer:
         raise _misconfigured(f"node {hello.node} is not a member that node {options.node} knows")
     if expected is not None and hello.node != expected:
@@ -76,7 +76,7 @@ def check_introduction(
 
 
 def same_process(one: PeerHello, other: PeerHello) -> bool:
-    """Whether two introductions under one node id are of one start."""
+    """Return whether two handshakes with the same node id come from the same process."""
     return (one.incarnation, one.boot) == (other.incarnation, other.boot)
 
 

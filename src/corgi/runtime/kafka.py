@@ -1,8 +1,8 @@
-"""The port for Kafka's clients: connections, and below each a session without I/O.
+"""The Kafka listener: accepts connections and gives each an I/O-free session.
 
-A client that does not read its answers is read no more, then cut off; one that announces a request and dribbles costs
-what it has sent; one that says nothing for IDLE_S is closed with a FIN. No connection has a task or a timer, except
-one whose login failed, until it has been told so.
+A client that does not read its responses is paused and then disconnected. A slowly sent request costs only the bytes
+received. A connection that is idle for IDLE_S is closed with a FIN. Connections have no task or timer of their own,
+except to delay the response to a failed login.
 """
 
 from __future__ import annotations
@@ -29,15 +29,15 @@ from corgi.runtime.turn import Turn
 from corgi.wire.frame import Frame
 from corgi.wire.receiver import Scratch
 
-IDLE_S = 600.0  # Kafka's own default for connections that nobody uses
-LOGIN_S = 15.0  # … and of those of whom it is not known who they are
+IDLE_S = 600.0  # Kafka's default idle timeout
+LOGIN_S = 15.0  # time allowed for authentication
 NONCE_BYTES = 24
 
 logger = logging.getLogger("corgi.kafka")
 
 
 class Facts(Protocol):
-    """Whom a listener tells about its clients: the driver. Nothing raises."""
+    """Receives a listener's client events. Implemented by the driver; no method raises."""
 
     def kafka_request(self, session: KafkaSession, request: memoryview) -> None: ...
 
@@ -50,7 +50,7 @@ class Facts(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class KafkaStatistics:
-    """Counts since the start, and what is open now."""
+    """Totals since the start, and the current connections."""
 
     clients: int
     accepted: int
@@ -60,7 +60,7 @@ class KafkaStatistics:
 
 
 class KafkaPort:
-    """One connection: the transport of its session, and the owner of its frames."""
+    """One Kafka connection: the transport of its session and the owner of its frames."""
 
     __slots__ = (
         "_begun_at",
@@ -90,15 +90,15 @@ class KafkaPort:
         self._listener = listener
         self._facts = listener.facts
         self._gone = False
-        self._new = True  # nothing has come yet
+        self._new = True  # no request received yet
         self._received = 0
-        self._heard_at = now  # when it last said something, or had something to wait for
+        self._heard_at = now  # when it last sent data or had a request pending
         self._unread = Unread()
         self.session = KafkaSession(context, self, listener.name)
         if self.session.login is not None:
             receiver.bytes_min, receiver.bytes_max = TOKEN_BYTES_MIN, login.REQUEST_BYTES_MAX
 
-    # what the session calls
+    # Called by the session
 
     @property
     def remote(self) -> str:
@@ -140,7 +140,7 @@ class KafkaPort:
         self._connection.close()
         self._end()
 
-    # what the connection calls
+    # Called by the connection
 
     def frame_received(self, frame: Frame) -> None:
         if self._new:
@@ -166,10 +166,10 @@ class KafkaPort:
         self._listener.forget(self._connection)
         self._end()
 
-    # what the listener calls
+    # Called by the listener
 
     def watch(self, now: float) -> None:
-        """Once a second: end what does not move any more."""
+        """Close the connection if it is stalled, idle or late to authenticate. Called once a second."""
         connection = self._connection
         if connection.bytes_received != self._received or self.session.busy:
             self._received, self._heard_at = connection.bytes_received, now
@@ -199,7 +199,7 @@ class KafkaPort:
 
 
 class KafkaListener(Listening):
-    """A port for Kafka's clients. ``name`` tells which addresses they are given."""
+    """A port for Kafka clients. ``name`` selects the addresses that are advertised to them."""
 
     def __init__(
         self,
@@ -229,7 +229,7 @@ class KafkaListener(Listening):
         )
 
     def count_refusal(self, connection: FrameConnection, error: CorgiError) -> None:
-        """A client did what ends its connection: told in the log, but not all of a flood."""
+        """Count a connection closed for a client error, and log it subject to a rate limit."""
         if self.may_warn():
             logger.warning("Kafka client %s: %s [%s]", connection.remote, error.message, error.code)
 
@@ -240,7 +240,7 @@ class KafkaListener(Listening):
         return connection
 
     def after(self, delay_s: float, call: Callable[[], None]) -> None:
-        """Of a connection whose login failed: there is one such call at most."""
+        """Schedule the delayed response to a failed login. A connection has at most one."""
         self._turn.loop.call_later(delay_s, call)
 
     def look_at(self, connection: FrameConnection, now: float) -> None:

@@ -1,7 +1,7 @@
-"""A node's Kafka listeners together: begun and ended with the node, and told to it as facts of the outside world.
+"""The set of a node's Kafka listeners: starts and stops them with the node, and delivers their events to it.
 
-An unexpected fault in taking a request ends that client's connection, not the node: the same request would come again,
-to the next node and the next.
+An unexpected exception in a request closes that client's connection instead of stopping the node. Otherwise the
+client's retries would stop one node after another.
 """
 
 from __future__ import annotations
@@ -27,13 +27,13 @@ logger = logging.getLogger("corgi.kafka")
 
 
 class Fact(Protocol):
-    """Hands something to the node as a fact; raises the CorgiError with which it is rejected."""
+    """Delivers an event to the node. Raises the CorgiError with which the node rejects it."""
 
     def __call__(self, tell: Callable[[], None], /) -> None: ...
 
 
 class KafkaSide:
-    """See the module. Without listeners it does nothing."""
+    """All Kafka listeners of a node. Does nothing if there are none."""
 
     def __init__(self, fact: Fact) -> None:
         self._fact = fact
@@ -43,7 +43,7 @@ class KafkaSide:
         self.ports: dict[str, int] = {}  # by listener
 
     async def bind(self, listen: Mapping[str, tuple[str, int]], turn: Turn, scratch: Scratch, places: Places) -> None:
-        """Take the ports. Raises CorgiError "port-in-use", "invalid-configuration"."""
+        """Bind the ports. Raises CorgiError "port-in-use" or "invalid-configuration"."""
         if listen:
             self._password_worker = PasswordWorker(turn.loop)
         for name, (host, port) in listen.items():
@@ -53,7 +53,7 @@ class KafkaSide:
             self._listeners.append(listener)
 
     async def listen(self, node: Node, options: KafkaOptions) -> None:
-        """The node has started: serve. A node alone whose address nobody named is where it listens."""
+        """Start serving. A listener without advertised addresses advertises the address that it is bound to."""
         own, advertised = node.options.node, dict(options.advertised)
         for listener in self._listeners:
             advertised.setdefault(listener.name, {own: (listener.where[0], self.ports[listener.name])})
@@ -72,10 +72,10 @@ class KafkaSide:
             self._password_worker.close()
 
     def statistics(self) -> tuple[tuple[str, KafkaStatistics], ...]:
-        """By listener."""
+        """Return the statistics of each listener."""
         return tuple([(listener.name, listener.statistics()) for listener in self._listeners])
 
-    # -- facts --------------------------------------------------------------------------------------------------------
+    # -- events -------------------------------------------------------------------------------------------------------
 
     def kafka_request(self, session: KafkaSession, request: memoryview) -> None:
         try:

@@ -1,4 +1,4 @@
-"""What every listening port does, whatever is spoken there: its socket, its connections, and a look at each of them."""
+"""The protocol-independent base of listeners: the socket, its connections, and a periodic check of each."""
 
 from __future__ import annotations
 
@@ -13,13 +13,13 @@ from corgi.runtime.places import Places
 from corgi.runtime.turn import Turn
 
 SWEEP_S = 1.0
-STALL_S = 30.0  # a client that has taken nothing for so long although output waits is closed
-BACKLOG = 1024  # connections that the kernel takes before they are accepted
-WARNINGS_PER_SWEEP = 10  # strangers that fail are told in the log, not all of a flood of them
+STALL_S = 30.0  # a client that reads none of its pending output for this long is disconnected
+BACKLOG = 1024  # the kernel's accept queue
+WARNINGS_PER_SWEEP = 10  # rate limit on logging refused connections
 
 
 class Unread:
-    """For how long a client has taken nothing of the output that waits for it."""
+    """Measures how long a client has read none of its pending output."""
 
     __slots__ = ("_sent", "_since")
 
@@ -28,7 +28,7 @@ class Unread:
         self._since = 0.0
 
     def seconds(self, connection: FrameConnection, now: float) -> float:
-        """0 while little waits."""
+        """Return the stall time, or 0 while little output is pending."""
         sent = connection.sent() if connection.waiting() >= CLIENT_OUTPUT_LOW else -1
         if sent < 0 or sent != self._sent:
             self._sent, self._since = sent, now
@@ -36,7 +36,7 @@ class Unread:
 
 
 class Listening(ABC):
-    """The listening socket and the connections that came through it. ``accepted`` counts them."""
+    """A listening socket and its open connections. ``accepted`` is the total number accepted."""
 
     def __init__(self, turn: Turn, places: Places) -> None:
         self.where = ("", 0)
@@ -51,16 +51,16 @@ class Listening(ABC):
 
     @abstractmethod
     def make_connection(self) -> FrameConnection:
-        """A connection that has just been accepted, with its owner."""
+        """Create a newly accepted connection and its owner."""
 
     @abstractmethod
     def look_at(self, connection: FrameConnection, now: float) -> None:
-        """Once a second: end what does not move any more."""
+        """Close the connection if it has stalled. Called once a second."""
 
     async def bind(self, host: str, port: int) -> int:
-        """Take the port, connections only after ``listen``; returns it, which the system chose if ``port`` is 0.
+        """Bind the port and return it. Port 0 picks a free one. Connections are accepted only after ``listen``.
 
-        Raises CorgiError "port-in-use", or "invalid-configuration" for an address that is not this machine's.
+        Raises CorgiError "port-in-use", or "invalid-configuration" for an address that is not local.
         """
         try:
             self._server = await self._turn.loop.create_server(
@@ -73,7 +73,7 @@ class Listening(ABC):
         return address[1]
 
     async def listen(self) -> None:
-        """Take connections from now on. Raises CorgiError "port-in-use"."""
+        """Start accepting connections. Raises CorgiError "port-in-use"."""
         assert self._server is not None
         try:
             await self._server.start_serving()
@@ -82,10 +82,10 @@ class Listening(ABC):
         self._sweep = self._turn.loop.call_later(SWEEP_S, self._look)
 
     def stop_listening(self) -> None:
-        """Take no further connections; those that are open live on.
+        """Stop accepting connections. Open ones are not affected.
 
-        What the kernel has handed over in this turn becomes a connection in the next one. Asyncio's own loops
-        would lose its socket if the port were closed by then, so that is done behind it.
+        A socket accepted in this loop iteration becomes a connection only in the next. asyncio's own loops would leak
+        it if the server were closed by then, so closing is deferred.
         """
         server, self._server = self._server, None
         if server is None:
@@ -99,7 +99,7 @@ class Listening(ABC):
         loop.call_soon(loop.call_soon, server.close)
 
     def abort(self) -> None:
-        """End all connections without a word."""
+        """Abort all connections."""
         self.stop_listening()
         if self._sweep is not None:
             self._sweep.cancel()
@@ -107,23 +107,23 @@ class Listening(ABC):
             connection.abort()
 
     def output_bytes(self) -> int:
-        """What waits for clients to read it."""
+        """Return the total output that clients have yet to read."""
         return sum(connection.waiting() for connection in self.connections)
 
     def forget(self, connection: FrameConnection) -> None:
-        """It has ended, or is somebody else's from now on."""
+        """Unregister a connection that has closed or has been handed over."""
         self.connections.discard(connection)
         self.places.leave(connection)
 
     def may_warn(self) -> bool:
-        """Count a refusal; whether people are told of it."""
+        """Count a refusal, and return whether it may be logged."""
         self.refused += 1
         self._warned += 1
         return self._warned <= WARNINGS_PER_SWEEP
 
     def _accept(self) -> FrameConnection:
         connection = self.make_connection()
-        if self._server is None:  # closed since it was accepted
+        if self._server is None:  # the listener closed after this was accepted
             connection.abort()
             return connection
         self.connections.add(connection)

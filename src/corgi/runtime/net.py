@@ -1,7 +1,8 @@
-"""The node's port: takes connections of clients and of other nodes, and gives clients their sessions.
+"""The native listener: accepts connections from clients and peers, and gives each client a session.
 
-The first frame tells who calls. A client that does not read what it is sent stops being read, then is cut off; one that
-asks faster than it can be answered is not read meanwhile. So each costs bounded memory, and none delays another.
+The first frame shows whether a client or a peer has connected. Backpressure bounds each client's memory and keeps it
+from delaying others: a client with too many pending requests is paused, and one that does not read its output is paused
+and then disconnected.
 """
 
 from __future__ import annotations
@@ -32,14 +33,14 @@ from corgi.wire.messages import WireMessage
 from corgi.wire.receiver import Scratch
 from corgi.wire.session import ServerSession, encode_error
 
-HELLO_S = 10.0  # a connection that has not introduced itself by then is closed
-CLOSING_S = 0.2  # at a stop, the time that clients have to read the last words
+HELLO_S = 10.0  # handshake timeout
+CLOSING_S = 0.2  # time for clients to read the final error at shutdown
 
 logger = logging.getLogger("corgi.net")
 
 
 class Facts(Protocol):
-    """Whom the listener tells about clients: the driver, which hands it to the node. Nothing raises."""
+    """Receives the listener's client events. Implemented by the driver; no method raises."""
 
     def client_request(
         self, session: ClientSession, correlation: int, message: WireMessage, payload: memoryview
@@ -51,14 +52,14 @@ class Facts(Protocol):
 
 
 class PeerAcceptor(Protocol):
-    """Who takes over connections that turn out to come from a node."""
+    """Takes over connections that come from a peer."""
 
     def accept(self, connection: FrameConnection, frame: Frame) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
 class ListenerStatistics:
-    """Counts since the start, and what is open now. ``output_bytes`` waits for clients to read it."""
+    """Totals since the start, and the current connections. ``output_bytes`` is output that clients have not read."""
 
     connections: int
     clients: int
@@ -70,7 +71,7 @@ class ListenerStatistics:
 
 
 class ClientPort:
-    """One client: the ``ClientSession`` port of the broker, and the owner of its connection."""
+    """One client connection: implements the broker's ``ClientSession`` port and owns the connection's frames."""
 
     __slots__ = (
         "_connection",
@@ -88,18 +89,18 @@ class ClientPort:
         self._connection = connection
         self._listener = listener
         self._facts = listener.facts
-        self._pending: dict[int, int] = {}  # payload bytes of requests by correlation
+        self._pending: dict[int, int] = {}  # payload size of each pending request, by correlation id
         self._pending_bytes = 0
         self.session = ServerSession(listener.cluster, listener.node, listener.software, connection.outbox)
-        self._known = False  # the broker has had a request of it
+        self._known = False  # the broker has received a request from it
         self.closed = False
         self._unread = Unread()
 
-    # what the broker calls
+    # Called by the broker
 
     def reply(self, correlation: int, response: Message, payload: Sequence[Buffer] = ()) -> None:
         if not correlation:
-            return  # asked without wanting an answer
+            return  # the request needs no response
         size = self._pending.pop(correlation, -1)
         if size >= 0:
             self._pending_bytes -= size
@@ -118,7 +119,7 @@ class ClientPort:
         return self._connection.buffered()
 
     def pause(self) -> None:
-        """Take no more requests until ``resume``; for requests that nobody answers, and so nobody counts."""
+        """Stop reading until ``resume``. This is backpressure for requests that have no response to count."""
         self._connection.hold(Hold.ASKED)
 
     def resume(self) -> None:
@@ -130,7 +131,7 @@ class ClientPort:
         logger.warning("client %s: %s", self._connection.remote, error.message)
         self._end(error)
 
-    # what its connection calls
+    # Called by the connection
 
     def frame_received(self, frame: Frame) -> None:
         session = self.session
@@ -172,15 +173,15 @@ class ClientPort:
         self._listener.forget(self._connection)
         self._gone()
 
-    # what the listener calls
+    # Called by the listener
 
     def watch(self, now: float) -> None:
-        """Once a second: cut off a client that has read nothing for STALL_S."""
+        """Disconnect a client that has read nothing for STALL_S. Called once a second."""
         if self._unread.seconds(self._connection, now) > STALL_S:
             self._cut_off(f"has read nothing for {STALL_S:.0f} s")
 
     def _cut_off(self, why: str) -> None:
-        """End the connection without a word: it is not read anyway."""
+        """Abort the connection without sending an error, which the client would not read."""
         self._listener.cut_off += 1
         logger.warning("client %s %s: closed", self._connection.remote, why)
         self._connection.abort()
@@ -198,7 +199,7 @@ class ClientPort:
 
 
 class Stranger:
-    """Owner of a connection whose first frame has not come yet."""
+    """The owner of a connection until its first frame arrives."""
 
     __slots__ = ("_connection", "_listener", "since")
 
@@ -236,7 +237,7 @@ class Stranger:
 
 
 class Listener(Listening):
-    """The node's own port; connections that turn out to be another node's are given away."""
+    """The node's native port. Connections from peers are handed to ``peers``."""
 
     def __init__(
         self,
@@ -261,11 +262,11 @@ class Listener(Listening):
         self._closing: asyncio.Future[None] | None = None
 
     async def close(self) -> None:
-        """Tell every client that the node closes, and end all connections within CLOSING_S."""
+        """Notify all clients of the shutdown, and close their connections within CLOSING_S."""
         self.stop_listening()
         if self._sweep is not None:
             self._sweep.cancel()
-        for _ in range(3):  # until the port is closed
+        for _ in range(3):  # wait for the deferred close of the port
             await asyncio.sleep(0)
         error = CorgiError("closed", "the node stops")
         for connection in list(self.connections):
@@ -287,7 +288,7 @@ class Listener(Listening):
             cut_off=self.cut_off,
         )
 
-    # what connections and their owners call
+    # Called by connections and their owners
 
     def forget(self, connection: FrameConnection) -> None:
         super().forget(connection)
@@ -295,7 +296,7 @@ class Listener(Listening):
             self._closing.set_result(None)
 
     def count_refusal(self, connection: FrameConnection, error: CorgiError) -> None:
-        """Bytes that are not ours came, or a Hello that cannot be: told in the log, but not all of a flood."""
+        """Count a connection refused for a protocol error, and log it subject to a rate limit."""
         if error.code != "closed" and self.may_warn():
             logger.warning("connection from %s refused: %s [%s]", connection.remote, error.message, error.code)
 

@@ -1,6 +1,6 @@
-"""A thread for the slow step of checking a password.
+"""A thread for password hashing.
 
-At WAITING_MAX the next one is refused, so that a flood of logins costs a bounded share of one core and no memory.
+The queue is limited to WAITING_MAX, so a flood of logins costs at most one core and bounded memory.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ Then = Callable[[bytes], None]
 
 
 class PasswordWorker:
-    """One for all listeners of a node; the thread begins with the first password. Results come on the loop."""
+    """Shared by a node's listeners. The thread starts on first use, and results are delivered on the loop."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self._loop = loop
@@ -27,7 +27,7 @@ class PasswordWorker:
         self._closed = False
 
     def derive(self, work: Derivation, then: Then) -> None:
-        """Raises CorgiError "overloaded" if too many wait, and "closed"."""
+        """Queue a key derivation. Raises CorgiError "overloaded" if the queue is full, or "closed"."""
         if self._closed:
             raise CorgiError("closed")
         if self._waiting >= WAITING_MAX:
@@ -36,7 +36,7 @@ class PasswordWorker:
         self._waiting += 1
 
     def close(self) -> None:
-        """What waits is dropped."""
+        """Stop the thread and drop the queued work."""
         self._closed = True
         self._thread.shutdown(wait=False, cancel_futures=True)
 

@@ -1,18 +1,19 @@
-"""Links to the other nodes: the ``Network`` port on TCP.
+"""TCP links to the other nodes: the implementation of the ``Network`` port.
 
-Between two nodes there are two connections, one for data and one for heartbeats and gossip, which must not wait.
-The node with the lower id dials, the other one listens; whoever lost a connection needs no agreement to get it back.
-Both sides introduce themselves with a PeerHello and refuse, in words, what does not belong together. A new connection
-of a node replaces its old one.
+Each pair of nodes has two connections: one for data, and one for heartbeats and gossip, which must not queue behind
+data. The node with the lower id dials, so reconnecting needs no coordination. Both sides send a PeerHello and reject a
+mismatch with an error message. A node's new connection replaces its old one.
 
-From feature level 2 on a node that is not dialled knocks: the other may have been away when it joined. And a second
-process under one node id is found out, as a story: (1) it dials or knocks, and its introduction is of another start
-than that of the present link; (2) it waits, and that link is pinged; (3) if the link ends, the node has restarted;
-(4) an answer proves that both run, so the one that waits is refused, and stops.
+From feature level 2 on, a node that is not dialled asks for it with a knock, since the other node may have been down
+when it joined. A second process with the same node id is detected as follows:
 
-Nothing is kept for a node that is not connected. What waits on a link is bounded by those who send: they go on when
-they are answered (``paxos.followers``, ``broker.replication.outgoing``). A node that reads nothing for seconds loses
-its links.
+1. It dials or knocks, and its PeerHello shows a different process than the existing link's.
+2. It is kept waiting while the existing link is pinged.
+3. If that link closes, the node has simply restarted.
+4. If it answers, both processes are running. The new one is refused and stops.
+
+Nothing is buffered for a disconnected node. Senders bound the data queued on a link by waiting for acknowledgements
+(``paxos.followers``, ``broker.replication.outgoing``). A node that reads nothing for several seconds is disconnected.
 """
 
 from __future__ import annotations
@@ -47,14 +48,14 @@ from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import encode_error
 
 FIRST_RETRY_S = 0.002
-RETRY_MAX_S = 0.200  # between attempts to reach a node that does not answer
-REFUSED_RETRY_S = 2.0  # … that answered, and refused or was refused
-CONNECT_S = 2.0  # for a connection and its handshake
+RETRY_MAX_S = 0.200  # maximum redial interval for an unreachable node
+REFUSED_RETRY_S = 2.0  # redial interval after a refused handshake
+CONNECT_S = 2.0  # timeout for connecting plus the handshake
 WATCH_S = 1.0
-SILENT_WATCHES = 5  # so many looks without an answer, or without a byte read of what waits, and the links are cut
-OUTPUT_MAX = 2**62  # however much waits: a node that reads is not cut off
-EAGER_BYTES = 4 * MIB  # a node's frame is given its memory at once, up to this
-TELL_AGAIN_S = 60.0  # a refusal that repeats itself is logged so often
+SILENT_WATCHES = 5  # checks without a response, or without any pending output being read, before disconnecting
+OUTPUT_MAX = 2**62  # effectively unlimited: a peer that reads is never disconnected
+EAGER_BYTES = 4 * MIB  # a peer's frame is allocated in full up to this size
+TELL_AGAIN_S = 60.0  # a repeated refusal is logged at this interval
 TOLD_MAX = 1000
 
 logger = logging.getLogger("corgi.peers")
@@ -62,14 +63,14 @@ _CODEC: Codec[msgspec.Struct] = Codec({**PEER_TYPES, ErrorReply.TYPE: ErrorReply
 
 
 class PeerFacts(Protocol):
-    """Whom the links tell: the driver, which hands it to the node."""
+    """Receives peer events. Implemented by the driver."""
 
     def peer_connected(self, peer: NodeId, incarnation: bytes, version: int) -> None: ...
 
     def peer_lost(self, peer: NodeId) -> None: ...
 
     def peer_message(self, peer: NodeId, message: PeerMessage, payload: memoryview) -> None:
-        """Raises CorgiError when the message makes no sense: the link is cut."""
+        """Raises CorgiError for an invalid message, which closes the link."""
         ...
 
     def heartbeat(self, peer: NodeId, message: Heartbeat) -> None: ...
@@ -77,7 +78,7 @@ class PeerFacts(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class LinkStatistics:
-    """One peer's links. ``output_bytes`` wait to be sent; ``dropped`` messages found no connection."""
+    """One peer's links. ``output_bytes`` is unsent data; ``dropped`` counts messages sent while disconnected."""
 
     peer: NodeId
     data: bool
@@ -88,7 +89,7 @@ class LinkStatistics:
 
 
 class PeerEnd:
-    """This node's end of one connection to a peer: owner of the connection from the first frame to the last."""
+    """This node's end of one peer connection, and the owner of its frames."""
 
     __slots__ = (
         "_peers",
@@ -107,24 +108,24 @@ class PeerEnd:
     )
 
     def __init__(self, peers: Peers, connection: FrameConnection, peer: NodeId | None, purpose: str | None) -> None:
-        """``peer`` and ``purpose`` are None when the other side dialled: its introduction tells them."""
+        """``peer`` and ``purpose`` are None for an inbound connection until its PeerHello arrives."""
         self._peers = peers
         self.connection = connection
         self.peer = peer
         self.purpose = purpose
         self.hello: PeerHello | None = None
         self.up = False
-        self.asked = False  # for a heartbeat or an answer, and nothing has come since
-        self.silent = 0  # looks since then
-        self._sent = 0  # at the last look
+        self.asked = False  # a heartbeat or ping was sent, and nothing has arrived since
+        self.silent = 0  # checks since then
+        self._sent = 0  # bytes sent as of the last check
         self._stuck = 0
-        self._rivals: deque[PeerEnd] = deque()  # each waits for the answer to a Ping on this link
+        self._rivals: deque[PeerEnd] = deque()  # competing connections, each waiting for a Pong on this link
         loop = asyncio.get_running_loop()
         self.greeted: asyncio.Future[CorgiError | None] = loop.create_future()
         self.lost: asyncio.Future[None] = loop.create_future()
 
     def put(self, message: Message, payload: Buffer = b"") -> None:
-        """Queue a message; it leaves at the end of this turn."""
+        """Queue a message, to be sent at the end of this loop iteration."""
         size = len(payload)
         frame = encode_frame(message.TYPE, message, 0, size)  # type: ignore[arg-type]
         self.connection.outbox.put(frame, (payload,) if size else ())
@@ -148,7 +149,7 @@ class PeerEnd:
             self.protocol_failed(error)
 
     def protocol_failed(self, error: CorgiError) -> None:
-        """Say what is wrong, and be done with this connection."""
+        """Send the error and close the connection."""
         self._peers.refused(self, error)
         self.connection.outbox.put(encode_error(0, error))
         self.connection.close()
@@ -159,7 +160,7 @@ class PeerEnd:
     def output_overflowed(self) -> None: ...
 
     def look(self) -> int:
-        """At how many looks in a row the other side had read nothing of what waits."""
+        """Return the number of consecutive checks in which the peer read none of the pending output."""
         sent, before = self.connection.sent(), self._sent
         self._sent = sent
         self._stuck = self._stuck + 1 if sent == before and self.connection.waiting() else 0
@@ -172,13 +173,13 @@ class PeerEnd:
         self._peers.ended(self)
 
     def contest(self, rival: PeerEnd) -> None:
-        """Let another process of this link's node wait until it is known whether this one still runs."""
+        """Hold back another process with this link's node id until a ping shows whether this one is alive."""
         self._rivals.append(rival)
         self.asked = True
         self.put(Ping())
 
     def resume(self) -> None:
-        """Go on with an introduction that had to wait."""
+        """Continue a handshake that was held back."""
         if self.hello is not None and not (self.connection.closed or self.connection.ending):
             try:
                 self._greet(self.hello)
@@ -195,7 +196,7 @@ class PeerEnd:
             if not dialled:
                 link.contest(self)
                 return
-            link.connection.abort()  # its address is another's now
+            link.connection.abort()  # another process now has its address
         self.peer, self.purpose = message.node, message.purpose
         if not dialled:
             self.put(introduction(options, message.purpose, level))
@@ -223,7 +224,7 @@ class PeerEnd:
             raise CorgiError("malformed-frame", "a second introduction")
 
     def _told(self, reply: ErrorReply) -> None:
-        """The other side refuses, and closes."""
+        """Handle a refusal from the peer, which then closes the connection."""
         error = error_from_number(reply.error, reply.message)
         self._peers.refused(self, error, by_other=True)
         self.connection.abort()
@@ -242,7 +243,7 @@ class PeerEnd:
 
 
 class Peers:
-    """All links of one node. ``start`` dials, ``accept`` takes what dialled here, ``close`` ends everything."""
+    """All peer links of a node. ``start`` begins dialling, and ``accept`` takes over inbound connections."""
 
     def __init__(
         self,
@@ -255,7 +256,7 @@ class Peers:
         self.options = options
         self.level = options.level
         self.knocked: Callable[[NodeId, tuple[str, int]], None] = lambda *_: None  # raises CorgiError to refuse
-        self.displaced: Callable[[CorgiError], None] = lambda _: None  # another process is this node: it has to stop
+        self.displaced: Callable[[CorgiError], None] = lambda _: None  # another process has this node's id, so stop
         self._turn = turn
         self._scratch = scratch
         self._addresses: dict[NodeId, tuple[str, int]] = {}
@@ -271,9 +272,9 @@ class Peers:
         self._random = random.Random()
 
     def start(self, addresses: Mapping[NodeId, tuple[str, int]]) -> None:
-        """Begin to dial. ``addresses``: host and port of the other members, at least of those with a higher id.
+        """Start dialling. ``addresses`` must include every member with a higher id.
 
-        Raises CorgiError "invalid-configuration" when one is missing.
+        Raises CorgiError "invalid-configuration" if one is missing.
         """
         self._addresses = {**addresses, **self._addresses}
         self._begun = True
@@ -284,14 +285,14 @@ class Peers:
         self._watching = self._turn.loop.call_later(WATCH_S, self._watch)
 
     def meet(self, peer: NodeId, address: tuple[str, int]) -> None:
-        """A node has joined the cluster, or is reached elsewhere than the configuration tells."""
+        """Add a node that has joined, or update a node's address."""
         self._addresses[peer] = address
         self.options = replace(self.options, members=tuple(sorted({*self.options.members, peer})))
         if self._begun:
             self._begin_to_dial(peer)
 
     def forget(self, peer: NodeId) -> None:
-        """It was removed: it is no peer any more."""
+        """Drop a node that was removed from the cluster."""
         self.options = replace(self.options, members=tuple(node for node in self.options.members if node != peer))
         for task in self._dialling.pop(peer, []):
             task.cancel()
@@ -307,7 +308,7 @@ class Peers:
             ]
 
     async def close(self) -> None:
-        """Dial no more and end all links."""
+        """Stop dialling and close all links."""
         if self._watching is not None:
             self._watching.cancel()
         tasks = [task for tasks in self._dialling.values() for task in tasks]
@@ -321,7 +322,7 @@ class Peers:
         await asyncio.gather(*[end.lost for end in ends])
 
     def abort(self) -> None:
-        """End all links at once: the node has failed."""
+        """Abort all links, because the node has failed."""
         if self._watching is not None:
             self._watching.cancel()
         for task in [task for tasks in self._dialling.values() for task in tasks]:
@@ -329,10 +330,10 @@ class Peers:
         for end in list(self._ends):
             end.connection.abort()
 
-    # the Network port
+    # The Network port
 
     def send(self, peer: NodeId, message: Message, payload: Buffer = b"") -> None:
-        """Queue on the data link; dropped when there is none."""
+        """Queue a message on the data link, or drop it if the link is down."""
         end = self._data.get(peer)
         if end is None:
             self._dropped[peer] = self._dropped.get(peer, 0) + 1
@@ -340,7 +341,7 @@ class Peers:
             end.put(message, payload)
 
     def beat(self, peer: NodeId, message: Message) -> None:
-        """Queue on the heartbeat link; dropped when there is none."""
+        """Queue a message on the heartbeat link, or drop it if the link is down."""
         end = self._beat.get(peer)
         if end is not None:
             end.put(message)
@@ -348,7 +349,7 @@ class Peers:
                 end.asked = True
 
     def require(self, level: Level) -> None:
-        """From here on only nodes that know this feature level are peers; links to others are cut."""
+        """Require this feature level of all peers from now on, and disconnect those that do not support it."""
         self.level = level
         for end in [*self._data.values(), *self._beat.values()]:
             if end.hello is not None and end.hello.version_max < levels.PEER_VERSIONS[level]:
@@ -368,24 +369,24 @@ class Peers:
             if peer != self.options.node
         )
 
-    # what the listener and the connections call
+    # Called by the listener and the connections
 
     def accept(self, connection: FrameConnection, frame: Frame) -> None:
-        """Take over a connection whose first frame, ``frame``, says that a node dialled."""
+        """Take over an inbound connection whose first frame, ``frame``, is a PeerHello."""
         end = PeerEnd(self, connection, None, None)
         self._own(connection, end)
         self._ends.add(end)
         end.frame_received(frame)
 
     def of_other_process(self, hello: PeerHello) -> list[PeerEnd]:
-        """The links to another process of the node that introduces itself, the quicker one first."""
+        """Return the links to a different process with the node id in ``hello``, the heartbeat link first."""
         if self.level < levels.REPLICA_SETS:
             return []
         links = [table[hello.node] for table in (self._beat, self._data) if hello.node in table]
         return [link for link in links if link.hello is not None and not same_process(link.hello, hello)]
 
     def established(self, end: PeerEnd, hello: PeerHello, version: int) -> None:
-        """Both introductions are done: the link carries messages from here on."""
+        """Activate a link whose handshake is complete."""
         peer = hello.node
         table = self._table(end)
         old = table.get(peer)
@@ -399,7 +400,7 @@ class Peers:
             self.facts.peer_connected(peer, hello.incarnation, version)
 
     def broken(self, end: PeerEnd) -> None:
-        """A link that carried messages is down."""
+        """Handle an established link going down."""
         table = self._table(end)
         if end.peer is not None and table.get(end.peer) is end:
             del table[end.peer]
@@ -408,7 +409,7 @@ class Peers:
                 self.facts.peer_lost(end.peer)
 
     def refused(self, end: PeerEnd, error: CorgiError, *, by_other: bool = False) -> None:
-        """Log a refusal, each reason once in TELL_AGAIN_S: those who are refused come back soon."""
+        """Log a refusal. Refused nodes retry quickly, so each reason is logged once per TELL_AGAIN_S."""
         claimed = end.hello.node if end.hello is not None else end.peer
         key = (claimed, error.code, by_other)
         now = self._turn.loop.time()
@@ -422,16 +423,16 @@ class Peers:
     def ended(self, end: PeerEnd) -> None:
         self._ends.discard(end)
 
-    # dialling
+    # Dialling
 
     async def _dial(self, peer: NodeId, purpose: str) -> None:
-        """Keep one connection to ``peer`` up, for ever."""
+        """Keep one connection to ``peer`` open, redialling indefinitely."""
         delay = FIRST_RETRY_S
         while True:
             end = PeerEnd(self, FrameConnection(self._turn, self._scratch, OUTPUT_MAX), peer, purpose)
             refusal = await self._connect(end)
             if refusal is None:
-                await asyncio.shield(end.lost)  # close cancels this task, not the fact it waits for
+                await asyncio.shield(end.lost)  # close() cancels this task, but must not cancel the future
                 delay = FIRST_RETRY_S
             elif refusal.code != "unreachable":
                 delay = REFUSED_RETRY_S
@@ -439,7 +440,7 @@ class Peers:
             delay = min(delay * 2, RETRY_MAX_S)
 
     def _begin_to_knock(self) -> None:
-        """At each node that should dial this one, and has not."""
+        """Knock at each node that should have dialled this one and has not."""
         own = self.options.node
         if self.level < levels.REPLICA_SETS or own not in self._addresses:
             return
@@ -456,7 +457,7 @@ class Peers:
         del self._dialling[peer]
 
     async def _connect(self, end: PeerEnd) -> CorgiError | None:
-        """Connect and introduce; None when the link is up."""
+        """Connect and perform the handshake. Return None on success, else the error."""
         assert end.peer is not None
         assert end.purpose is not None
         connection = end.connection
@@ -468,7 +469,7 @@ class Peers:
                 self._ends.add(end)
                 end.put(introduction(self.options, end.purpose, self.level))
                 return await end.greeted
-        except (OSError, TimeoutError, UnicodeError) as error:  # the last: of a name that the DNS cannot hold
+        except (OSError, TimeoutError, UnicodeError) as error:  # UnicodeError: an invalid DNS name
             connection.abort()
             return CorgiError("unreachable", str(error))
 
@@ -484,10 +485,9 @@ class Peers:
         return self._data if end.purpose == DATA else self._beat
 
     def _watch(self) -> None:
-        """Cut the links of nodes that fell silent or read nothing, also when no close ever comes (a machine that lost
-        its power).
+        """Disconnect nodes that are silent or not reading, since a machine that loses power sends no FIN.
 
-        Looks are counted, not seconds: after a stall of this process one look comes late, and the beats behind it.
+        This counts checks instead of seconds. After a local stall, one check runs late, before the heartbeats are read.
         """
         for peer, end in [*self._beat.items(), *self._data.items()]:
             end.silent += end.asked

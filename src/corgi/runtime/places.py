@@ -1,10 +1,10 @@
-"""How many clients a node takes at a time: as many as its limit of open files allows beside its own work.
+"""The client connection limit, derived from the process's limit on open files.
 
-The files of the log, of snapshots and of the links to other nodes come first, whoever else is there: a node that cannot
-begin the next segment of its log has to stop. A client too many is told so and why; a connection of which is not known
-yet whose it is may be another node's, so a few of these are always taken, and the oldest goes when there are more.
+Descriptors for the log, snapshots and peer links are reserved first, because a node that cannot open its next log
+segment must stop. A client over the limit gets an error that explains it. An unidentified connection may be a peer, so
+a few are always accepted, and the oldest is dropped when there are too many.
 
-Invariant: with all places taken, FILES_KEPT files can still be opened.
+Invariant: with the client limit reached, FILES_KEPT files can still be opened.
 """
 
 from __future__ import annotations
@@ -20,9 +20,9 @@ from typing import Protocol
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FILES_KEPT, NEWCOMERS_MAX, PEERS_KEPT
 
-NO_FILES = frozenset({errno.EMFILE, errno.ENFILE})  # it may go in a moment: nothing is wrong with the disk
+NO_FILES = frozenset({errno.EMFILE, errno.ENFILE})  # transient, and not a disk fault
 FILES_RETRY_S = 0.05
-WARN_ABOVE = 0.8  # of all places
+WARN_ABOVE = 0.8  # share of the limit
 
 logger = logging.getLogger("corgi.net")
 
@@ -34,22 +34,22 @@ class Guest(Protocol):
 
 
 def raise_file_limit() -> None:
-    """Let this process open as many files as it may allow itself."""
+    """Raise the soft limit on open files to the hard limit."""
     _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(OSError, ValueError):  # as it was then
+    with contextlib.suppress(OSError, ValueError):  # keep the current limit
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
 class Places:
-    """Of all listeners of a node together. ``taken`` of ``most`` places are."""
+    """Counts the clients of all of a node's listeners against one limit."""
 
     def __init__(self, files: int | None = None) -> None:
-        """``files``: how many may be open, if not what the system tells."""
+        """``files`` overrides the process's limit on open files."""
         self.files = resource.getrlimit(resource.RLIMIT_NOFILE)[0] if files is None else files
         self.peers: Sized = ()  # each has two links
         self._free = self.files - len(os.listdir("/proc/self/fd"))
         self._clients: set[Guest] = set()
-        self._newcomers: dict[Guest, None] = {}  # the oldest first; those that were refused and have not gone as well
+        self._newcomers: dict[Guest, None] = {}  # unidentified or refused connections, oldest first
         self._warned = False
 
     @property
@@ -62,7 +62,7 @@ class Places:
         return len(self._clients)
 
     def come(self, guest: Guest) -> None:
-        """Somebody has connected."""
+        """Register a new, unidentified connection."""
         self._newcomers[guest] = None
         if len(self._newcomers) > NEWCOMERS_MAX and len(self._clients) + len(self._newcomers) > self.most:
             oldest = next(iter(self._newcomers))
@@ -70,7 +70,7 @@ class Places:
             oldest.abort()
 
     def take(self, guest: Guest) -> None:
-        """It is a client. Raises CorgiError "overloaded" if there is no place for it."""
+        """Admit a connection as a client. Raises CorgiError "overloaded" at the limit."""
         if len(self._clients) >= self.most:
             raise CorgiError(
                 "overloaded", f"the node takes no more than {self.most} clients: it may have {self.files} open files"
@@ -80,12 +80,12 @@ class Places:
         self._warn()
 
     def leave(self, guest: Guest) -> None:
-        """It has gone, or is another node's link."""
+        """Unregister a connection that has closed or is a peer link."""
         self._newcomers.pop(guest, None)
         self._clients.discard(guest)
 
     def _warn(self) -> None:
-        """Once each time that few places are left."""
+        """Warn once each time the client count approaches the limit."""
         if len(self._clients) < self.most * WARN_ABOVE:
             self._warned = self._warned and len(self._clients) > self.most * WARN_ABOVE / 2
         elif not self._warned:

@@ -1,4 +1,4 @@
-"""Whether the computer ran on since the node's last life: the name that the kernel gives to each of its own lives."""
+"""The kernel's boot id, which shows whether the machine has rebooted since the node last ran."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 
 def kernel_boot_id(path: Path = BOOT_ID) -> str:
-    """Another one after each start of the computer; "" where the system does not tell."""
+    """Return the id of the current boot, or "" if the platform has none."""
     try:
         return path.read_text(encoding="ascii", errors="replace").strip()[:64]
     except OSError:

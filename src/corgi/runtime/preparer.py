@@ -1,10 +1,10 @@
-"""Segments ahead of the writer: made in the background, and zero-filled as far as the disk has time for it.
+"""Creates log segments in the background and zero-fills them ahead of the writer.
 
-A made segment has its room, so that writing into it cannot find the disk full. Room that was never written costs each
-sync a change of the file system's own records; room once filled with zeros does not (docs/adr/0002-wal-writer.md). So a
-slow filler keeps some room ahead of the writer filled, and steps aside while the log writes much, for it uses the same
-disk. It must never touch what was written: a chunk lies behind the end of everything given to the writer, and a write
-that would reach into the chunk under way waits for it (``covers`` and ``wait``).
+A segment is preallocated, so writing to it cannot hit a full disk. Syncing space that was never written also updates
+file system metadata; syncing zero-filled space does not (ADR 2). A background filler therefore keeps some space ahead
+of the writer filled, and pauses while the log is busy, since they share the disk. It must never overwrite log data:
+each chunk starts after everything given to the writer, and a write that would overlap the chunk in progress waits for
+it (``covers`` and ``wait``).
 """
 
 from __future__ import annotations
@@ -30,18 +30,18 @@ logger = logging.getLogger("corgi.disk")
 
 @dataclass(frozen=True, slots=True)
 class FillOptions:
-    """How room is filled ahead. Sizes in bytes, times in seconds."""
+    """Settings of the zero filler. Sizes are in bytes and times in seconds."""
 
-    ahead_bytes: int = 32 * MIB  # filled in front of the writer; 0: none
-    chunk_bytes: int = 256 * KIB  # of one write and sync: bounds what a sync of the log may wait for it
-    margin_bytes: int = 1 * MIB  # left free in front of the writer
-    pause_s: float = 0.05  # between chunks while the log is written
+    ahead_bytes: int = 32 * MIB  # how far to fill ahead of the writer; 0 disables filling
+    chunk_bytes: int = 256 * KIB  # per write and sync; bounds the delay that it adds to a log sync
+    margin_bytes: int = 1 * MIB  # gap left in front of the writer
+    pause_s: float = 0.05  # between chunks while the log is being written
     idle_pause_s: float = 0.01
-    busy_bytes: int = 512 * KIB  # the log wrote more than this since the last chunk: not now
+    busy_bytes: int = 512 * KIB  # skip a chunk if the log wrote more than this since the last one
 
 
 class Preparer:
-    """Makes and fills segments of one log on a thread of its own. Callbacks come on the loop."""
+    """Creates and fills one log's segments on a dedicated thread. Callbacks run on the loop."""
 
     def __init__(
         self,
@@ -57,9 +57,10 @@ class Preparer:
         on_full: Callable[[bool], None],
         on_failed: Callable[[OSError], None],
     ) -> None:
-        """``on_made(number, salt)``; ``on_full(True)`` at each try that finds no room; ``retry_s``: until the next.
+        """Calls ``on_made(number, salt)`` for each segment, and ``on_full(True)`` each time there is no space.
 
-        ``spare_bytes`` of the file system are left free: snapshots, without which nothing is freed, need room as well.
+        It then retries after ``retry_s``. It leaves ``spare_bytes`` free for snapshots, which are needed to free
+        segments.
         """
         self._folder = folder
         self._identity = identity
@@ -75,18 +76,18 @@ class Preparer:
         self._making = 0
         self._retry: asyncio.TimerHandle | None = None
         self._fill: asyncio.TimerHandle | None = None
-        self._filled: dict[int, int] = {}  # segment to the offset up to which it was written once
-        self._segment, self._offset = 1, DATA_FROM  # nothing from here on was given to the writer
+        self._filled: dict[int, int] = {}  # segment -> offset up to which it has been written
+        self._segment, self._offset = 1, DATA_FROM  # the end of the data given to the writer
         self._recent_bytes = 0
-        self._chunk: tuple[int, int, int] | None = None  # under way: segment, from, to
+        self._chunk: tuple[int, int, int] | None = None  # in progress: segment, from, to
         self._waiting: Callable[[], None] | None = None
         self._closed = False
         self.made = 0
         self.filled_bytes = 0
 
     def begin(self, segment: int, offset: int, ahead: list[int]) -> None:
-        """The writer goes on at ``offset`` of ``segment``; ``ahead`` are segments made in an earlier life."""
-        self._thread.submit(int)  # the thread is there from now on, however many others the machine has later
+        """Start with the writer at ``offset`` of ``segment``. ``ahead`` lists segments prepared by an earlier run."""
+        self._thread.submit(int)  # start the thread now, in case a thread limit is reached later
         self._segment, self._offset = segment, offset
         for number in {segment, *ahead}:
             path = segment_path(self._folder, number)
@@ -95,25 +96,25 @@ class Preparer:
         self._schedule(self._options.idle_pause_s)
 
     def make(self, number: int) -> None:
-        """Make a segment, unless one is being made; tries again for as long as the disk is full."""
+        """Create a segment, unless one is in progress. Retries for as long as the disk is full."""
         if not self._making and not self._closed:
             self._making = number
             self._start_making()
 
     def make_now(self, number: int) -> int:
-        """Make a segment before returning, and return its salt. Raises OSError."""
+        """Create a segment synchronously and return its salt. Raises OSError."""
         salt = int.from_bytes(os.urandom(8), "big")
         make_segment(self._folder, self._identity, number, self._segment_bytes, salt)
         self.made += 1
         return salt
 
     def delete(self, numbers: Sequence[int]) -> None:
-        """Delete segments in the background. A failure costs their room until the next start, nothing else."""
+        """Delete segments in the background. A failure only wastes their space until the next start."""
         if not self._closed:
             self._thread.submit(delete_segments, self._folder, list(numbers))
 
     def wrote(self, segment: int, end: int) -> None:
-        """Everything up to ``end`` of ``segment`` was given to the writer."""
+        """Record that everything up to ``end`` of ``segment`` was given to the writer."""
         self._recent_bytes += end - self._offset if segment == self._segment else end
         if segment != self._segment:
             self._filled = {number: to for number, to in self._filled.items() if number >= segment}
@@ -122,16 +123,16 @@ class Preparer:
             self._schedule(self._options.pause_s)
 
     def covers(self, segment: int, start: int, end: int) -> bool:
-        """Whether the chunk under way touches [start, end) of ``segment``."""
+        """Return whether the chunk in progress overlaps [start, end) of ``segment``."""
         chunk = self._chunk
         return chunk is not None and chunk[0] == segment and chunk[1] < end and start < chunk[2]
 
     def wait(self, then: Callable[[], None]) -> None:
-        """Call ``then`` when the chunk under way is done; it waits alone."""
+        """Call ``then`` when the chunk in progress is complete. Only one waiter is supported."""
         self._waiting = then
 
     def close(self) -> None:
-        """Wait for what is under way."""
+        """Stop, waiting for the work in progress."""
         self._closed = True
         for timer in (self._retry, self._fill):
             if timer is not None:
@@ -144,7 +145,7 @@ class Preparer:
         future.add_done_callback(self._made)
 
     def _make(self, number: int) -> tuple[int, int]:
-        """As ``make_now``, if enough stays free, with the offset up to which it was written. Raises OSError."""
+        """Create a segment if enough space stays free. Return its salt and filled offset. Raises OSError."""
         free = os.statvfs(self._folder)
         if free.f_bavail * free.f_frsize < self._segment_bytes + self._spare_bytes:
             raise OSError(errno.ENOSPC, "what is left is kept for snapshots")
@@ -173,7 +174,7 @@ class Preparer:
             self._fill = self._loop.call_later(pause_s, self._fill_next)
 
     def _next_chunk(self) -> tuple[int, int, int] | None:
-        """The next room to fill, if the writer is near enough to it."""
+        """Return the next range to fill, if it is close enough to the writer."""
         options = self._options
         for number in sorted(self._filled):
             start = self._filled[number]

@@ -1,8 +1,8 @@
-"""Cold reads of the log, for which the event loop never waits.
+"""Reads from the log files that never block the event loop.
 
-What the system has in memory is read on the loop, a bounded amount in one go. Two threads read the rest; each keeps a
-bounded number of files open. A read that goes on where others ended asks the kernel to fetch what follows, because
-backlogs are read in the order in which they were written. Answers come back on the loop.
+Data in the page cache is read on the loop, a bounded amount per iteration. Two threads read the rest, each with a
+bounded number of open files. Sequential reads trigger kernel read-ahead, because backlogs are read in write order.
+Results are delivered on the loop.
 """
 
 from __future__ import annotations
@@ -26,23 +26,23 @@ from corgi.runtime.places import FILES_RETRY_S, NO_FILES
 from corgi.runtime.segments import segment_path
 
 THREADS = 2
-OPEN_MAX = 32  # files kept open per thread
-IDLE_S = 1.0  # … until it has had nothing to do for so long: a deleted file keeps its room while it is open
-AHEAD_BYTES = 2 * MIB  # asked of the kernel in front of a reader
-AHEAD_WINDOWS = 1024  # of so many bytes: remembered to have been asked for
-TURN_BYTES = 1 * MIB  # read on the loop before others have their turn: 0.3 ms
-TURN_READS = 64  # … because a small one costs as well
+OPEN_MAX = 32  # open files per thread
+IDLE_S = 1.0  # an idle thread closes its files, because an open file keeps its space after deletion
+AHEAD_BYTES = 2 * MIB  # size of a read-ahead window
+AHEAD_WINDOWS = 1024  # windows remembered as already requested
+TURN_BYTES = 1 * MIB  # read on the loop per iteration: about 0.3 ms
+TURN_READS = 64  # the same by count, since small reads have a fixed cost
 
-GAP_BYTES = 8 * KIB  # of others' records between two that are wanted: less work than another read
-SPAN_BYTES = 256 * KIB  # read at once
+GAP_BYTES = 8 * KIB  # reading through a gap this small is cheaper than a separate read
+SPAN_BYTES = 256 * KIB  # maximum size of a merged read
 
-Place = tuple[Position, int]  # and a length in bytes
+Place = tuple[Position, int]  # position and length in bytes
 Done = Callable[[bytes | CorgiError], None]
 _Job = tuple[Callable[["_Files"], bytes | CorgiError], Done]
 
 
 class Reads:
-    """A bounded pool of readers over the segments of one log."""
+    """A bounded pool of reader threads for one log."""
 
     def __init__(self, folder: Path, segment_bytes: int, loop: asyncio.AbstractEventLoop) -> None:
         self._folder = folder
@@ -53,21 +53,21 @@ class Reads:
         self._closed = False
         self._freed: set[int] = set()
         self._cached = CachedSegments(folder, self._freed)
-        self._wanted: deque[tuple[Position, int, Done]] = deque()  # to be looked for in memory
-        self._looking = False  # or about to
-        self._ahead: set[int] = set()  # windows of the log that the kernel was asked to fetch
+        self._wanted: deque[tuple[Position, int, Done]] = deque()  # reads to try from the page cache
+        self._looking = False  # a pass over ``_wanted`` is running or scheduled
+        self._ahead: set[int] = set()  # windows for which read-ahead was requested
         self.reads = 0
         self.bytes = 0
 
     def start(self) -> None:
-        """Have the threads there, however many others the machine has later."""
+        """Start the threads now, in case a thread limit is reached later."""
         while len(self._threads) < THREADS:
             thread = threading.Thread(target=self._run, name=f"corgi-read-{len(self._threads)}", daemon=True)
             thread.start()
             self._threads.append(thread)
 
     def read(self, position: Position, length: int, done: Done) -> None:
-        """Read ``length`` bytes at ``position``; ``done`` is called on the loop, later, with them or an error."""
+        """Read ``length`` bytes at ``position``. ``done`` later receives them or an error, on the loop."""
         if not self._cached.usable:
             self._read_in_thread(position, length, done)
             return
@@ -77,7 +77,7 @@ class Reads:
             self._loop.call_soon(self._look)
 
     def read_many(self, places: Sequence[Place], done: Callable[[list[bytes | CorgiError]], None]) -> None:
-        """The same of each of ``places``, whose order the answers have; what lies close together is read at once."""
+        """Read several ranges, merging nearby ones. The results are in the order of ``places``."""
         found: list[bytes | CorgiError] = []
 
         def perform(files: _Files) -> bytes:
@@ -93,7 +93,7 @@ class Reads:
         self._submit(perform, told)
 
     def read_disk(self, position: Position, length: int, done: Done) -> None:
-        """The same, past the system's cache."""
+        """Like ``read``, bypassing the page cache."""
         number, offset = divmod(position, self._segment_bytes)
 
         def drop_and_read(files: _Files) -> bytes | CorgiError:
@@ -106,11 +106,11 @@ class Reads:
         self._submit(drop_and_read, partial(self._answer, done))
 
     def call(self, work: Callable[[], CorgiError | None], done: Callable[[CorgiError | None], None]) -> None:
-        """Have other work on the segments done by a reader; ``done`` is called on the loop, later."""
+        """Run other segment I/O on a reader thread. ``done`` is called later, on the loop."""
         self._submit(lambda _: work() or b"", lambda result: done(result if isinstance(result, CorgiError) else None))
 
     def _look(self) -> None:
-        """Answer what can be answered from memory, up to the bounds, and leave the rest to the threads."""
+        """Serve reads from the page cache, up to the limits, and pass the misses to the threads."""
         reads, until = 0, self.bytes + TURN_BYTES
         try:
             while self._wanted and reads < TURN_READS and self.bytes < until:
@@ -119,12 +119,12 @@ class Reads:
                 data = self._cached.read(*divmod(position, self._segment_bytes), length)
                 window = position // AHEAD_BYTES + 1
                 if data is None:
-                    self._ahead.discard(window)  # what follows may have left the memory as well
+                    self._ahead.discard(window)  # the next window may have been evicted too
                     self._read_in_thread(position, length, done)
                 else:
                     self._fetch(window)
                     self._answer(done, data)
-        finally:  # also if a ``done`` fails
+        finally:  # even if a ``done`` callback raises
             self._looking = bool(self._wanted)
             if self._looking:
                 self._loop.call_soon(self._look)
@@ -137,7 +137,7 @@ class Reads:
         self._submit(lambda files: self._perform(files, position, length), read)
 
     def _fetch(self, window: int) -> None:
-        """Have the kernel fetch this part of the log, once. A thread asks: even that may wait for the disk."""
+        """Request read-ahead of a window, once. This uses a thread, because even the request may block."""
         if window in self._ahead:
             return
         if len(self._ahead) >= AHEAD_WINDOWS:
@@ -146,7 +146,7 @@ class Reads:
         number, offset = divmod(window * AHEAD_BYTES, self._segment_bytes)
 
         def fetch(files: _Files) -> bytes:
-            with suppress(OSError):  # the log may end before
+            with suppress(OSError):  # the window may be past the end of the log
                 files.fetch(number, offset)
             return b""
 
@@ -161,12 +161,12 @@ class Reads:
         self._jobs.put((work, done))
 
     def freed(self, segments: Sequence[int]) -> None:
-        """These files are about to be deleted: none is kept open longer than until the next read, or IDLE_S."""
+        """Note that these segments are being deleted. Their files are closed by the next read, or after IDLE_S."""
         self._freed.update(segments)
         self._cached.forget(segments)
 
     def close(self) -> None:
-        """End the threads behind what they are reading; every ``done`` that is left gets "closed"."""
+        """Stop the threads after their current reads. The remaining reads fail with "closed"."""
         self._closed = True
         self._cached.close()
         for _ in self._threads:
@@ -222,7 +222,7 @@ class Reads:
 
 
 def _spans(places: Sequence[Place], segment_bytes: int) -> Iterator[list[Place]]:
-    """Neighbours in one segment, in ascending order, that are best read together."""
+    """Group ascending, nearby ranges of one segment into spans that are read together."""
     span: list[Place] = []
     end = 0
     for position, length in places:
@@ -240,7 +240,7 @@ def _spans(places: Sequence[Place], segment_bytes: int) -> Iterator[list[Place]]
 
 
 def _result(work: Callable[[_Files], bytes | CorgiError], files: _Files) -> bytes | CorgiError:
-    """A fault of ours is an answer too: a thread that ended of it would leave every later read without one."""
+    """Run a job and return any exception as its result. A dead thread would leave later reads unanswered."""
     try:
         return work(files)
     except Exception as error:  # noqa: BLE001 - see above
@@ -248,13 +248,13 @@ def _result(work: Callable[[_Files], bytes | CorgiError], files: _Files) -> byte
 
 
 class _Files:
-    """Open segments of one thread, the one used longest ago closed first."""
+    """One thread's open segment files, with LRU eviction."""
 
     def __init__(self, folder: Path, freed: set[int], given_up: Callable[[], bool]) -> None:
         self._folder = folder
         self._given_up = given_up
-        self._freed = freed  # numbers only ever come into it, and a number never comes back to life
-        self._open: OrderedDict[int, tuple[int, int]] = OrderedDict()  # number to descriptor, asked ahead up to
+        self._freed = freed  # only grows; segment numbers are never reused
+        self._open: OrderedDict[int, tuple[int, int]] = OrderedDict()  # segment -> descriptor, end of read-ahead
 
     def read(self, number: int, offset: int, length: int) -> bytes:
         fd, ahead = self._take(number)
@@ -266,13 +266,13 @@ class _Files:
         return os.pread(fd, length, offset)
 
     def fetch(self, number: int, offset: int) -> None:
-        """Have the system begin to read what lies there."""
+        """Request read-ahead from ``offset``."""
         fd, _ = self._take(number)
         os.posix_fadvise(fd, offset, AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
         self._keep(number, fd, offset + AHEAD_BYTES)
 
     def drop(self, number: int, offset: int, length: int) -> None:
-        """Have the system forget what it holds of these bytes, if they are on the disk."""
+        """Evict this range from the page cache, unless it is dirty."""
         fd = self._descriptor(number)
         try:
             os.posix_fadvise(fd, offset, length, os.POSIX_FADV_DONTNEED)
@@ -291,7 +291,7 @@ class _Files:
             os.close(self._open.popitem(last=False)[1][0])
 
     def _descriptor(self, number: int) -> int:
-        """A new one. Where the system has none left it is waited for: the record is not damaged. Raises OSError."""
+        """Open a segment. If descriptors are exhausted, wait instead of reporting corruption. Raises OSError."""
         while True:
             try:
                 return os.open(segment_path(self._folder, number), os.O_RDONLY)

@@ -1,7 +1,7 @@
-"""The files of the write-ahead log: naming, making, opening for a scan, reading.
+"""Segment files of the write-ahead log: naming, creating, scanning and repairing.
 
-A segment gets its name only when its header and its room are durable, so a file under a segment's name always has its
-full length and a sound header; whatever else is found there is damage (``log.recovery``).
+A segment gets its final name only after its header and its space are durable. A file with a segment name therefore has
+its full length and a valid header, and anything else is corruption (``log.recovery``).
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from corgi.log.record import (
 from corgi.runtime.durable import UNFINISHED, sync_folder
 
 SUFFIX = ".wal"
-FIRST_FILL_BYTES = 2 * MIB  # zeroed when a segment is made, so that its first writes are quick
-VECTOR_MAX = 1024  # buffers that the kernel takes in one write
-BLOCK_BYTES = 4096  # what is lost with one bad sector
+FIRST_FILL_BYTES = 2 * MIB  # zero-filled at creation, so that the first writes are fast
+VECTOR_MAX = 1024  # the kernel's limit on buffers per write
+BLOCK_BYTES = 4096  # the unit lost with one bad sector
 NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
 _ZEROS = bytes(MIB)
 
@@ -40,7 +40,7 @@ def segment_path(folder: Path, number: int) -> Path:
 
 
 def segment_numbers(folder: Path) -> list[int]:
-    """Numbers of the segments in ``folder``, ascending. Raises CorgiError "log-damaged" for a name that is none."""
+    """Return the segment numbers in ``folder``, ascending. Raises "log-damaged" for an invalid file name."""
     numbers = []
     for path in folder.iterdir():
         if path.suffix != SUFFIX:
@@ -56,9 +56,9 @@ def segment_numbers(folder: Path) -> list[int]:
 
 
 def make_segment(folder: Path, identity: LogIdentity, number: int, segment_bytes: int, salt: int) -> None:
-    """Make a segment durable under its name: header, and room that later writes cannot find missing.
+    """Durably create a segment with its header and preallocated space.
 
-    Raises OSError (ENOSPC leaves nothing behind).
+    Raises OSError. ENOSPC leaves no file.
     """
     path = segment_path(folder, number)
     unfinished = path.with_name(path.name + UNFINISHED)
@@ -79,14 +79,14 @@ def make_segment(folder: Path, identity: LogIdentity, number: int, segment_bytes
 
 
 def delete_segments(folder: Path, numbers: Sequence[int]) -> None:
-    """Delete segments that nobody needs, the oldest first; those that are gone already are passed over."""
+    """Delete segments, oldest first, ignoring those that are already gone."""
     for number in sorted(numbers):
         segment_path(folder, number).unlink(missing_ok=True)
     sync_folder(folder)
 
 
 def write_fully(fd: int, buffers: Sequence[Buffer], offset: int) -> None:
-    """Write all of ``buffers`` at ``offset``, going on after a short write. Raises OSError."""
+    """Write all of ``buffers`` at ``offset``, continuing after a short write. Raises OSError."""
     for begin in range(0, len(buffers), VECTOR_MAX):
         vector = buffers[begin : begin + VECTOR_MAX]
         wanted = sum(map(len, vector))
@@ -116,7 +116,7 @@ def write_zeros(fd: int, start: int, end: int) -> None:
 
 
 def first_hole(path: Path, start: int) -> int:
-    """Where room begins, from ``start`` on, that was taken and never written; the file's size if there is none."""
+    """Return the first allocated but unwritten offset from ``start`` on, or the file size if there is none."""
     fd = os.open(path, os.O_RDONLY)
     try:
         return os.lseek(fd, start, os.SEEK_HOLE)
@@ -127,7 +127,7 @@ def first_hole(path: Path, start: int) -> int:
 
 
 def rewrite(fd: int, start: int, end: int) -> None:
-    """Write the bytes of [start, end) again as they are read, so that a sync covers them. Raises OSError."""
+    """Read and rewrite [start, end), so that the next sync covers it. Raises OSError."""
     while start < end:
         chunk = os.pread(fd, min(end - start, MIB), start)
         if not chunk:
@@ -139,9 +139,9 @@ def rewrite(fd: int, start: int, end: int) -> None:
 def repair_record(
     folder: Path, identity: LogIdentity, segment_bytes: int, position: Position, payload: bytes
 ) -> CorgiError | None:
-    """Put the payload of a record back in place and sync it, if the header in front of it is sound and names it.
+    """Rewrite and sync a record's payload in place, if its header is intact and matches the payload.
 
-    Returns "record-damaged" if not, "disk-failed" if the disk does not take it.
+    Returns "record-damaged" otherwise, or "disk-failed" if the write fails.
     """
     number, offset = divmod(position, segment_bytes)
     where = f"the record in segment {number:016x} at offset {offset}"
@@ -166,10 +166,10 @@ def repair_record(
 
 
 def open_segments(folder: Path, first: int = 1) -> Iterator[tuple[int, Buffer]]:
-    """(number, content) of each segment from ``first`` on in order, one at a time.
+    """Yield (number, content) for each segment from ``first`` on, one at a time and at its actual length.
 
-    A file of another length is given as it is. The consumer lets go of it before it asks for the next. Read, and not
-    mapped: a sector that the disk cannot read is zeros then, which no checksum holds for, and not the process's end.
+    The caller must release each before requesting the next. Files are read instead of memory-mapped, so an unreadable
+    sector becomes zeros, which fail their checksum, instead of killing the process.
     """
     for number in segment_numbers(folder):
         if number < first:
@@ -190,7 +190,7 @@ def open_segments(folder: Path, first: int = 1) -> Iterator[tuple[int, Buffer]]:
 
 
 def _read_what_can_be_read(fd: int, into: memoryview, offset: int) -> None:
-    """Fill ``into`` from ``offset`` on; blocks that the disk cannot read stay zero. Raises OSError of other kinds."""
+    """Fill ``into`` from ``offset``, leaving unreadable blocks as zeros. Raises any OSError other than EIO."""
     try:
         os.preadv(fd, [into], offset)
     except OSError as error:

@@ -1,7 +1,7 @@
-"""Snapshots on real files: written beside by a thread of their own, synced, renamed, the folder synced.
+"""Snapshot files. A dedicated thread writes each under a temporary name, syncs it, renames it and syncs the folder.
 
-So a file under a snapshot's name is whole, or damaged later, which its checksums tell. What a crash leaves unfinished
-is removed at the next start. The newest whole snapshot of a group counts; older ones are deleted once it is durable.
+A file with a snapshot name is therefore complete, and its checksums detect later corruption. Unfinished files from a
+crash are removed at the next start. A group's older snapshots are deleted once the newest is durable.
 """
 
 from __future__ import annotations
@@ -31,14 +31,14 @@ class SnapshotFiles:
         self._folder = folder / "snapshots"
         self._loop = loop
         self._thread = ThreadPoolExecutor(1, "corgi-snapshot")
-        self._open: dict[SnapshotName, tuple[int, int]] = {}  # descriptor, bytes written; the thread's own
+        self._open: dict[SnapshotName, tuple[int, int]] = {}  # descriptor, bytes written; used only by the thread
         self._closed = False
         self.written_bytes = 0
 
     def names(self) -> list[SnapshotName]:
-        """What is there, by group, the newest first, for good; leftovers of a crash are removed.
+        """Return the snapshots by group, newest first, after making their names durable and removing leftovers.
 
-        Raises CorgiError "disk-full", "disk-failed".
+        Raises CorgiError "disk-full" or "disk-failed".
         """
         try:
             return self._names()
@@ -47,18 +47,18 @@ class SnapshotFiles:
 
     def _names(self) -> list[SnapshotName]:
         make_folder(self._folder)
-        self._thread.submit(int)  # the thread is there from now on, however many others the machine has later
+        self._thread.submit(int)  # start the thread now, in case a thread limit is reached later
         found = []
         for path in self._folder.iterdir():
             if path.name.endswith(UNFINISHED):
                 path.unlink()
             elif path.suffix == SUFFIX and (name := name_of(path.stem)) is not None:
                 found.append(name)
-        sync_folder(self._folder)  # a process killed before it did so leaves names that the log is freed for
+        sync_folder(self._folder)  # segments will be freed on the strength of names that a killed process never synced
         return sorted(found, key=lambda name: (name.group, -name.slot, -name.first_segment))
 
     def content(self, name: SnapshotName) -> memoryview:
-        """The bytes of a snapshot, mapped for as long as somebody looks at them."""
+        """Return the snapshot as a memory map, which lives as long as the view is referenced."""
         fd = os.open(self._path(name), os.O_RDONLY)
         try:
             return memoryview(mmap.mmap(fd, 0, prot=mmap.PROT_READ) if os.fstat(fd).st_size else b"")
@@ -86,7 +86,7 @@ class SnapshotFiles:
         self._run(lambda: result.append(self._read(name, offset, length)), told)
 
     def close(self) -> None:
-        """Wait for what is under way; no ``done`` is called any more."""
+        """Stop, waiting for the work in progress. No more ``done`` callbacks are called."""
         self._closed = True
         self._thread.shutdown(cancel_futures=True)
         for fd, _ in self._open.values():
@@ -124,7 +124,7 @@ class SnapshotFiles:
 
     def _write(self, name: SnapshotName, chunks: Sequence[Buffer]) -> None:
         if name not in self._open:
-            if not self._folder.is_dir():  # removed while the node runs
+            if not self._folder.is_dir():  # deleted while the node was running
                 make_folder(self._folder)
             fd = os.open(self._unfinished(name), os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o600)
             self._open[name] = (fd, 0)

@@ -1,4 +1,4 @@
-"""The spool on real files, by a thread of its own. Folder and thread are made when something is first spooled."""
+"""Spool files, accessed by a dedicated thread. The folder and the thread are created on first use."""
 
 from __future__ import annotations
 
@@ -20,15 +20,14 @@ from corgi.runtime.durable import make_folder, sync_folder
 from corgi.runtime.segments import NO_ROOM, write_fully
 from corgi.runtime.store import Own
 
-KEPT = ".damaged"  # ends the name of a file that is set aside
+KEPT = ".damaged"  # suffix of a file that was set aside
 
 logger = logging.getLogger("corgi.node")
 T = TypeVar("T")
 
 
 class SpoolFolder:
-    """The ``SpoolFiles`` port in ``folder``/spool. ``headroom``: bytes of the disk that are left to the log, without
-    which nothing could be drained."""
+    """The ``SpoolFiles`` port in ``folder``/spool. It leaves ``headroom`` bytes free for the log to drain into."""
 
     def __init__(self, folder: Path, loop: asyncio.AbstractEventLoop, own: Own, headroom: int) -> None:
         self._folder = folder / "spool"
@@ -40,7 +39,7 @@ class SpoolFolder:
         self._closed = False
 
     def sizes(self) -> dict[SpoolName, int]:
-        """The files that are there. Raises CorgiError "disk-failed"."""
+        """Return the size of each spool file. Raises CorgiError "disk-failed"."""
         try:
             paths = list(self._folder.iterdir()) if self._folder.exists() else []
             return {name: path.stat().st_size for path in paths if (name := name_of(path.name)) is not None}
@@ -57,7 +56,7 @@ class SpoolFolder:
         self._run(lambda: self._delete(name, keep=keep), done)
 
     def close(self) -> None:
-        """Wait for what is under way; no ``done`` is called any more."""
+        """Stop, waiting for the work in progress. No more ``done`` callbacks are called."""
         self._closed = True
         self._thread.shutdown(cancel_futures=True)
         with contextlib.suppress(CorgiError):

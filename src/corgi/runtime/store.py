@@ -1,4 +1,4 @@
-"""What a node keeps on disk, as the node sees it: answers come back as facts, and a start begins from its snapshots."""
+"""Adapters between the node and its storage, which deliver I/O completions through the driver as events."""
 
 from __future__ import annotations
 
@@ -16,11 +16,11 @@ from corgi.runtime.snapshots import SnapshotFiles
 
 logger = logging.getLogger("corgi.node")
 
-Own = Callable[..., None]  # hands a fact to the node
+Own = Callable[..., None]  # delivers an event to the node
 
 
 class NodeWal:
-    """The log as the node sees it: what a read brings back is a fact like any other."""
+    """The node's ``Wal`` port: a ``DiskLog`` whose callbacks run as driver events."""
 
     __slots__ = ("_disk", "_own", "append", "free", "segment_bytes", "segments", "unsynced_age")
 
@@ -65,7 +65,7 @@ class NodeWal:
 
 
 class NodeSnapshots:
-    """The snapshots as the node sees them."""
+    """The node's ``Snapshots`` port: ``SnapshotFiles`` whose callbacks run as driver events."""
 
     __slots__ = ("_files", "_own", "discard")
 
@@ -92,7 +92,7 @@ class NodeSnapshots:
 
 
 def restore(node: Node, files: SnapshotFiles) -> int:
-    """Have a new node begin from its snapshots; the segment at which its scan begins."""
+    """Restore a new node from its snapshots. Return the first log segment to scan."""
 
     def damaged(name: SnapshotName, error: CorgiError) -> None:
         logger.error("the snapshot %s is not used: %s", stem(name), error)

@@ -1,9 +1,8 @@
-"""Writing one batch and making it durable, without holding the event loop for the disk (docs/adr/0002-wal-writer.md).
+"""Writes one batch and makes it durable without blocking the event loop on the disk (ADR 2).
 
-``UringSyncer`` copies the batch into the page cache on the loop and leaves the fdatasync to the kernel.
-``ThreadSyncer`` does both in a thread, where the kernel does not allow io_uring; beside a busy loop it waits for the
-interpreter's lock. Neither syncs again after a failure: that is the caller's promise, as is that one write is under way
-at a time.
+``UringSyncer`` writes to the page cache on the loop and leaves the fdatasync to the kernel. ``ThreadSyncer``, the
+fallback without io_uring, does both in a thread, which has to compete with a busy loop for the GIL. The caller
+guarantees that only one write is in flight, and that nothing is synced after a failure.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ from corgi.base.command import Buffer
 from corgi.runtime.segments import write_fully
 from corgi.runtime.uring import SyncRing
 
-Done = Callable[[OSError | None, float | None], None]  # error; when the sync returned (monotonic s), if known
+Done = Callable[[OSError | None, float | None], None]  # error, and the monotonic time when the sync returned, if known
 Written = Callable[[], None] | None
 
 
@@ -32,12 +31,15 @@ class Syncer(Protocol):
     def write(
         self, fd: int, buffers: Sequence[Buffer], offset: int, done: Done, *, sync: bool = True, written: Written = None
     ) -> None:
-        """Write, fdatasync if ``sync``, then call ``done`` on the loop, never before this returns. ``buffers`` stay as
-        they are. ``written`` is called on the loop in between, unless something failed by then."""
+        """Write, fdatasync if ``sync``, and then call ``done`` on the loop, never before this returns.
+
+        ``buffers`` must not be modified. ``written`` is called on the loop after a successful write, before the sync
+        ends.
+        """
         ...
 
     def close(self) -> None:
-        """Wait for what is under way; its ``done`` is not called any more."""
+        """Stop, waiting for the write in progress. Its ``done`` is not called."""
         ...
 
 
@@ -45,12 +47,12 @@ _Job = tuple[int, Sequence[Buffer], int, Done, bool, Written]
 
 
 class UringSyncer:
-    """The loop writes into the page cache, the kernel syncs."""
+    """Writes on the event loop and syncs through io_uring."""
 
     name = "io_uring"
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
-        """Raises OSError where io_uring cannot be had."""
+        """Raises OSError if io_uring is unavailable."""
         self._loop = loop
         self._ring = SyncRing()
         self._done: Done | None = None
@@ -89,7 +91,7 @@ class UringSyncer:
 
 
 class ThreadSyncer:
-    """A thread writes and syncs."""
+    """Writes and syncs in a thread."""
 
     name = "thread"
 
@@ -135,7 +137,7 @@ class ThreadSyncer:
 
 
 def best_syncer(loop: asyncio.AbstractEventLoop) -> Syncer:
-    """What this system offers: io_uring, else a thread."""
+    """Return the io_uring syncer if it is available, else the threaded one."""
     try:
         return UringSyncer(loop)
     except OSError:

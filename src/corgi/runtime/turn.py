@@ -1,8 +1,9 @@
-"""One pass per turn of the event loop: facts come in, then the work they caused is done once, then sockets are written,
-then the disk: the other nodes shall begin with what they are sent while this one is busy writing.
+"""The batching pass that runs once per event loop iteration (a "turn").
 
-A fact calls ``wake``; the pass runs when the loop has handed out everything that had arrived. A connection with output
-calls ``will_write`` and is flushed at the end of the pass, with one system call for all that it has to say.
+After the iteration's events are delivered, the pass does the resulting work, then writes the sockets, and then the
+disk. Sockets come first so that peers can start their work while this node writes.
+
+An event calls ``wake``. A connection with output calls ``will_write`` and is flushed with a single system call.
 """
 
 from __future__ import annotations
@@ -14,12 +15,12 @@ from typing import Protocol
 
 class Writer(Protocol):
     def flush(self) -> None:
-        """Write what waits. Does not raise."""
+        """Write the queued output. Never raises."""
         ...
 
 
 class Turn:
-    """Joins the connections of one loop with the work between reading and writing. ``number`` counts the passes."""
+    """Schedules the pass for one event loop. ``number`` counts the passes."""
 
     __slots__ = ("_awake", "_dirty", "_finish", "_work", "loop", "number")
 
@@ -29,7 +30,7 @@ class Turn:
         work: Callable[[], None],
         finish: Callable[[], None] = lambda: None,
     ) -> None:
-        """``work`` is called before the sockets are written, ``finish`` after."""
+        """``work`` is called before the sockets are written, and ``finish`` after."""
         self.loop = loop
         self._work = work
         self._finish = finish
@@ -38,13 +39,13 @@ class Turn:
         self.number = 0
 
     def wake(self) -> None:
-        """Something happened: run the pass at the end of this turn."""
+        """Run the pass at the end of this iteration."""
         if not self._awake:
             self._awake = True
             self.loop.call_soon(self._run)
 
     def will_write(self, writer: Writer) -> None:
-        """``writer`` has output; it calls this once until it is flushed."""
+        """Flush ``writer`` in the next pass. A writer calls this at most once per flush."""
         self._dirty.append(writer)
         if not self._awake:
             self._awake = True

@@ -1,8 +1,8 @@
-"""fdatasync by the kernel alone, through io_uring: no thread of ours, so nothing that waits for the interpreter's lock.
+"""Asynchronous fdatasync through io_uring, which needs no thread and therefore never waits for the GIL.
 
-A binding of just this much (io_uring_setup(2), io_uring_enter(2), io_uring_register(2)): one operation in flight, its
-end told by an eventfd. Memory order: the kernel reads our entry inside the system call that submits it; we read its
-answer only after we read the eventfd that it signalled behind the answer, and both system calls are barriers.
+This is a minimal binding of io_uring_setup(2), io_uring_enter(2) and io_uring_register(2), with one operation in flight
+and an eventfd for its completion. Memory ordering: the kernel reads our entry inside the submitting system call. We
+read the completion only after reading the eventfd, which is signalled after it. Both system calls are barriers.
 """
 
 from __future__ import annotations
@@ -31,16 +31,16 @@ assert _PARAMETERS.size == 120
 assert _ENTRY.size == 64
 assert _ANSWER.size == 16
 
-_syscall = ctypes.PyDLL(None, use_errno=True).syscall  # calls are short: the interpreter's lock is kept
+_syscall = ctypes.PyDLL(None, use_errno=True).syscall  # the calls are short, so the GIL is not released
 _syscall.argtypes = [ctypes.c_long] * 7
 _syscall.restype = ctypes.c_long
 
 
 class SyncRing:
-    """A ring for one fdatasync at a time. ``eventfd`` becomes readable when it is done."""
+    """A ring for one fdatasync at a time. ``eventfd`` becomes readable on completion."""
 
     def __init__(self) -> None:
-        """Raises OSError where the kernel has no io_uring or does not allow it."""
+        """Raises OSError if the kernel lacks or forbids io_uring."""
         parameters = ctypes.create_string_buffer(_PARAMETERS.size)
         self._ring_fd = _call(_SETUP, _DEPTH, ctypes.addressof(parameters))
         self.eventfd = -1
@@ -66,7 +66,7 @@ class SyncRing:
             raise
 
     def fdatasync(self, fd: int) -> None:
-        """Begin. Raises OSError if the kernel did not take it."""
+        """Submit an fdatasync. Raises OSError if the kernel rejects it."""
         index = self._submitted & self._entry_mask
         place = index * _ENTRY.size
         _ENTRY.pack_into(self._entries, place, _OP_FSYNC, 0, 0, fd, 0, 0, 0, _FSYNC_DATASYNC, self._submitted)
@@ -78,7 +78,7 @@ class SyncRing:
             raise OSError(errno.EAGAIN, "the kernel did not take the sync")
 
     def result(self) -> int | None:
-        """0 or a negative error number of what is done; None if it is not. Call when ``eventfd`` is readable."""
+        """Return 0 or a negative errno for the completed sync, or None. Call when ``eventfd`` is readable."""
         try:
             os.eventfd_read(self.eventfd)
         except BlockingIOError:
@@ -92,7 +92,7 @@ class SyncRing:
         return result
 
     def wait(self) -> None:
-        """Block until what was begun is done."""
+        """Block until the submitted sync completes."""
         _call(_ENTER, self._ring_fd, 0, 1, _ENTER_GETEVENTS)
 
     def close(self) -> None:
@@ -108,7 +108,7 @@ class SyncRing:
 
 
 def _call(number: int, *arguments: int) -> int:
-    """A system call, begun again when a signal interrupts it. Raises OSError."""
+    """Make a system call, retrying on EINTR. Raises OSError."""
     padded = (*arguments, *(0,) * (6 - len(arguments)))
     while True:
         result = int(_syscall(number, *padded))
