@@ -1,1 +1,1 @@
-"""The load harness: what Corgi reaches, measured from outside, through the public SDK. Nothing below may import it."""
+"""Benchmarks that measure Corgi from outside, through the public SDK. No lower layer may import this package."""

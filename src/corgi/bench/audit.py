@@ -1,6 +1,6 @@
-"""Whether everything that was sent arrived, once, unchanged and in order: compares lists, trusts nobody.
+"""Verifies that every sent item arrived exactly once, unchanged and in order, by comparing lists.
 
-A stream is what must stay in order among itself: one partition, or one key. Each item of a stream is unique.
+A stream is a unit of ordering: one partition or one key. The items of a stream must be unique.
 """
 
 from __future__ import annotations
@@ -9,11 +9,11 @@ from collections import defaultdict
 from collections.abc import Hashable, Iterable, Sequence
 from typing import NamedTuple
 
-Item = tuple[Hashable, Hashable]  # stream, what was sent in it
+Item = tuple[Hashable, Hashable]  # stream, item
 
 
 class Verdict(NamedTuple):
-    """Counts of items, all of which must be 0. ``strange``: arrived and was never sent, so it is damaged or foreign."""
+    """Violation counts, all of which must be 0. ``strange`` items arrived without having been sent."""
 
     lost: int
     duplicated: int
@@ -26,9 +26,9 @@ class Verdict(NamedTuple):
 
 
 def audit(sent: Iterable[Item], seen: Iterable[Item], *, unacknowledged: Iterable[Item] = ()) -> Verdict:
-    """Compare what was acknowledged, in the order of sending, with what a reader saw, in the order of arrival.
+    """Compare the acknowledged items, in send order, with the received items, in arrival order.
 
-    ``unacknowledged``: sent, with an unknown outcome; such an item may be missing, but not twice.
+    ``unacknowledged`` items were sent with an unknown outcome. They may be missing, but not duplicated.
     """
     ranks: dict[Hashable, dict[Hashable, int]] = defaultdict(dict)
     for stream, item in sent:
@@ -54,7 +54,7 @@ def audit(sent: Iterable[Item], seen: Iterable[Item], *, unacknowledged: Iterabl
 
 
 def _out_of_order(ranks: Sequence[int]) -> int:
-    """How many arrived behind one that was sent later."""
+    """Count the items that arrived after one that was sent later."""
     late, highest = 0, -1
     for rank in ranks:
         if rank < highest:

@@ -1,13 +1,11 @@
-"""How fast one process consumes what is there already; and what a single blocked key costs all others.
+"""Benchmarks of backlog consumption, and of head-of-line blocking by one key.
 
-Throughput is timed from the first message to the last, in one process, through the public SDK: by batches of a plain
-subscription, by batches of a group whose acknowledgements are stored, and by a handler that is called for each
-message.
+Throughput is timed from the first message to the last, in one process, in three ways: batches from a plain
+subscription, batches from a consumer group that commits, and a handler called for each message.
 
-Blocked: a handler of one key of many does not return. The same messages are handled with and without it, right after
-one another: first a backlog, for throughput, then messages by a timetable for as long as the key is blocked, each
-timed from when it was due until its handler begins. What waits behind the blocked key is not counted, and has to come
-at the end.
+The blocking benchmark handles the same messages twice in a row, with and without one key whose handler does not return.
+Each run measures throughput on a backlog, and then the latency of messages published at a fixed rate, from their due
+time to the start of their handler. Messages of the blocked key are not counted, but must all arrive at the end.
 """
 
 from __future__ import annotations
@@ -36,7 +34,7 @@ WAYS = ("stream", "group", "handlers")
 
 @dataclass(frozen=True, slots=True)
 class BacklogOptions:
-    """``size`` in bytes of each value; ``blocked_s`` and ``rate`` only for ``blocked_key``."""
+    """``size`` is in bytes per value. ``blocked_s`` and ``rate`` apply only to ``blocked_key``."""
 
     records: int = 300_000
     size: int = 100
@@ -60,7 +58,7 @@ class BacklogOptions:
 
 
 async def backlog(target: Target, options: BacklogOptions) -> dict[str, Any]:
-    """{"stream_per_s", "group_per_s", "handlers_per_s", "lost", "duplicated"}."""
+    """Return {"stream_per_s", "group_per_s", "handlers_per_s", "lost", "duplicated"}."""
     options.check()
     async with connect(target.native) as mq:
         topic = fresh_topic()
@@ -86,8 +84,11 @@ async def backlog(target: Target, options: BacklogOptions) -> dict[str, Any]:
 
 
 async def blocked_key(target: Target, options: BacklogOptions) -> dict[str, Any]:
-    """{"free", "blocked" (medians of {"records_per_s", "latency"}), "throughput_ratio", "p50_ratio" (medians of the
-    pairs' ratios, blocked / free), "throughput_ratios", "p50_ratios", "lost", "duplicated", "reordered"}."""
+    """Run pairs of free and blocked runs.
+
+    Returns "free" and "blocked" (medians of {"records_per_s", "latency"}), "throughput_ratio" and "p50_ratio" (medians
+    of blocked / free), "throughput_ratios", "p50_ratios", "lost", "duplicated" and "reordered".
+    """
     options.check()
     pairs: list[dict[str, dict[str, Any]]] = []
     for number in range(options.pairs):
@@ -115,7 +116,7 @@ def _shown(run: dict[str, Any]) -> dict[str, Any]:
 
 
 class _Count:
-    """What was taken: each offset once, from the first message on."""
+    """Counts received and distinct messages, timing from the first one."""
 
     def __init__(self, options: BacklogOptions) -> None:
         self.taken = 0
@@ -130,7 +131,7 @@ class _Count:
         return max(self._ended - self._began, 1e-9)
 
     def batch(self, messages: Sequence[Any]) -> None:
-        """Of one partition."""
+        """Count a batch, which comes from one partition."""
         if not self.taken:
             self._began = time.perf_counter()
         seen = self._seen[messages[0].partition]
@@ -203,17 +204,17 @@ async def _run(target: Target, options: BacklogOptions, *, blocked: bool) -> dic
 
 
 class Handled:
-    """One run of handlers, one key of which may be blocked until ``measure`` lets it go."""
+    """One run of handlers, in which one key may be blocked until ``measure`` releases it."""
 
     def __init__(self, mq: Corgi, topic: str, options: BacklogOptions, *, blocked: bool) -> None:
         self._mq = mq
         self._topic = topic
         self._options = options
-        self._slow = _key(0, options)  # its messages are counted in neither kind of run
+        self._slow = _key(0, options)  # excluded from the figures of both kinds of run
         self._go = asyncio.Event()
         self._stop = asyncio.Event()
         self._reached = asyncio.Event()
-        self._came: list[tuple[bytes, int]] = []  # key and number, as they came
+        self._came: list[tuple[bytes, int]] = []  # key and number, in arrival order
         self._known: set[int] = set()
         self._others = self._mine = 0
         self._enough: Callable[[], bool] = lambda: False
@@ -255,7 +256,7 @@ class Handled:
         }
 
     def _counted(self, total: int) -> int:
-        """Of the first ``total`` messages those of other keys."""
+        """Return how many of the first ``total`` messages have other keys."""
         return total - (total + self._options.keys - 1) // self._options.keys
 
     async def _work(self) -> None:
@@ -282,14 +283,14 @@ class Handled:
             self._reached.set()
 
     def _first_time(self, key: bytes, number: int) -> int:
-        """1, or 0 for a message that came before."""
+        """Record a message. Return 1 if it is new, or 0 for a duplicate."""
         self._came.append((key, number))
         known = len(self._known)
         self._known.add(number)
         return len(self._known) - known
 
     async def _until(self, enough: Callable[[], bool], running: asyncio.Task[None]) -> None:
-        """Raises CorgiError "timeout"."""
+        """Wait until ``enough`` returns true. Raises CorgiError "timeout"."""
         self._enough = enough
         self._reached.clear()
         if enough():

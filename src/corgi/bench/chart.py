@@ -1,7 +1,7 @@
 # ruff: noqa: E501 (markup reads best in lines of its own)
-"""Measurements as a picture: latencies over volume, or by the names of what was compared. One SVG, nothing beside it.
+"""Renders benchmark results as a self-contained SVG line or bar chart.
 
-Pure: knows labels and numbers only. Both axes begin at 0, so that what looks flat is flat.
+The value axis starts at 0, so that small differences are not exaggerated.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ WIDTH, HEIGHT = 760, 400
 LEFT, RIGHT, TOP, BOTTOM = 70, 150, 64, 58
 COLOURS = ("#4c78d8", "#e9a52b", "#2fa37c", "#b65bc9", "#d9604c")
 TICKS = 5
-NARROW = 30  # a bar on which three digits of the usual size have no room
+NARROW = 30  # bars narrower than this get a smaller label
 
 STYLE = """<style>
 text{font:12px system-ui,sans-serif;fill:#1d2430}.title{font-size:17px;font-weight:600}.soft{fill:#667085}
@@ -25,8 +25,7 @@ text{font:12px system-ui,sans-serif;fill:#1d2430}.title{font-size:17px;font-weig
 
 
 class Chart(NamedTuple):
-    """``series``: name to one value for each label. ``lines``: the labels are an axis; otherwise bars stand side by
-    side."""
+    """``series`` maps a name to one value per label. ``lines`` selects a line chart instead of grouped bars."""
 
     title: str
     subtitle: str
@@ -38,7 +37,7 @@ class Chart(NamedTuple):
 
 
 def draw(chart: Chart) -> str:
-    """The SVG as text."""
+    """Return the SVG source."""
     top = _round_up(max((value for values in chart.series.values() for value in values), default=1.0))
     parts = [
         f'<svg xmlns="http://www.w3.org/2000/svg" viewBox="0 0 {WIDTH} {HEIGHT}" role="img" aria-label="{escape(chart.title)}">',
@@ -115,7 +114,7 @@ def _y(value: float, top: float) -> float:
 
 
 def _round_up(value: float) -> float:
-    """The next of 1, 2, 2.5, 5 times a power of ten."""
+    """Round up to 1, 2, 2.5 or 5 times a power of ten."""
     if value <= 0:
         return 1.0
     power = 10.0 ** math.floor(math.log10(value))

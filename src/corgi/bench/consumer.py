@@ -1,8 +1,8 @@
-"""The other process of an echo measurement: reads a topic, and tells how old each message was when it came.
+"""The consumer process of the echo benchmark: reads a topic and reports each message's end-to-end latency.
 
     python -m corgi.bench.consumer SERVERS TOPIC RECORDS SKIPPED ANSWER
 
-Writes a line when it is attached, then with ANSWER 1 a byte for each message, at the end a line of JSON.
+It writes a line once attached, one byte per message if ANSWER is 1, and finally a line of JSON.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from corgi.client.corgi import connect
 
 
 async def consume(servers: str, topic: str, records: int, skipped: int, *, answer: bool) -> dict[str, object]:
-    """Until every number from 0 to ``records`` - 1 has come; the first ``skipped`` are not timed."""
+    """Consume until numbers 0 to ``records`` - 1 have all arrived. The first ``skipped`` are not timed."""
     latency = Histogram()
     missing = set(range(records))
     duplicated = 0
@@ -48,7 +48,6 @@ async def consume(servers: str, topic: str, records: int, skipped: int, *, answe
 
 
 def main(arguments: list[str]) -> None:
-    """See the module."""
     servers, topic, records, skipped, answer = arguments
     work = consume(servers, topic, int(records), int(skipped), answer=answer == "1")
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:

@@ -1,8 +1,7 @@
-"""How long a message takes to a consumer in another process, from the time at which it was due.
+"""Benchmark of end-to-end latency to a consumer in another process.
 
-Each value carries its due time on the monotonic clock, which the processes of one machine share. A publisher that is
-late itself makes the latency longer, not the sample smaller. With rate 0 one message is under way at a time: the
-consumer says when it has it.
+Each value carries its due time on the monotonic clock, which all processes of a machine share. A late publisher
+therefore increases the latency instead of omitting samples. With rate 0, one message is in flight at a time.
 """
 
 from __future__ import annotations
@@ -29,14 +28,14 @@ PATIENCE_S = 60.0
 
 @dataclass(frozen=True, slots=True)
 class EchoOptions:
-    """``rate`` per second, 0: one under way at a time. ``size`` in bytes per value."""
+    """``rate`` is per second, or 0 for one message at a time. ``size`` is in bytes per value."""
 
     rate: float = 2_000.0
     records: int = 20_000
     size: int = 100
     partitions: int = 8
     durability: str = "fsync"
-    warm_up_share: float = 0.1  # of the records, at the front, not counted
+    warm_up_share: float = 0.1  # share of the records excluded at the start
 
     def check(self) -> None:
         """Raises CorgiError "invalid-argument"."""
@@ -47,7 +46,7 @@ class EchoOptions:
 
 
 async def echo(target: Target, options: EchoOptions) -> dict[str, Any]:
-    """One run on a topic of its own: {"rate", "latency", "lost", "duplicated"}."""
+    """Run once on a new topic. Return {"published_per_s", "latency", "lost", "duplicated"}."""
     options.check()
     async with connect(target.native) as mq:
         topic = fresh_topic()
@@ -59,7 +58,7 @@ async def echo(target: Target, options: EchoOptions) -> dict[str, Any]:
 
 
 async def echo_on(mq: Corgi, target: Target, topic: str, options: EchoOptions) -> dict[str, Any]:
-    """One run on a topic that exists and is empty."""
+    """Run once on an existing, empty topic."""
     skipped = int(options.records * options.warm_up_share)
     async with consumer_of(target, topic, options.records, skipped, answers=not options.rate) as consumer:
         began = time.monotonic()
@@ -82,7 +81,7 @@ async def _at_rate(mq: Corgi, topic: str, options: EchoOptions) -> None:
 
 
 async def _one_by_one(mq: Corgi, topic: str, options: EchoOptions, consumer: asyncio.subprocess.Process) -> None:
-    """The consumer writes one byte for each message."""
+    """Publish each message after the consumer has confirmed the previous one with a byte."""
     assert consumer.stdout is not None
     stamps = Stamps(options.size)
     for number in range(options.records):
@@ -96,14 +95,16 @@ async def _one_by_one(mq: Corgi, topic: str, options: EchoOptions, consumer: asy
 async def consumer_of(
     target: Target, topic: str, records: int, skipped: int, *, answers: bool = False
 ) -> AsyncIterator[asyncio.subprocess.Process]:
-    """A consumer in a process of its own, attached to every partition. Of ``records`` the first ``skipped`` are not
-    timed; ``answers``: it writes a byte for each."""
+    """Start a consumer process and wait until it is attached to every partition.
+
+    The first ``skipped`` of ``records`` are not timed. With ``answers``, it writes one byte per message.
+    """
     arguments = [target.native, topic, str(records), str(skipped), "1" if answers else "0"]
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-m", CONSUMER, *arguments, stdout=asyncio.subprocess.PIPE
     )
     try:
-        await line_of(process)  # it says that it is attached
+        await line_of(process)  # wait until it is attached
         yield process
     finally:
         with contextlib.suppress(ProcessLookupError):
@@ -112,13 +113,13 @@ async def consumer_of(
 
 
 async def result_of(process: asyncio.subprocess.Process) -> dict[str, Any]:
-    """What the consumer found: {"latency", "lost", "duplicated"}."""
+    """Return the consumer's result: {"latency", "lost", "duplicated"}."""
     document: dict[str, Any] = json.loads(await line_of(process))
     return document
 
 
 async def line_of(process: asyncio.subprocess.Process) -> bytes:
-    """The next line that a process of a measurement writes. Raises CorgiError "timeout", "closed"."""
+    """Read the next line from a benchmark process. Raises CorgiError "timeout" or "closed"."""
     assert process.stdout is not None
     try:
         async with asyncio.timeout(PATIENCE_S):

@@ -1,11 +1,11 @@
-"""How long writing pauses when a node that leads is killed (-9), and where the time goes.
+"""Benchmark of the write outage when a leader is killed with SIGKILL, broken down by phase.
 
-Every partition gets publishes at a fixed rate. A partition's write gap is the longest time that a publish to it waited
-for its acknowledgement, counted from its scheduled time; the figure is the maximum over the partitions. A pause between
-acknowledgements over all partitions would hide a group that stands still. Afterwards everything is read back.
+Every partition receives publishes at a fixed rate. A partition's write gap is the longest wait for an acknowledgement,
+counted from the scheduled time, and the result is the maximum over all partitions. Measuring the pause between any two
+acknowledgements would hide one stalled group. Afterwards all messages are read back.
 
-The terms come from the logs of the nodes that live on, whose clock is this process's: kill → first peer sees the
-connection closed → Prepare sent → promises of a majority → new leader's first accept is durable → client acknowledged.
+The phases come from the logs of the surviving nodes, which share this process's clock: kill → first peer sees the
+connection close → Prepare sent → majority of promises → new leader's first accept durable → client acknowledged.
 """
 
 from __future__ import annotations
@@ -28,14 +28,14 @@ from corgi.client.corgi import Corgi, connect
 from corgi.client.messages import TopicDescription
 from corgi.client.publish.receipts import PendingReceipt
 
-LEAST_RATE = 50.0  # publishes per second and partition, below which a gap is measured too coarsely
+LEAST_RATE = 50.0  # publishes per second and partition; a lower rate measures the gap too coarsely
 DRAIN_S = 60.0
 EVENTS = ("peer-lost", "prepare-sent", "promise-quorum", "leading")
 
 
 @dataclass(frozen=True, slots=True)
 class FailoverOptions:
-    """``rate`` per partition; the node is killed after ``before_s`` of steady load, which goes on for ``after_s``."""
+    """``rate`` is per partition. The load runs for ``before_s`` before the kill and ``after_s`` after it."""
 
     rate: float = LEAST_RATE
     partitions: int = 8
@@ -55,15 +55,15 @@ class FailoverOptions:
 
 @dataclass(slots=True)
 class Publishes:
-    """What was published; times are monotonic seconds."""
+    """The record of all publishes. Times are monotonic seconds."""
 
-    sent: list[Item] = field(default_factory=list)  # (partition, value) of the acknowledged
+    sent: list[Item] = field(default_factory=list)  # (partition, value) of acknowledged publishes
     unknown: list[Item] = field(default_factory=list)
     waits: list[tuple[int, float, float]] = field(default_factory=list)  # partition, due, acknowledged
     errors: Counter[str] = field(default_factory=Counter)
 
     def gaps_s(self, since: float, until: float) -> dict[int, float]:
-        """Per partition the longest wait of the publishes that were waiting at some time in this span."""
+        """Return each partition's longest wait among the publishes that were pending during this interval."""
         gaps: dict[int, float] = {}
         for partition, due, acknowledged in self.waits:
             if acknowledged >= since and due < until:
@@ -72,9 +72,9 @@ class Publishes:
 
 
 async def failover(target: Target, options: FailoverOptions) -> dict[str, Any]:
-    """One kill: {"gap_ms", "gap_before_ms", "terms_ms": {…}, "lost", "duplicated", "reordered", …}.
+    """Kill one leader. Return {"gap_ms", "gap_before_ms", "terms_ms", "lost", "duplicated", "reordered", …}.
 
-    The killed node is started again at the end. Raises "invalid-argument" for a cluster that is not our own.
+    The node is restarted at the end. Raises "invalid-argument" unless the benchmark started the cluster.
     """
     options.check()
     local = target.local
@@ -113,7 +113,7 @@ async def failover(target: Target, options: FailoverOptions) -> dict[str, Any]:
 
 
 def busiest_leader(topic: TopicDescription) -> tuple[int, set[int]]:
-    """The node that leads most of the topic's partitions, and the groups it leads."""
+    """Return the node that leads the most partitions of the topic, and the groups that it leads."""
     led = Counter(partition.leader for partition in topic.partitions if partition.leader)
     if not led:
         raise CorgiError("no-quorum", "no partition has a leader")
@@ -122,7 +122,7 @@ def busiest_leader(topic: TopicDescription) -> tuple[int, set[int]]:
 
 
 def read_events(logs: Iterable[Path]) -> list[dict[str, Any]]:
-    """The takeover events of the nodes' logs, in the order in which they happened."""
+    """Return the takeover events from the nodes' logs, in time order."""
     events: list[dict[str, Any]] = []
     for log in logs:
         for line in log.read_text(encoding="utf-8", errors="replace").splitlines():
@@ -136,7 +136,7 @@ def read_events(logs: Iterable[Path]) -> list[dict[str, Any]]:
 def terms_ms(
     events: Sequence[Mapping[str, Any]], killed: float, groups: set[int], acknowledged: float
 ) -> dict[str, float]:
-    """Milliseconds from the kill to each step: the first close, and the last of the victim's groups for the others."""
+    """Return the ms from the kill to each phase: the first close, and the victim's slowest group for the others."""
     after = [event for event in events if float(event["monotonic_s"]) >= killed]
     terms: dict[str, float] = {}
     closes = [float(event["monotonic_s"]) for event in after if event["event"] == "peer-lost"]
@@ -156,7 +156,7 @@ def terms_ms(
 async def publish_load(
     mq: Corgi, topic: str, options: FailoverOptions, published: Publishes, enough: Callable[[], bool] = lambda: False
 ) -> None:
-    """All partitions in turn, each at its rate, until the time is over or it is ``enough``, and every outcome known."""
+    """Publish round-robin at the configured rate until the time is up or ``enough``, then await all results."""
     stamps = Stamps(options.size)
     rate = options.rate * options.partitions
     count = round(rate * (options.before_s + options.after_s))
@@ -184,7 +184,7 @@ async def _acknowledged(
 
 
 async def read_back(mq: Corgi, topic: str, published: Publishes) -> Verdict:
-    """A new reader reads every partition to its end and compares."""
+    """Read every partition to its end with a new subscription, and audit the result."""
     ends = {partition: end for partition, end in (await mq.topics.offsets(topic, "latest")).items() if end}
     seen: list[Item] = []
     async with asyncio.timeout(DRAIN_S), mq.subscribe(topic, start="earliest") as subscription:
@@ -199,7 +199,7 @@ async def read_back(mq: Corgi, topic: str, published: Publishes) -> Verdict:
 
 
 def _first_acknowledged(published: Publishes, killed: float) -> float:
-    """When the last partition that stood still had its first acknowledgement after the kill."""
+    """Return when the last partition received its first acknowledgement after the kill."""
     first: dict[int, float] = {}
     for partition, _, acknowledged in published.waits:
         if acknowledged >= killed:

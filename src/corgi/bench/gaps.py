@@ -1,10 +1,8 @@
-"""How long writing pauses when the node that leads is stopped, cut off or half cut off, and who loses leadership when a
-node restarts, stalls, or sees only some of its peers.
+"""Benchmark of write gaps and leadership changes under faults: pauses, partitions, one-way links and restarts.
 
-The load and the gap are those of ``failover``: publishes to every partition by a timetable, the longest wait, the
-maximum over the partitions. The links between the nodes are those of ``corgi chaos``. How often leadership changed
-comes from the nodes' own logs, whose clock is this process's; groups that the victim led are counted apart, because
-losing those may be right.
+The load and the gap are defined as in ``failover``. The nodes are linked through the proxies of ``corgi chaos``.
+Leadership changes are read from the nodes' logs, which share this process's clock. Groups that the victim led are
+counted separately, because it may be correct for those to move.
 """
 
 from __future__ import annotations
@@ -40,7 +38,7 @@ Fault: TypeAlias = Callable[[ChaosCluster, int, float], Awaitable[None]]
 
 @dataclass(frozen=True, slots=True)
 class GapOptions:
-    """``hold_s``: for how long the fault lasts; ``rate`` per partition."""
+    """``hold_s`` is the duration of the fault. ``rate`` is per partition."""
 
     fault: str
     hold_s: float = 2.0
@@ -65,7 +63,7 @@ class GapOptions:
 
 @contextmanager
 def gap_cluster(folder: Path | None, suspicion_ms: int = round(SUSPICION_S * 1000)) -> Iterator[ChaosCluster]:
-    """Three nodes with links between them, in ``folder`` or a temporary one."""
+    """Run three nodes with proxied links, in ``folder`` or a temporary one."""
     place = folder or Path(tempfile.mkdtemp(prefix="corgi-bench-"))
     options = LocalOptions(folder=place, nodes=NODES, groups=GROUPS_DEFAULT, suspicion_ms=suspicion_ms)
     try:
@@ -77,16 +75,16 @@ def gap_cluster(folder: Path | None, suspicion_ms: int = round(SUSPICION_S * 100
 
 
 def describe_cluster(cluster: ChaosCluster) -> dict[str, Any]:
-    """What belongs beside a figure."""
+    """Return the test conditions to report with a result."""
     where = cluster.options.folder
     return {"cluster": f"{len(cluster.nodes)} local processes, linked", "file_system": file_system(where)}
 
 
 async def measure_gap(cluster: ChaosCluster, options: GapOptions) -> dict[str, Any]:
-    """One fault: {"fault", "gap_ms", "gap_before_ms", "changes", "changes_elsewhere", "changes_most", "lost", …}.
+    """Inject one fault. Return {"fault", "gap_ms", "gap_before_ms", "changes", "lost", …}.
 
-    ``changes``: how often a node began to lead a group, from the fault to the end of the load; ``changes_elsewhere``:
-    of groups that the victim had not led; ``changes_most``: of the group that changed most.
+    "changes" counts new leaders from the fault to the end of the load. "changes_elsewhere" counts those in groups that
+    the victim did not lead, and "changes_most" those in the group that changed most often.
     """
     options.check()
     async with connect(cluster.native) as mq:
@@ -124,8 +122,10 @@ async def measure_gap(cluster: ChaosCluster, options: GapOptions) -> dict[str, A
 
 
 async def _wait_home(mq: Corgi, topic: str) -> None:
-    """Until every group is led by the node that is preferred, or HOME_S have passed: a group that still goes home from
-    the last fault would count as a change that this one made."""
+    """Wait up to HOME_S until every group has its preferred leader.
+
+    Otherwise a handover caused by the previous fault would be attributed to this one.
+    """
     deadline = time.monotonic() + HOME_S
     while time.monotonic() < deadline:
         if all(partition.leader == partition.replicas[0] for partition in (await mq.topics.describe(topic)).partitions):
@@ -176,7 +176,7 @@ async def _chain(cluster: ChaosCluster, victim: int, hold_s: float) -> None:
 
 
 async def _restart(cluster: ChaosCluster, victim: int, hold_s: float) -> None:
-    """In good order: the node hands over what it leads, and nothing else may change."""
+    """Restart gracefully. The node hands over its groups, and no other leadership should change."""
     await asyncio.to_thread(cluster.terminate, victim)
     await asyncio.to_thread(cluster.start_nodes, [cluster.node(victim)])
 

@@ -1,10 +1,10 @@
-"""Members of a consumer group in a process of their own, who come and go when they are told.
+"""A helper process that runs consumer group members, which join and leave on command.
 
     python -m corgi.bench.group_members SERVERS TOPIC GROUP
 
-Each line of stdin is a command, answered with a line of JSON when it is done: {"join": name} and {"leave": name} with
-{}, {"tell": null} with what all members took since it was last asked: {"took": [[partition, first offset, last
-offset, longest wait in ms, name, monotonic time]], "gained": units}. It ends when stdin does.
+Each line of stdin is a JSON command, answered with a line of JSON when it is complete. {"join": name} and {"leave":
+name} return {}. {"tell": null} returns the batches consumed since the last such command: {"took": [[partition, first
+offset, last offset, longest wait in ms, name, monotonic time]], "gained": units}. The process exits when stdin closes.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from corgi.client.corgi import connect
 
 
 class Members:
-    """All members of this process; each has a connection of its own, as if it was alone."""
+    """The members in this process. Each has its own client."""
 
     def __init__(self, servers: str, topic: str, group: str) -> None:
         self._servers = servers
@@ -58,7 +58,7 @@ class Members:
             await self.obey({"leave": name})
 
     async def _member(self, name: str, ready: asyncio.Event, stop: asyncio.Event) -> None:
-        """Take everything at once, until ``stop``; then leave in good order."""
+        """Consume and acknowledge until ``stop``, then leave the group gracefully."""
         async with (
             connect(self._servers) as mq,
             mq.subscribe(self._topic, group=self._group, start="earliest") as subscription,
@@ -85,7 +85,7 @@ class Members:
 
 
 async def serve(servers: str, topic: str, group: str) -> None:
-    """Until stdin ends."""
+    """Execute commands until stdin closes."""
     members = Members(servers, topic, group)
     reader = asyncio.StreamReader()
     await asyncio.get_running_loop().connect_read_pipe(lambda: asyncio.StreamReaderProtocol(reader), sys.stdin)
@@ -97,7 +97,6 @@ async def serve(servers: str, topic: str, group: str) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """See the module."""
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(serve(*arguments))
 

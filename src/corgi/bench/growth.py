@@ -1,7 +1,7 @@
-"""What more nodes cost and bring, and what clients notice while replicas move: each row on clusters of its own.
+"""Benchmarks of cluster size: the cost of more nodes, and the client impact of replica moves.
 
-Nodes are processes of this machine with three replicas of each Paxos group; their CPU time and memory are read from
-/proc. Clusters of different sizes are given the same messages.
+Each benchmark starts its own clusters of local processes, with three replicas per Paxos group. CPU time and memory are
+read from /proc. Clusters of different sizes receive the same messages.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from corgi.client.corgi import Corgi, connect
 from corgi.server.local import LocalCluster, LocalOptions, wait_until_settled
 
 REPLICAS = 3
-PARTITIONS = GROUPS_DEFAULT  # one in each group
+PARTITIONS = GROUPS_DEFAULT  # one per Paxos group
 LOAD, DATA = "load", "data"  # topics
-BURSTS_PER_S = 25  # so that seven nodes leave some of two cores: on a full machine all take the same
+BURSTS_PER_S = 25  # light enough for seven nodes on two cores; on a saturated machine all sizes cost the same
 FILL_BYTES = 8 * MIB  # published at once
 FILL_SIZE = 1024
 REST_S = 1.0
-HOME_S = 40.0  # at most, until groups are led by those who prefer to
+HOME_S = 40.0  # time limit for groups to reach their preferred leaders
 PATIENCE_S = 600.0
 POLL_S = 0.1
 REPLACE_AFTER_MS = 5_000
-STORED_MEGABYTES = 3_000  # beside them the segments that any node keeps are little
+STORED_MEGABYTES = 3_000  # large enough to dwarf the segments that every node keeps
 MOVED_MEGABYTES = 400
 
 Figures = dict[str, Any]
@@ -47,8 +47,10 @@ Figures = dict[str, Any]
 
 @dataclass(frozen=True, slots=True)
 class GrowthOptions:
-    """``rate`` messages of ``size`` bytes a second are the load whose CPU time is taken, for ``seconds``.
-    ``megabytes`` are stored first where data matters; None: as much as the row needs."""
+    """CPU time is measured for ``seconds`` under ``rate`` messages of ``size`` bytes per second.
+
+    ``megabytes`` is the data stored beforehand where it matters. None selects each benchmark's default.
+    """
 
     folder: Path | None = None
     rate: int = 20_000
@@ -56,7 +58,7 @@ class GrowthOptions:
     seconds: float = 15.0
     megabytes: int | None = None
     move_bytes_per_s: int = 32 * MIB
-    publishes: int = 400  # of single messages, a second, while replicas move
+    publishes: int = 400  # single messages per second while replicas move
 
     def check(self) -> None:
         """Raises CorgiError "invalid-argument"."""
@@ -68,7 +70,7 @@ class GrowthOptions:
 
 
 async def cpu(options: GrowthOptions) -> Figures:
-    """CPU seconds of all nodes for a million messages, with 3, 5 and 7 nodes."""
+    """Measure the CPU seconds of all nodes per million messages, with 3, 5 and 7 nodes."""
     values = make_values(options.rate // BURSTS_PER_S, options.size)
     spent, rates, cores = {}, {}, {}
     for nodes in (3, 5, 7):
@@ -83,7 +85,7 @@ async def cpu(options: GrowthOptions) -> Figures:
 
 
 async def flood(options: GrowthOptions) -> Figures:
-    """The same where one client publishes messages of 1 KiB as fast as they are taken."""
+    """Like ``cpu``, with one client publishing 1 KiB messages as fast as possible."""
     spent, rates = {}, {}
     for nodes in (3, 5, 7):
         async with _cluster(options, nodes) as (local, mq):
@@ -95,7 +97,7 @@ async def flood(options: GrowthOptions) -> Figures:
 
 
 async def idle(options: GrowthOptions) -> Figures:
-    """What a node takes of a core while nobody asks anything, with 3 nodes and when they have become 9."""
+    """Measure the idle CPU use per node, with 3 nodes and after growing to 9."""
 
     async def percent() -> float:
         await asyncio.sleep(REST_S)
@@ -111,7 +113,7 @@ async def idle(options: GrowthOptions) -> Figures:
 
 
 async def room(options: GrowthOptions) -> Figures:
-    """Memory and disk of the mean node with the same data on 3 and on 9: in all, and what the data has added."""
+    """Measure the mean memory and disk use per node for the same data on 3 and 9 nodes, in total and as growth."""
     found: dict[str, dict[int, float]] = {}
     for nodes in (3, 9):
         async with _cluster(options, nodes) as (local, mq):
@@ -126,14 +128,14 @@ async def room(options: GrowthOptions) -> Figures:
 
 
 async def resize(options: GrowthOptions) -> Figures:
-    """3 nodes become 6 and 3 others under load; on either way the leader of a group that moves is killed."""
+    """Grow from 3 to 6 nodes and remove the first 3 under load, killing a moving group's leader in each phase."""
     async with _cluster(options, 3) as (local, mq):
         stored = await _fill(mq, options.megabytes or MOVED_MEGABYTES)
-        await asyncio.to_thread(local.warm, 3 + 2)  # those that join, and those that are killed
+        await asyncio.to_thread(local.warm, 3 + 2)  # three joins and two restarts
         async with _load(mq, options) as published:
             await asyncio.sleep(3 * REST_S)
             began = time.monotonic()
-            await mq.nodes.pause()  # so that no move is over before the new processes have started
+            await mq.nodes.pause()  # so that no move finishes before the new processes have started
             await asyncio.to_thread(local.grow, 3, settle=False)
             moving = time.monotonic()
             await mq.nodes.resume()
@@ -145,7 +147,7 @@ async def resize(options: GrowthOptions) -> Figures:
             kills += await _kill_a_moving_leader(local, mq)
             await wait_until_settled(mq, PATIENCE_S)
             for node in (1, 2, 3):
-                await mq.nodes.remove(node)  # its folder stays: deleting it holds up every sync on this disk
+                await mq.nodes.remove(node)  # keep its folder: deleting it would stall every sync on this disk
             shrunk = time.monotonic()
         spans = {
             "before": (0, began),
@@ -165,7 +167,7 @@ async def resize(options: GrowthOptions) -> Figures:
 
 
 async def repair(options: GrowthOptions) -> Figures:
-    """One of 4 nodes dies for good, under load: until all replicas are there again, and what publishes notice."""
+    """Kill one of 4 nodes permanently under load. Measure the time to re-replicate, and the publish latency."""
     async with _cluster(options, 4, f"replace_after_ms = {REPLACE_AFTER_MS}") as (local, mq):
         stored = await _fill(mq, options.megabytes or MOVED_MEGABYTES)
         async with _load(mq, options) as published:
@@ -226,7 +228,7 @@ async def _led_from_home(mq: Corgi) -> None:
 
 
 async def _bursts(mq: Corgi, values: list[bytes], seconds: float) -> int:
-    """These values again and again; returns how many were stored."""
+    """Publish ``values`` in repeated bursts, and return the number of messages stored."""
     count = round(seconds * BURSTS_PER_S)
     async with asyncio.TaskGroup() as tasks:
         async for _ in schedule(BURSTS_PER_S, count):
@@ -235,7 +237,7 @@ async def _bursts(mq: Corgi, values: list[bytes], seconds: float) -> int:
 
 
 async def _fill(mq: Corgi, megabytes: int) -> int:
-    """Returns how many messages that are."""
+    """Store ``megabytes`` of data, and return the number of messages."""
     values, count = make_values(FILL_BYTES // FILL_SIZE, FILL_SIZE), megabytes * 10**6 // FILL_SIZE
     for done in range(0, count, len(values)):
         await _publish(mq, DATA, values[: count - done])
@@ -243,14 +245,14 @@ async def _fill(mq: Corgi, megabytes: int) -> int:
 
 
 async def _publish(mq: Corgi, topic: str, values: list[bytes]) -> None:
-    """To all partitions alike."""
+    """Publish ``values`` round-robin to all partitions."""
     for receipt in [mq.publish_nowait(topic, value, partition=at % PARTITIONS) for at, value in enumerate(values)]:
         await receipt
 
 
 @contextlib.asynccontextmanager
 async def _load(mq: Corgi, options: GrowthOptions) -> AsyncIterator[Publishes]:
-    """Single messages on schedule to every partition, each of which is timed and looked for afterwards."""
+    """Publish single messages at a fixed rate to every partition, recording them for timing and audit."""
     published, over = Publishes(), asyncio.Event()
     pace = FailoverOptions(
         rate=options.publishes // PARTITIONS,
@@ -269,7 +271,7 @@ async def _load(mq: Corgi, options: GrowthOptions) -> AsyncIterator[Publishes]:
 
 
 async def _kill_a_moving_leader(local: LocalCluster, mq: Corgi) -> int:
-    """It is started again a moment later. Returns 0 if all had moved before one was found."""
+    """Kill the leader of a moving group and restart it shortly after. Return 1, or 0 if no move was in progress."""
     deadline = time.monotonic() + PATIENCE_S
     while (moves := (await mq.nodes.plan()).moves) and time.monotonic() < deadline:
         moving = {move.group for move in moves if move.begun}
@@ -284,7 +286,7 @@ async def _kill_a_moving_leader(local: LocalCluster, mq: Corgi) -> int:
 
 
 async def _audited(mq: Corgi, published: Publishes, stored: int) -> Figures:
-    """The load is compared message by message; what was stored before is read and counted."""
+    """Audit the load message by message, and count the data that was stored beforehand."""
     verdict = await read_back(mq, LOAD, published)
     async for _ in mq.replay(DATA):
         stored -= 1
@@ -300,14 +302,14 @@ def _waits(published: Publishes, since: float, until: float) -> dict[str, float]
 
 
 def _compared(by_nodes: Mapping[int, float]) -> dict[str, float]:
-    """Each figure, and how many times that of three nodes it is."""
+    """Return each figure and its ratio to the figure for three nodes."""
     base = by_nodes[3]
     ratios = {f"{nodes} to 3": round(value / base, 2) for nodes, value in by_nodes.items() if nodes != 3 and base}
     return {f"{nodes} nodes": round(value, 2) for nodes, value in by_nodes.items()} | ratios
 
 
 def _cpu_s(local: LocalCluster) -> float:
-    """User and system time of all nodes."""
+    """Return the user plus system CPU time of all nodes."""
     stats = [Path(f"/proc/{node.pid}/stat").read_bytes().rpartition(b")")[2].split() for node in local.nodes]
     return sum(int(stat[11]) + int(stat[12]) for stat in stats) / os.sysconf("SC_CLK_TCK")
 
@@ -316,6 +318,6 @@ def _disk_bytes(local: LocalCluster) -> int:
     total = 0
     for node in local.nodes:
         for path in node.folder.rglob("*"):
-            with contextlib.suppress(FileNotFoundError):  # it was freed just now
+            with contextlib.suppress(FileNotFoundError):  # deleted since the listing
                 total += path.stat().st_blocks * 512
     return total

@@ -1,7 +1,6 @@
-"""Latencies in constant memory: a histogram whose buckets grow with the value, so that every percentile is within
-0.8 %.
+"""A latency histogram with constant memory and percentiles accurate to 0.8 %.
 
-The idea is Gil Tene's HdrHistogram: 128 equal buckets per power of two of microseconds. Histograms of several
+Like Gil Tene's HdrHistogram, it has 128 equal buckets per power of two of microseconds. Histograms from several
 processes are merged by adding their counts.
 """
 
@@ -17,7 +16,7 @@ RESOLUTION_S = 1e-6
 
 
 class Summary(NamedTuple):
-    """All zero when nothing was recorded."""
+    """Percentiles in milliseconds. All fields are zero if nothing was recorded."""
 
     samples: int
     mean_ms: float
@@ -29,7 +28,7 @@ class Summary(NamedTuple):
 
 
 class Histogram:
-    """Durations in seconds, from a microsecond up."""
+    """Records durations in seconds, with microsecond resolution."""
 
     __slots__ = ("_counts", "count", "max_s", "total_s")
 
@@ -40,7 +39,7 @@ class Histogram:
         self.max_s = 0.0
 
     def record(self, seconds: float) -> None:
-        """Count one duration; a negative one counts as 0."""
+        """Record one duration. A negative one counts as 0."""
         seconds = max(seconds, 0.0)
         index = _index(int(seconds / RESOLUTION_S))
         self._counts[index] = self._counts.get(index, 0) + 1
@@ -49,12 +48,11 @@ class Histogram:
         self.max_s = max(self.max_s, seconds)
 
     def record_all(self, durations_s: Iterable[float]) -> None:
-        """Count many."""
         for seconds in durations_s:
             self.record(seconds)
 
     def merge(self, other: Histogram) -> None:
-        """Add everything that ``other`` has counted."""
+        """Add the counts of ``other``."""
         for index, count in other._counts.items():
             self._counts[index] = self._counts.get(index, 0) + count
         self.count += other.count
@@ -62,9 +60,7 @@ class Histogram:
         self.max_s = max(self.max_s, other.max_s)
 
     def percentile(self, share: float) -> float:
-        """Seconds that at least ``share`` (0 to 1) of the values do not exceed, within 0.8 % above; 0.0 without
-        values.
-        """
+        """Return the ``share`` quantile (0 to 1) in seconds, at most 0.8 % too high, or 0.0 if empty."""
         if not self.count:
             return 0.0
         wanted = max(1, math.ceil(self.count * share))
@@ -76,7 +72,7 @@ class Histogram:
         return self.max_s
 
     def summary(self) -> Summary:
-        """The usual percentiles in milliseconds."""
+        """Return the usual percentiles in milliseconds."""
         return Summary(
             samples=self.count,
             mean_ms=_ms(self.total_s / self.count if self.count else 0.0),
@@ -89,13 +85,13 @@ class Histogram:
 
 
 def _index(value: int) -> int:
-    """0…255 as they are; from there on 128 buckets per power of two."""
+    """Return the bucket of a value: exact up to 255, then 128 buckets per power of two."""
     shift = max(0, value.bit_length() - SUB_BITS - 1)
     return (shift << SUB_BITS) + (value >> shift)
 
 
 def _upper(index: int) -> int:
-    """The first value above the bucket."""
+    """Return the first value above the bucket."""
     shift = max(0, (index >> SUB_BITS) - 1)
     return ((index - (shift << SUB_BITS)) + 1) << shift
 

@@ -1,7 +1,7 @@
-"""What a node's memory is: idle, after a load that fills its caches, and what each further million records adds.
+"""Benchmark of a node's memory: when idle, with full caches, and per additional million records.
 
-Reads the processes of a cluster of its own (/proc), so it is of whole nodes, interpreter included. Resident memory is
-what counts for how fast the kernel closes a killed node's connections.
+It reads the resident size of local processes from /proc, so it includes the interpreter. Resident size also determines
+how quickly the kernel closes a killed node's connections.
 """
 
 from __future__ import annotations
@@ -19,13 +19,13 @@ from corgi.bench.values import SIZE_MIN, make_values
 from corgi.client.corgi import Corgi, connect
 from corgi.server.local import LocalCluster
 
-CHUNK = 50_000  # records that exist at once
+CHUNK = 50_000  # records generated at a time
 SETTLE_S = 0.5
 
 
 @dataclass(frozen=True, slots=True)
 class MemoryOptions:
-    """``records`` of ``size`` bytes, after ``fill_bytes`` that fill tail caches and buffers."""
+    """Publish ``fill_bytes`` to fill the caches and buffers, then ``records`` of ``size`` bytes."""
 
     records: int = 500_000
     size: int = 100
@@ -40,7 +40,7 @@ class MemoryOptions:
 
 
 async def memory(target: Target, options: MemoryOptions) -> dict[str, Any]:
-    """One run: {"idle_mb", "filled_mb", "loaded_mb", "bytes_per_million_records"}, each of the largest node."""
+    """Run once. Return {"idle_mb", "filled_mb", "loaded_mb", "bytes_per_million_records"} for the largest node."""
     options.check()
     local = target.local
     if local is None:
@@ -67,7 +67,7 @@ async def memory(target: Target, options: MemoryOptions) -> dict[str, Any]:
 
 
 def resident_bytes(local: LocalCluster) -> Sequence[int]:
-    """Resident memory of each node that runs."""
+    """Return the resident memory of each running node."""
     return [_resident(node.pid) for node in local.nodes if node.pid]
 
 

@@ -1,4 +1,4 @@
-"""Doing things on schedule: each has its time, and a late one does not move the others."""
+"""A fixed-rate schedule in which a late event does not delay the later ones."""
 
 from __future__ import annotations
 
@@ -6,13 +6,13 @@ import asyncio
 import time
 from collections.abc import AsyncIterator
 
-SLEEP_MIN_S = 0.001  # an event loop's timers are no finer
+SLEEP_MIN_S = 0.001  # the resolution of event loop timers
 
 
 async def schedule(rate: float, count: int, *, start_s: float | None = None) -> AsyncIterator[tuple[int, float]]:
-    """(number, due) at ``rate`` per second: yields when it is due, or at once when that has passed.
+    """Yield (number, due) at ``rate`` per second, immediately if the due time has passed.
 
-    ``due`` is monotonic seconds. Latency counted from it includes the time that the measurement itself was late: no
+    ``due`` is in monotonic seconds. Latency measured from it includes the benchmark's own delays, which avoids
     coordinated omission.
     """
     start = time.monotonic() if start_s is None else start_s

@@ -1,4 +1,4 @@
-"""How long one publish takes: one message under way at a time, awaited."""
+"""Benchmark of publish latency, with one message in flight at a time."""
 
 from __future__ import annotations
 
@@ -14,13 +14,13 @@ from corgi.client.corgi import connect
 
 @dataclass(frozen=True, slots=True)
 class PublishOptions:
-    """``size`` in bytes per value."""
+    """``size`` is in bytes per value."""
 
     size: int = 1024
     records: int = 3_000
     partitions: int = 8
     durability: str = "fsync"
-    warm_up: int = 300  # records at most, before the clock starts
+    warm_up: int = 300  # maximum number of untimed records at the start
 
     def check(self) -> None:
         """Raises CorgiError "invalid-argument"."""
@@ -30,7 +30,7 @@ class PublishOptions:
 
 
 async def publish_latency(target: Target, options: PublishOptions) -> dict[str, Any]:
-    """One run on a topic of its own: {"records_per_s", "latency"}."""
+    """Run once on a new topic. Return {"records_per_s", "latency"}."""
     options.check()
     latency = Histogram()
     async with connect(target.native) as mq:

@@ -1,10 +1,9 @@
-"""What consumers that come and go cost the others: members of one group, in one or two processes, on many partitions.
+"""Benchmark of consumer group rebalancing: how members that join and leave affect the others.
 
-Messages come to every partition by a timetable. Half of the members are there; the other half joins, some at a time,
-and leaves again. After each step the group has come to rest, and is compared with before: the units that have another
-owner moved, all others did not. Of a moved unit the pause is the longest time that one of its messages waited in that
-step, from when it was due until its member had it. An unmoved unit must not notice: no delivery session of it is
-begun anew, and its owner epoch stays.
+Every partition receives messages at a fixed rate. Half of the members stay, while the other half joins and then leaves,
+a few at a time. After each step, once the group is stable, the units with a new owner count as moved. A moved unit's
+pause is the longest delay of one of its messages in that step, from its due time to its delivery. An unmoved unit must
+be unaffected: its delivery session is not restarted and its owner epoch does not change.
 """
 
 from __future__ import annotations
@@ -25,14 +24,14 @@ from corgi.bench.values import SIZE_MIN, Stamps
 from corgi.client.corgi import Corgi, connect
 
 MEMBERS = "corgi.bench.group_members"
-LINE_BYTES = 1 << 26  # of what a process tells at once
+LINE_BYTES = 1 << 26  # maximum line length from a member process
 PATIENCE_S = 60.0
 POLL_S = 0.02
 
 
 @dataclass(frozen=True, slots=True)
 class RebalanceOptions:
-    """``rate``: messages per second to each partition. ``step``: members that come or go at once."""
+    """``rate`` is messages per second and partition. ``step`` is the number of members that join or leave at once."""
 
     members: int = 50
     processes: int = 2
@@ -52,7 +51,7 @@ class RebalanceOptions:
 
 
 class _Ownership(NamedTuple):
-    """By partition the member and the owner epoch; how many delivery sessions were ever begun."""
+    """The member and owner epoch of each partition, and the total number of delivery sessions started."""
 
     units: dict[int, tuple[str, int]]
     sessions: int
@@ -68,9 +67,13 @@ class _Findings:
 
 
 async def rebalance(target: Target, options: RebalanceOptions) -> dict[str, Any]:
-    """{"steps", "moved_units", "pause_ms": {"p50", "max"} of moved units, "unmoved_wait_ms": the same of all others,
-    "sessions_of_unmoved" begun anew, "epochs_of_unmoved" that changed, "turn_max_ms" of a coordinator, ever,
-    "leadership_changes", "lost", "duplicated", "reordered"}. Sessions begin anew when leadership changes, too."""
+    """Run once and return the figures.
+
+    "pause_ms" has the p50 and maximum for moved units, and "unmoved_wait_ms" for the others. "sessions_of_unmoved" and
+    "epochs_of_unmoved" count disturbed units; a leadership change also restarts sessions. "turn_max_ms" is a
+    coordinator's longest loop iteration. The others are "steps", "moved_units", "leadership_changes", "lost",
+    "duplicated" and "reordered".
+    """
     options.check()
     async with connect(target.native) as mq:
         topic = fresh_topic()
@@ -97,7 +100,7 @@ class _Run:
         self._stop = False
         self._found = _Findings()
         self._took: list[list[Any]] = []
-        self._gained = 0  # units, by all members, ever
+        self._gained = 0  # total units gained by all members
         self._changes = 0
 
     async def measure(self) -> dict[str, Any]:
@@ -110,13 +113,13 @@ class _Run:
         before = await self._rest(len(staying))
         publishing = asyncio.create_task(self._publish())
         await asyncio.sleep(1 / options.rate)
-        await self._tell()  # what came until here belongs to no step
+        await self._tell()  # messages so far belong to no step
         count = len(staying)
         for what, some in [("join", some) for some in groups] + [("leave", some) for some in reversed(groups)]:
             count += len(some) if what == "join" else -len(some)
             await self._all(what, some)
             after = await self._rest(count)
-            await asyncio.sleep(2 / options.rate)  # each partition has had a message behind the step
+            await asyncio.sleep(2 / options.rate)  # let each partition receive a message after the step
             gained = self._gained
             self._judge(before, after, await self._tell(), self._gained - gained)
             before = await self._rest(count)
@@ -126,7 +129,7 @@ class _Run:
         return await self._result(2 * len(groups))
 
     async def _publish(self) -> None:
-        """To each partition in turn, until it is to stop."""
+        """Publish round-robin until stopped."""
         options, stamps, pending = self._options, Stamps(self._options.size), []
         async for number, due_s in schedule(options.rate * options.partitions, sys.maxsize):
             if self._stop and number % options.partitions == 0:
@@ -138,10 +141,10 @@ class _Run:
             await receipt
 
     async def _rest(self, members: int) -> _Ownership:
-        """Wait until the group has so many members, every unit an owner, and nothing is on its way."""
+        """Wait until the group is stable with ``members`` members and every unit is owned and attached."""
         async with _patience("the group did not come to rest"):
             while True:
-                with contextlib.suppress(CorgiError):  # there may be no such group yet
+                with contextlib.suppress(CorgiError):  # the group may not exist yet
                     told = await self._mq.groups.describe(self._topic)
                     owned = {unit.partition: (unit.member, unit.owner_epoch) for unit in told.units if unit.member}
                     settled = told.state == "stable" and len(told.members) == members
@@ -154,7 +157,7 @@ class _Run:
         return round(sum([reply.counters.get("delivery_sessions_begun", 0.0) for reply in await self._mq.status()]))
 
     async def _leaderships(self) -> int:
-        """The most that a node has seen of each group, in all."""
+        """Return the total leadership changes, using the highest count that any node reports for each group."""
         seen: dict[int, int] = {}
         for reply in await self._mq.status():
             for group in reply.groups:
@@ -162,7 +165,7 @@ class _Run:
         return sum(seen.values())
 
     def _judge(self, before: _Ownership, after: _Ownership, took: list[list[Any]], gained: int) -> None:
-        """A unit may move twice in a step, as members come one after the other: ``gained`` counts moves."""
+        """Evaluate one step. ``gained`` counts moves, since a unit may move twice as members join one by one."""
         found = self._found
         moved = {unit for unit, (member, _) in after.units.items() if before.units[unit][0] != member}
         same = set(after.units) - moved
@@ -176,7 +179,7 @@ class _Run:
         found.unmoved_ms += [longest.get(unit, 0.0) for unit in same]
 
     async def _drain(self) -> None:
-        """Until as many were taken as were published."""
+        """Wait until as many messages were consumed as were published."""
         async with _patience("not every message was taken"):
             while sum(last - first + 1 for _, first, last, *_ in self._took) < self._published:
                 await self._tell()
@@ -216,7 +219,7 @@ class _Run:
         return took
 
     async def _all(self, what: str, names: Iterable[str]) -> None:
-        """Each in its process; those of one process one after the other."""
+        """Send a command for each member to its process: sequentially per process, concurrently across them."""
         by_process: dict[int, list[str]] = {}
         for name in names:
             by_process.setdefault(int(name.rpartition("-")[2]) % len(self._processes), []).append(name)

@@ -1,7 +1,7 @@
-"""How many requests a leader answers when each holds one message, as most applications send them.
+"""Benchmark of a leader's request rate with one message per request, as most applications send them.
 
-Each connection has one Produce of one message under way, made before the clock starts and sent again at each answer.
-So the client costs little, and the figure is the node's: its rate, and what it takes of a processor for each request.
+Each connection keeps one prebuilt Produce in flight and resends it after each response. The client is therefore cheap,
+and the result reflects the node: its rate and its CPU time per request.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from corgi.wire.messages import ErrorReply, Metadata, MetadataReply, Produce, Pr
 from corgi.wire.receiver import Scratch
 
 CONNECTIONS_MAX = 1_000
-WARM_UP = 10  # requests of each connection before the clock starts
+WARM_UP = 10  # untimed requests per connection
 TIMEOUT_MS = 30_000
 ACKS_QUORUM = 2
 
 
 @dataclass(frozen=True, slots=True)
 class RequestsOptions:
-    """``size`` in bytes per message."""
+    """``size`` is in bytes per message."""
 
     size: int = 100
     requests: int = 50_000
@@ -45,8 +45,10 @@ class RequestsOptions:
 
 
 async def requests(target: Target, options: RequestsOptions) -> dict[str, Any]:
-    """One run on a topic of its own with one partition: {"requests_per_s", "latency"}, and of nodes of its own
-    "cpu_us_per_request": {"leader", "others"}."""
+    """Run once on a new topic with one partition. Return {"requests_per_s", "latency"}.
+
+    For a local cluster, the result also has "cpu_us_per_request": {"leader", "others"}.
+    """
     options.check()
     async with connect(target.native) as mq:
         topic = fresh_topic()
@@ -93,7 +95,7 @@ async def _ask(address: tuple[str, int], question: Metadata) -> MetadataReply:
 
 
 class _Load:
-    """The same request over and over, by connections that await each answer."""
+    """Repeats one request on several connections, each waiting for its response."""
 
     def __init__(self, request: WireMessage, payload: bytes) -> None:
         self.request = request
@@ -106,7 +108,7 @@ class _Load:
         self._done: asyncio.Future[None] = asyncio.get_running_loop().create_future()
 
     async def dial(self, address: tuple[str, int], count: int) -> list[_Connection]:
-        """Connections that have been greeted."""
+        """Open ``count`` connections and complete their handshakes."""
         loop = asyncio.get_running_loop()
         found: list[_Connection] = []
         try:
@@ -121,7 +123,7 @@ class _Load:
         return found
 
     async def run(self, connections: list[_Connection], requests: int) -> None:
-        """Raises the error of the first request that fails."""
+        """Send ``requests`` requests. Raises the error of the first one that fails."""
         self.latency = Histogram()
         self._left, self._open = requests, 0
         self._done = asyncio.get_running_loop().create_future()
@@ -153,7 +155,7 @@ class _Load:
 
 
 class _Connection(asyncio.BufferedProtocol):
-    """One connection with one request under way."""
+    """A connection with one request in flight."""
 
     def __init__(self, load: _Load) -> None:
         self.greeted: asyncio.Future[None] = asyncio.get_running_loop().create_future()
@@ -210,7 +212,7 @@ def _address(native: str) -> tuple[str, int]:
 
 
 def _cpu_s(target: Target) -> dict[int, float]:
-    """What each node of its own has taken of the processors, in the kernel and outside of it."""
+    """Return the user plus system CPU time of each local node."""
     tick = os.sysconf("SC_CLK_TCK")
     found = {}
     for node in target.local.nodes if target.local is not None else ():

@@ -1,8 +1,8 @@
-"""What each semantic of consuming costs: one result for each message, by a consumer group, in one process.
+"""Benchmark of the delivery semantics: a consumer group in one process produces one result per message.
 
-Throughput: a backlog is there before the group begins; timed until a reader has every result. Latency: messages by a
-timetable, each timed from when it was due until a reader has its result. At least once and at most once publish the
-result and wait for its acknowledgement; exactly once gives it back, and it is stored together with the checkpoint.
+Throughput is timed on an existing backlog, until a reader has every result. Latency is timed on messages published at a
+fixed rate, from their due time until a reader has the result. At-least-once and at-most-once handlers publish the
+result and await it. An exactly-once handler returns it, and it is stored atomically with the checkpoint.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ SEMANTICS: tuple[Semantics, ...] = ("at_most_once", "at_least_once", "exactly_on
 
 @dataclass(frozen=True, slots=True)
 class SemanticsOptions:
-    """``backlog`` and ``records`` are counts, for throughput and latency; ``rate`` per second; ``size`` in bytes."""
+    """``backlog`` messages measure throughput, and ``records`` at ``rate`` per second measure latency."""
 
     backlog: int = 20_000
     records: int = 4_000
@@ -49,7 +49,7 @@ class SemanticsOptions:
 
 
 async def semantics(target: Target, kind: Semantics, options: SemanticsOptions) -> dict[str, Any]:
-    """One semantic: {"records_per_s", "latency", "lost", "duplicated"}."""
+    """Measure one delivery semantic. Return {"records_per_s", "latency", "lost", "duplicated"}."""
     options.check()
     async with connect(target.native) as mq:
         source, out = fresh_topic(), fresh_topic()
@@ -147,7 +147,7 @@ class _Run:
                 self._all.set()
 
     async def _until(self, count: int, working: asyncio.Task[Any]) -> None:
-        """Until a reader has so many results."""
+        """Wait until the reader has ``count`` results."""
         self._wanted = count
         self._all.clear()
         if len(self._seen) >= count:

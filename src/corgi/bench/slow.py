@@ -1,8 +1,8 @@
-"""Does a slow consumer cost a fast one anything? Echo latency of the fast one on one partition, with and without a
-consumer of the same partition beside it that takes a hundredth of what is published.
+"""Benchmark of a slow consumer's effect on a fast one.
 
-Measured in pairs, one run right after the other and in turn first, so that what else happens on the machine meets both
-alike; the figure is the median of the pairs' ratios.
+It measures the echo latency on one partition with and without a second consumer that reads a hundredth of the rate.
+Runs come in back-to-back pairs of alternating order, so that machine noise affects both alike. The result is the median
+of the pairs' ratios.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ SLOW = "corgi.bench.slow_consumer"
 
 @dataclass(frozen=True, slots=True)
 class SlowOptions:
-    """``rate`` per second; the slow consumer takes ``rate`` / ``factor``. ``size`` in bytes per value."""
+    """``rate`` is per second, and the slow consumer reads ``rate`` / ``factor``. ``size`` is in bytes per value."""
 
     rate: float = 1_000.0
     records: int = 4_000
@@ -45,7 +45,7 @@ class SlowOptions:
 
 
 async def slow_beside_fast(target: Target, options: SlowOptions) -> dict[str, Any]:
-    """{"pairs": [{"alone", "beside"}], "p50_ratio", "p99_ratio" (medians), "p50_ratios", "p99_ratios"}."""
+    """Return {"pairs": [{"alone", "beside"}], "p50_ratio", "p99_ratio" (medians), "p50_ratios", "p99_ratios"}."""
     options.check()
     pairs: list[dict[str, Any]] = []
     for number in range(options.pairs):
@@ -89,7 +89,7 @@ async def _slow_consumer(target: Target, topic: str, options: SlowOptions) -> As
         sys.executable, "-m", SLOW, *arguments, stdout=asyncio.subprocess.PIPE
     )
     try:
-        await line_of(process)  # it says that it is attached
+        await line_of(process)  # wait until it is attached
         yield
     finally:
         with contextlib.suppress(ProcessLookupError):

@@ -1,8 +1,8 @@
-"""A consumer that takes its time, in a process of its own.
+"""A helper process that consumes slowly.
 
-python -m corgi.bench.slow_consumer SERVERS TOPIC SECONDS_PER_MESSAGE
+    python -m corgi.bench.slow_consumer SERVERS TOPIC SECONDS_PER_MESSAGE
 
-Writes a line when it is attached, and reads until it is killed.
+It writes a line once attached, and reads until it is killed.
 """
 
 from __future__ import annotations
@@ -30,7 +30,6 @@ async def consume(servers: str, topic: str, pause_s: float) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """See the module."""
     servers, topic, pause_s = arguments
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(consume(servers, topic, float(pause_s)))

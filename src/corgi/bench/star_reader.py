@@ -1,8 +1,8 @@
-"""A reader of one long queue, in a process of its own, so that others do not wait for its work in their client.
+"""A helper process that reads one long queue, so that its work does not delay the benchmark's own client.
 
-python -m corgi.bench.star_reader SERVERS TOPIC KEY GROUP COUNT
+    python -m corgi.bench.star_reader SERVERS TOPIC KEY GROUP COUNT
 
-Writes a line with its first message, and one with the seconds in which it read so many.
+It writes a line at the first message, and another with the seconds that it took to read COUNT messages.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ from corgi.client.corgi import connect
 
 
 async def read(servers: str, topic: str, key: str, group: str, count: int) -> None:
-    """See the module."""
     began = 0.0
     async with connect(servers) as mq, mq.queue(topic, key, group=group) as queue:
         async for message in queue:

@@ -1,8 +1,8 @@
-"""What each way of replicating costs: how long until a message is acknowledged, and until a consumer has it.
+"""Benchmark of replication strategies: acknowledgement latency and end-to-end latency.
 
-A strategy is what an acknowledgement waits for (``acks``) and where votes have to be by then (``durability``). Messages
-go by a timetable to a topic of the strategy's own; a consumer in another process reads them as they are chosen, without
-checkpoints. What ``acks`` says moves the acknowledgement only: nobody is given a message that is not chosen.
+A strategy combines a publish's ``acks`` with a topic's ``durability``. Messages are published at a fixed rate to a new
+topic, and a consumer in another process reads them without committing. ``acks`` affects only the acknowledgement:
+consumers never receive a message before it is chosen.
 """
 
 from __future__ import annotations
@@ -21,11 +21,11 @@ from corgi.client.arguments import Acks
 from corgi.client.corgi import connect
 from corgi.client.publish.receipts import PendingReceipt
 
-WARM_UP_SHARE = 0.1  # of the records, at the front, not counted
+WARM_UP_SHARE = 0.1  # share of the records excluded at the start
 
 
 class Strategy(NamedTuple):
-    """``acks`` of each publish, ``durability`` of the topic."""
+    """The ``acks`` of each publish and the ``durability`` of the topic."""
 
     acks: Acks
     durability: str
@@ -43,7 +43,7 @@ STRATEGIES: dict[str, Strategy] = {
 
 @dataclass(frozen=True, slots=True)
 class StrategyOptions:
-    """``rate`` per second, ``size`` in bytes per value."""
+    """``rate`` is per second, and ``size`` is in bytes per value."""
 
     rate: float = 1_000.0
     records: int = 3_000
@@ -59,7 +59,7 @@ class StrategyOptions:
 
 
 async def strategy(target: Target, how: Strategy, options: StrategyOptions) -> dict[str, Any]:
-    """One run: {"acknowledged", "latency", "lost", "duplicated"}; both times from when a message was due."""
+    """Run once. Return {"acknowledged", "latency", "lost", "duplicated"}, timed from each message's due time."""
     options.check()
     acknowledged, stamps = Histogram(), Stamps(options.size)
     skipped = int(options.records * WARM_UP_SHARE)

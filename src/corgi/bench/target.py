@@ -1,6 +1,4 @@
-"""Where a measurement runs: on a cluster that was named, or on three node processes of its own, and on a fresh
-topic.
-"""
+"""The cluster that a benchmark runs on: an existing one, or three local node processes. Also shared helpers."""
 
 from __future__ import annotations
 
@@ -24,7 +22,7 @@ MEMORY_FILE_SYSTEMS = frozenset({"tmpfs", "ramfs"})
 
 @dataclass(frozen=True, slots=True)
 class TargetOptions:
-    """``cluster``: addresses, or empty for a cluster of its own in ``folder`` (None: a temporary one)."""
+    """``cluster`` holds addresses. If it is empty, a local cluster is started in ``folder``, or a temporary one."""
 
     cluster: str = ""
     folder: Path | None = None
@@ -34,13 +32,13 @@ class TargetOptions:
 
 @dataclass(frozen=True, slots=True)
 class Target:
-    """A cluster that runs. ``local`` is there when the measurement started it, and may kill its nodes."""
+    """A running cluster. ``local`` is set if the benchmark started it and may therefore kill its nodes."""
 
     native: str
     local: LocalCluster | None
 
     def describe(self) -> dict[str, Any]:
-        """What belongs beside a figure."""
+        """Return the test conditions to report with a result."""
         if self.local is None:
             return {"cluster": self.native}
         where = self.local.options.folder
@@ -49,7 +47,7 @@ class Target:
 
 @contextmanager
 def target(options: TargetOptions) -> Iterator[Target]:
-    """The cluster of one measurement; its own is stopped and its temporary folder removed at the end."""
+    """Provide the cluster for one benchmark. A local one is stopped, and its temporary folder removed, at the end."""
     if options.cluster:
         yield Target(options.cluster, None)
         return
@@ -66,12 +64,12 @@ def target(options: TargetOptions) -> Iterator[Target]:
 
 
 def fresh_topic() -> str:
-    """A name that no run used before."""
+    """Return a unique topic name."""
     return f"bench-{secrets.token_hex(4)}"
 
 
 def file_system(path: Path) -> str:
-    """The type of the file system that holds ``path``, so that nobody is proud of a sync to memory."""
+    """Return the type of the file system that holds ``path``. Syncs on tmpfs would give misleading results."""
     best, kind = "", "unknown"
     for line in Path("/proc/mounts").read_text(encoding="utf-8").splitlines():
         _, mount, what, *_ = line.split(" ")
@@ -82,7 +80,7 @@ def file_system(path: Path) -> str:
 
 
 def median_of(runs: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
-    """Per number the median over the runs (of equal shape); what is no number is taken from the first run."""
+    """Return the median of each number across runs of the same shape. Other values come from the first run."""
     first = runs[0]
     out: dict[str, Any] = {}
     for key, value in first.items():
@@ -96,6 +94,6 @@ def median_of(runs: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
 
 
 def check_count(name: str, value: float, least: float, most: float) -> None:
-    """Refuse a number out of its range with CorgiError "invalid-argument"."""
+    """Raise CorgiError "invalid-argument" if ``value`` is out of range."""
     if not least <= value <= most:
         raise CorgiError("invalid-argument", f"{name} = {value:g}: expected {least:g} to {most:g}")

@@ -1,7 +1,7 @@
-"""How many records per second one process publishes, each acknowledged by a majority's disks.
+"""Benchmark of one process's publish throughput, with quorum acknowledgement.
 
-Values are distinct and incompressible and exist before the clock starts; encoding, sending, replicating and every
-acknowledgement lie inside the timed span. The public SDK is used as a user would, by the call that is named.
+Values are distinct, incompressible and generated before timing starts. Encoding, sending, replication and all
+acknowledgements are timed. It uses the public SDK call selected by ``via``.
 """
 
 from __future__ import annotations
@@ -21,20 +21,20 @@ from corgi.client.publish.receipts import PendingReceipt
 
 Via = Literal["publish_nowait", "publish_many", "publish"]
 RECORDS_MAX = 100_000_000
-MEMORY_MAX = 4 << 30  # bytes of values that exist at once
-LATENCY_EVERY = 100  # records per one whose acknowledgement is timed, with publish_nowait
+MEMORY_MAX = 4 << 30  # limit on the total size of the generated values
+LATENCY_EVERY = 100  # with publish_nowait, one in this many acknowledgements is timed
 
 
 @dataclass(frozen=True, slots=True)
 class ThroughputOptions:
-    """``size`` in bytes per value; ``tasks`` counts with ``publish`` only."""
+    """``size`` is in bytes per value. ``tasks`` applies only to ``publish``."""
 
     size: int = 1024
     records: int = 100_000
     via: Via = "publish_many"
     tasks: int = 1
     partitions: int = 8
-    warm_up: int = 2_000  # records before the clock starts
+    warm_up: int = 2_000  # untimed records at the start
 
     def check(self) -> None:
         """Raises CorgiError "invalid-argument"."""
@@ -47,8 +47,9 @@ class ThroughputOptions:
 
 
 async def throughput(target: Target, options: ThroughputOptions) -> dict[str, Any]:
-    """One run on a topic of its own: {"records_per_s", "mb_per_s", "seconds", "acknowledgement": latency (not with
-    publish_many)}.
+    """Run once on a new topic. Return {"records_per_s", "mb_per_s", "seconds"}.
+
+    Except with ``publish_many``, "acknowledgement" holds the latency.
     """
     options.check()
     async with connect(target.native) as mq:
@@ -86,7 +87,7 @@ async def _publish(
 
 
 async def _nowait(mq: Corgi, topic: str, values: Sequence[bytes], latency: Histogram) -> None:
-    """As fast as the client takes them; every receipt is looked at, some are timed."""
+    """Publish as fast as the client accepts. Every receipt is awaited, and a sample is timed."""
     pending: list[PendingReceipt] = []
     timed: list[asyncio.Task[None]] = []
     for number, value in enumerate(values):
@@ -113,7 +114,7 @@ async def _time(receipt: PendingReceipt, latency: Histogram) -> None:
 
 
 async def _awaited(mq: Corgi, topic: str, values: Sequence[bytes], tasks: int, latency: Histogram) -> None:
-    """Each task has one record under way."""
+    """Publish from ``tasks`` tasks, each with one record in flight."""
     rest = iter(values)
 
     async def work() -> None:

@@ -1,6 +1,6 @@
-"""A local cluster whose later nodes start in interpreters that have imported the server beforehand.
+"""A local cluster that starts later nodes in interpreters that have already imported the server.
 
-Importing takes a core for a second. On a machine of its own no other node would notice; here all would.
+The import takes a second of CPU time. On separate machines that would not affect other nodes, but here it would.
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ if line := sys.stdin.readline():
 
 
 class WarmCluster(LocalCluster):
-    """Starts nodes in the interpreters that ``warm`` has made, as long as there are some."""
+    """Starts nodes in the interpreters prepared by ``warm``, while any are left."""
 
     def __init__(self, options: LocalOptions) -> None:
         super().__init__(options)
         self._waiting: list[subprocess.Popen[str]] = []
 
     def warm(self, count: int) -> None:
-        """Have interpreters ready for so many starts. Blocks."""
+        """Prepare interpreters for ``count`` starts. Blocks until they are ready."""
         pipe, command = subprocess.PIPE, [sys.executable, "-c", WAITING]
         for _ in range(count):
             process = subprocess.Popen(command, stdin=pipe, stdout=pipe, text=True, start_new_session=True)

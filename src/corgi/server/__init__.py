@@ -1,1 +1,1 @@
-"""The composition root: configuration, assembling, signals, logs, and clusters of local processes."""
+"""The composition root: configuration, node assembly, signals, logging, and clusters of local processes."""

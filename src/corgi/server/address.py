@@ -1,4 +1,4 @@
-"""Host and port as text: parsing, showing, and telling loopback from the rest of the world."""
+"""Parsing and classification of host:port addresses."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import NamedTuple
 from corgi.base.errors import CorgiError
 
 NATIVE_PORT = 7450
-KAFKA_PORT = 9092  # what Kafka clients try when nobody says otherwise
+KAFKA_PORT = 9092  # the default port of Kafka clients
 LOOPBACK = "127.0.0.1"
 
 
 class Address(NamedTuple):
-    """``host`` is a name or an IP address without brackets, ``port`` 1 to 65535."""
+    """``host`` is a name or an IP address without brackets. ``port`` is 1 to 65535."""
 
     host: str
     port: int
@@ -23,7 +23,7 @@ class Address(NamedTuple):
 
 
 def parse_address(text: str, *, what: str = "address") -> Address:
-    """``host:port`` or ``[v6]:port``. Raises CorgiError "invalid-argument" naming ``what`` and the text."""
+    """Parse ``host:port`` or ``[v6]:port``. Raises CorgiError "invalid-argument", naming the setting ``what``."""
     host, colon, port_text = text.strip().rpartition(":")
     if host.startswith("[") and host.endswith("]"):
         host = host[1:-1]
@@ -37,7 +37,7 @@ def parse_address(text: str, *, what: str = "address") -> Address:
 
 
 def is_loopback(host: str) -> bool:
-    """Whether only this machine reaches ``host``. A name other than localhost is never taken for loopback."""
+    """Return whether ``host`` is reachable only from this machine. The only name that qualifies is localhost."""
     if host.lower() == "localhost":
         return True
     try:
@@ -47,7 +47,7 @@ def is_loopback(host: str) -> bool:
 
 
 def is_wildcard(host: str) -> bool:
-    """Whether ``host`` stands for all addresses of this machine: good to listen on, not to connect to."""
+    """Return whether ``host`` is a wildcard address, which can be listened on but not connected to."""
     try:
         return ipaddress.ip_address(host).is_unspecified
     except ValueError:

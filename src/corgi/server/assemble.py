@@ -1,6 +1,6 @@
-"""From a configuration to a node that can be started: whose folder it is, what the node is told, how it is driven.
+"""Builds a node from its configuration: opens the data folder, derives the options and creates the driver.
 
-The simulator assembles ``broker.node.Node`` from the same options with ports of its own; nothing else differs.
+The simulator builds ``broker.node.Node`` from the same options, with its own implementations of the ports.
 """
 
 from __future__ import annotations
@@ -21,23 +21,23 @@ from corgi.server.address import Address
 from corgi.server.config import ServerConfig
 from corgi.server.example import new_cluster_id
 
-# What an operator gives up, so that a node goes on: votes behind damage of its log, which nobody else can know, and
-# with them what memory groups may have forgotten; or the latter alone.
+# The data loss that an operator accepts so that a node can continue. "votes" covers votes lost to log corruption that
+# no peer can restore, and implies "memory". "memory" covers only the unsynced votes of memory groups.
 Loss = Literal["votes", "memory"]
 
 
 class Mode(Enum):
-    """How a folder becomes a node's."""
+    """How the data folder is opened."""
 
-    CONTINUE = "continue"  # it is one already
-    BOOTSTRAP = "bootstrap"  # once, for a new cluster
-    REJOIN = "rejoin"  # in the place of a lost disk
+    CONTINUE = "continue"  # it already holds a node
+    BOOTSTRAP = "bootstrap"  # first start of a new cluster
+    REJOIN = "rejoin"  # replaces a lost disk
 
 
 def open_folder(config: ServerConfig, mode: Mode, segment_bytes: int = SEGMENT_BYTES) -> Folder:
-    """The node's folder, locked, with this start counted. Raises CorgiError as ``Folder`` does.
+    """Lock the node's data folder and increment its boot counter. Raises the errors of ``Folder``.
 
-    A cluster of several nodes is never given an id by chance: all of them must name the same one.
+    A multi-node cluster never gets a random id, because all its nodes must be configured with the same one.
     """
     path, node = Path(config.data), NodeId(config.node)
     if mode is Mode.CONTINUE:
@@ -81,7 +81,7 @@ def assemble(
     disk: DiskOptions | None = None,
     accept_loss: Loss | None = None,
 ) -> Driver:
-    """The node of an open folder, ready to start."""
+    """Return the driver for an open folder, ready to start."""
     everyone = config.everyone
     options = NodeOptions(
         node=folder.node,
@@ -142,7 +142,7 @@ def assemble(
 
 
 def peer_addresses(config: ServerConfig) -> dict[NodeId, Address]:
-    """Where the members reach each other."""
+    """Return the addresses at which the members reach each other."""
     return {NodeId(member.node): member.peer_address for member in config.everyone}
 
 

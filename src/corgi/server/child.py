@@ -1,5 +1,8 @@
-"""One node of `corgi server --processes`: reads its ``Order`` from stdin, writes ``Report`` lines to stdout, and stops
-when stdin ends, that is, when its parent is gone."""
+"""The child process of `corgi server --processes`.
+
+It reads an ``Order`` from stdin and writes ``Report`` lines to stdout. It stops when stdin closes, which means that its
+parent has exited.
+"""
 
 from __future__ import annotations
 
@@ -26,7 +29,7 @@ class Order(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """What the node says when it listens, or else the error that has ended it."""
+    """The node's readiness information, or the error that stopped it."""
 
     ready: dict[str, Any] | None = None
     code: Code = "closed"
@@ -51,7 +54,7 @@ def main() -> int:
 
 
 def _report(report: Report) -> None:
-    with contextlib.suppress(BrokenPipeError):  # the parent is gone
+    with contextlib.suppress(BrokenPipeError):  # the parent has exited
         os.write(sys.stdout.fileno(), msgspec.json.encode(report) + b"\n")
 
 

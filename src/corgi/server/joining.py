@@ -1,7 +1,7 @@
-"""A new machine becomes a node of a living cluster: it asks any node with the word that it was given, and makes its
-folder of the answer. From then on the folder tells what a configuration would: its id, and which nodes there are.
+"""Joining a running cluster: a new node presents its join token to any member and initialises its folder.
 
-Asking again after an answer was lost gives the same id, because the folder's incarnation is chosen, and kept, before.
+The folder then stores what the configuration would otherwise provide: the node id and the member list. A retry after a
+lost response gets the same id, because the folder's incarnation is chosen and saved first.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ JOIN_S = 30.0
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """How empty folders become nodes: by ``bootstrap``, or by joining ``seed`` with a ``word``."""
+    """How empty folders are initialised: by ``bootstrap``, or by joining ``seed`` with a join token."""
 
     bootstrap: bool = False
     seed: str | None = None
@@ -39,7 +39,7 @@ class Entry:
 
 
 def remembered(values: Mapping[str, Any]) -> dict[str, Any]:
-    """``values`` of a configuration, with what the folder of a node that joined tells of the rest."""
+    """Return the configuration ``values``, completed with the identity and members stored by a node that joined."""
     known = joined(Path(str(values["data"]))) if "node" not in values and "data" in values else None
     if known is None:
         return dict(values)
@@ -49,8 +49,11 @@ def remembered(values: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def check_newcomer(values: Mapping[str, Any], label: str = "", advertise: str = "") -> ServerConfig:
-    """The configuration of a node that is about to join, as if it were alone: what is wrong with it is told before the
-    cluster knows of the node. Raises CorgiError as ``check``, and "invalid-argument"."""
+    """Validate the configuration of a node before it joins, as if it were the only member.
+
+    Mistakes are thus reported before the cluster records the node. Raises the errors of ``check``, or
+    "invalid-argument".
+    """
     if given := sorted({"node", "members"} & values.keys()):
         what = f"a node that joins is told {' and '.join(given)} by the cluster"
         raise CorgiError("invalid-argument", what, hint="leave that out of its configuration")
@@ -58,16 +61,16 @@ def check_newcomer(values: Mapping[str, Any], label: str = "", advertise: str = 
 
 
 def own_member(values: Mapping[str, Any], node: int, label: str, advertise: str) -> Known:
-    """A node as a configuration would list it that does not."""
+    """Return the member entry for a node whose configuration lists no members."""
     told = _request(values, "", b"", label, advertise)
     return _known(KnownNode(NodeId(node), told.place, told.advertised, label, told.kafka))
 
 
 def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", advertise: str = "") -> NodeId:
-    """Make the folder that ``values`` name that of a new node, unless it is one already; returns its id.
+    """Join the cluster and initialise the data folder, unless it has already joined. Return the node id.
 
-    Raises CorgiError "invalid-argument", "authentication-failed" (the word lets nobody in), "unreachable" and what
-    ``Folder.join`` raises.
+    Raises CorgiError "invalid-argument", "authentication-failed" (invalid token), "unreachable", or the errors of
+    ``Folder.join``.
     """
     path = Path(str(values.get("data", "")))
     if not str(values.get("data", "")):
@@ -94,7 +97,7 @@ def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", adver
 
 
 def _try_ports(config: ServerConfig) -> None:
-    """An address at which the node cannot listen must not become its own."""
+    """Check that the node can listen on its addresses before the cluster records them."""
     for address in (config.listen_address, *config.kafka_listeners.values()):
         try:
             family, *_ = socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0]
@@ -104,7 +107,7 @@ def _try_ports(config: ServerConfig) -> None:
 
 
 def _kafka_of(member: Known, own: NodeId, values: Mapping[str, Any]) -> str | int:
-    """Listeners for Kafka's clients may have come or gone since the node joined; those of others `__meta` tells."""
+    """Return a member's Kafka listeners, which may have changed since the join. `__meta` supplies those of peers."""
     if member["node"] != own:
         return NONE
     return own_member(values, own, "", str(member["advertised"]))["kafka"]
@@ -137,7 +140,7 @@ async def _ask(seed: str, request: JoinCluster) -> JoinClusterReply:
 
 
 def _known(one: KnownNode) -> Known:
-    """As a configuration lists a member."""
+    """Convert a node to a member entry in the configuration's format."""
     kafka = ",".join(f"{name}={Address(*at)}" for name, at in one.kafka.items())
     address, advertised = str(Address(*one.place)), str(Address(*one.advertised))
     return {"node": one.node, "address": address, "advertised": advertised, "label": one.label, "kafka": kafka}

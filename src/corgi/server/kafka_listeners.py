@@ -1,7 +1,7 @@
-"""Where a node serves Kafka's clients, and what it tells them: the words of the configuration made into addresses.
+"""Parsing of the Kafka listener settings, and the addresses advertised to Kafka clients.
 
-A listener is `host:port`, or `name=host:port` where there are several, separated by commas. Clients of a listener are
-told the address that each member names for that listener.
+A listener is `host:port`. Several are written as `name=host:port`, separated by commas. Clients of a listener receive
+the address that each member declares for that listener.
 """
 
 from __future__ import annotations
@@ -11,14 +11,14 @@ from collections.abc import Mapping
 from corgi.base.errors import CorgiError
 from corgi.server.address import Address, is_wildcard, parse_address
 
-DEFAULT = "default"  # the name of a listener that was given none
-NONE = "none"  # what a member says that serves none of Kafka's clients
+DEFAULT = "default"  # the name of an unnamed listener
+NONE = "none"  # marks a member without Kafka listeners
 LISTENERS_MAX = 8
 NAME_MAX = 50
 
 
 def parse_listeners(text: str, *, what: str) -> dict[str, Address]:
-    """``host:port`` or ``name=host:port,name=host:port``. Raises CorgiError "invalid-argument"."""
+    """Parse ``host:port`` or ``name=host:port,name=host:port``. Raises CorgiError "invalid-argument"."""
     found: dict[str, Address] = {}
     for part in filter(None, (piece.strip() for piece in text.split(","))):
         name, equals, rest = part.partition("=")
@@ -38,10 +38,10 @@ def parse_listeners(text: str, *, what: str) -> dict[str, Address]:
 def advertised(
     listeners: Mapping[str, Address], node: int, members: Mapping[int, str]
 ) -> dict[str, dict[int, Address]]:
-    """By listener and node, what clients are told; ``members``: what each says of itself, by node.
+    """Return the advertised addresses by listener and node. ``members`` holds each node's ``kafka`` setting.
 
-    This node is where it listens unless it says something else. Raises CorgiError "invalid-argument" when one says
-    nothing, or what nobody can connect to.
+    This node defaults to its listen address. Raises CorgiError "invalid-argument" if another member has no address for
+    a listener, or if an address is a wildcard.
     """
     members = {number: text for number, text in members.items() if text != NONE}
     told = {number: parse_listeners(text, what=f"kafka of member {number}") for number, text in members.items()}

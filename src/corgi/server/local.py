@@ -1,10 +1,8 @@
-"""A cluster of node processes on this machine: for `corgi dev`, the load harness, the demonstration and
-tests.
+"""A cluster of node processes on this machine, for `corgi dev`, benchmarks, the demo and tests.
 
-Each node is a `corgi server` with a configuration, a folder and a log file of its own. The nodes end with
-the process that started them, however it ends: each holds the reading end of a pipe that closes with its
-parent. Nothing is restarted by itself; what a person starts again by hand ends with the others when they are
-stopped in order.
+Each node is a `corgi server` with its own configuration, data folder and log file. The nodes exit with their parent,
+however it ends, because their stdin is a pipe from it. Nodes are not restarted automatically. A node that was restarted
+manually is stopped with the others in a graceful shutdown.
 """
 
 from __future__ import annotations
@@ -50,15 +48,14 @@ LEADERS_TIMEOUT_S = 15.0
 MOVES_TIMEOUT_S = 600.0
 POLL_S = 0.02
 MOVES_POLL_S = 0.2
-STOP_TIMEOUT_MS = 500  # of a node; when all stop at once there is nobody to hand over to
+STOP_TIMEOUT_MS = 500  # per node; when all stop at once, there is no node to hand over to
 
 T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
 class LocalOptions:
-    """``folder`` may hold a cluster of an earlier run, which is then continued, and grows or shrinks to so many
-    ``nodes``. Ports 0: free ones."""
+    """A cluster already in ``folder`` is resumed and resized to ``nodes``. Port 0 selects free ports."""
 
     folder: Path
     nodes: int = 3
@@ -67,14 +64,14 @@ class LocalOptions:
     groups: int = GROUPS_DEFAULT
     suspicion_ms: int = round(SUSPICION_S * 1000)
     log_level: str = "info"
-    configuration: str = ""  # more of every node's file, as TOML
-    environment: dict[str, str] | None = None  # of the node processes; None: this one's
-    program: tuple[str, ...] = ("corgi", "server")  # the module that is a node, and its first arguments
-    replicas: int = 0  # of each Paxos group of a new cluster that has more nodes than that; 0: one on each node
+    configuration: str = ""  # extra TOML for every node's configuration
+    environment: dict[str, str] | None = None  # for the node processes; None inherits ours
+    program: tuple[str, ...] = ("corgi", "server")  # the module to run as a node, and its first arguments
+    replicas: int = 0  # replication factor of a new cluster with more nodes than this; 0 uses all nodes
 
 
 class LocalCluster:
-    """Starts, kills, restarts and stops the processes; a context manager that stops them at the end."""
+    """Starts, kills, restarts and stops the node processes. As a context manager, it stops them on exit."""
 
     def __init__(self, options: LocalOptions) -> None:
         if not 1 <= options.nodes <= FOUNDERS_MAX:
@@ -85,22 +82,22 @@ class LocalCluster:
         self.cluster_id = ""
         self.nodes: list[LocalNode] = []
         self._reserved: list[Reservation] = []
-        self._spare: list[tuple[int, int]] = []  # ports for nodes to come, and those for Kafka's clients
-        self._lock = -1  # of the folder: nobody else writes the nodes' configurations while they run
-        self._made = False  # every node was bootstrapped: one whose folder is empty now has lost its disk
+        self._spare: list[tuple[int, int]] = []  # native and Kafka ports for future nodes
+        self._lock = -1  # locks the folder, so that no other process rewrites the nodes' configurations
+        self._made = False  # bootstrap is complete, so an empty node folder means a lost disk
 
     @property
     def native(self) -> str:
-        """All nodes as one string for ``corgi.connect`` and --cluster."""
+        """The addresses of all nodes, for ``corgi.connect`` and --cluster."""
         return ",".join(node.native for node in self.nodes)
 
     @property
     def kafka(self) -> str:
-        """All nodes as one string for the bootstrap.servers of Kafka's clients."""
+        """The addresses of all nodes, for a Kafka client's bootstrap.servers."""
         return ",".join(node.kafka for node in self.nodes if node.kafka_port)
 
     def describe(self) -> dict[str, Any]:
-        """What `corgi dev --output json` prints."""
+        """Return the document that `corgi dev --output json` prints."""
         nodes = [
             {
                 "id": node.node,
@@ -115,10 +112,10 @@ class LocalCluster:
         return {"native": self.native, "kafka": self.kafka, "cluster": self.cluster_id, "nodes": nodes}
 
     def start(self) -> None:
-        """Start all nodes and return when they serve: each listens, and every group has its leader.
+        """Start all nodes, and return once they listen and every group has a leader.
 
-        Raises the error of the first that cannot, "data-folder-in-use". Blocks; not to be called in a thread that runs
-        an event loop.
+        Raises the error of the first node that fails, or "data-folder-in-use". This blocks, and must not be called from
+        a thread that runs an event loop.
         """
         try:
             numbers = self._take_folder()
@@ -137,7 +134,7 @@ class LocalCluster:
             raise
 
     def grow(self, count: int = 1, *, settle: bool = True) -> list[LocalNode]:
-        """Have so many more nodes join; with ``settle``, returns when they have their share. Blocks, as ``start``."""
+        """Add ``count`` nodes. With ``settle``, wait until they host their share. Blocks, like ``start``."""
         word = self._ask(lambda mq: mq.nodes.invite(count=count))
         self._reserve_ports(count)
         new = [self._join(word) for _ in range(count)]
@@ -147,8 +144,10 @@ class LocalCluster:
         return new
 
     def shrink(self, *numbers: int, force: bool = False) -> None:
-        """Drain these nodes, remove them, and delete the folders of those that ran. ``force``: as of
-        ``mq.nodes.drain``."""
+        """Drain and remove these nodes, and delete the folders of those that were running with an empty spool.
+
+        ``force`` is passed to ``mq.nodes.drain``.
+        """
 
         async def leave(mq: Corgi) -> None:
             for number in numbers:
@@ -164,7 +163,7 @@ class LocalCluster:
         self._ask(leave)
 
     def drop_if_removed(self, node: LocalNode) -> bool:
-        """Forget a node that somebody else has removed from the cluster. Its folder stays: it may have a spool."""
+        """Drop a node that was removed from the cluster externally. Its folder is kept, since it may hold a spool."""
         others = [Address(other.host, other.port) for other in self.nodes if other is not node and other.pid]
         removed = bool(others) and asyncio.run(was_removed(node.node, bytes.fromhex(self.cluster_id), others))
         if removed:
@@ -172,7 +171,7 @@ class LocalCluster:
         return removed
 
     def settle(self, timeout_s: float = MOVES_TIMEOUT_S) -> None:
-        """Wait until nothing is to move any more. Raises CorgiError "timeout"; "invalid-argument" during a pause."""
+        """Wait until all replica moves are complete. Raises "timeout", or "invalid-argument" if moves are paused."""
         self._ask(lambda mq: wait_until_settled(mq, timeout_s))
 
     def _ask(self, call: Callable[[Corgi], Awaitable[T]]) -> T:
@@ -183,12 +182,12 @@ class LocalCluster:
         return asyncio.run(ask())
 
     async def _wait_until_known(self, mq: Corgi) -> None:
-        """Until clients are no longer told the ports of an earlier run."""
+        """Wait until the cluster advertises the current ports instead of those of an earlier run."""
         addresses = {node.node: self.client_address(node) for node in self.nodes}
         deadline = time.monotonic() + LEADERS_TIMEOUT_S
         while not addresses.items() <= {(one.node, f"{one.host}:{one.port}") for one in await mq.topics.nodes()}:
             if time.monotonic() > deadline:
-                return  # the cluster serves, and `corgi status` tells of the rest
+                return  # the cluster is serving; `corgi status` shows any stale nodes
             await asyncio.sleep(POLL_S)
 
     def _resize(self) -> None:
@@ -199,7 +198,7 @@ class LocalCluster:
             self.shrink(*(node.node for node in self.nodes[wanted:]), force=True)
 
     def _join(self, word: str) -> LocalNode:
-        """Its folder gets its name when its id is known."""
+        """Join a new node in a temporary folder, which is renamed once the node id is known."""
         folder, (port, kafka_port) = self.options.folder / "joining", self._spare[0]
         kafka = f"{LOOPBACK}:{kafka_port}" if kafka_port else ""
         values = {"data": str(folder), "listen": f"{LOOPBACK}:{port}", "kafka_listen": kafka}
@@ -219,7 +218,7 @@ class LocalCluster:
         node.config.unlink()
 
     def _take_folder(self) -> list[int]:
-        """Returns the ids of its nodes."""
+        """Lock the cluster's folder and return its node ids."""
         folder = self.options.folder
         try:
             folder.mkdir(parents=True, exist_ok=True)
@@ -230,15 +229,15 @@ class LocalCluster:
             raise CorgiError("invalid-configuration", told, hint="give a folder that you may write to") from None
 
     def host(self, number: int) -> str:
-        """Where a node listens."""
+        """Return the host on which a node listens."""
         return LOOPBACK
 
     def program(self, node: LocalNode) -> tuple[str, ...]:
-        """The module that is the node, and its first arguments."""
+        """Return the module to run as the node, and its first arguments."""
         return self.options.program
 
     def _reserve_ports(self, count: int) -> None:
-        """Have ports to spare for so many nodes."""
+        """Ensure that spare ports are reserved for ``count`` nodes."""
         lacking = count - len(self._spare)
         if lacking <= 0:
             return
@@ -256,18 +255,18 @@ class LocalCluster:
         return LocalNode(number, port, *files, self.host(number), kafka_port)
 
     def ports_known(self) -> None:
-        """Called by ``start`` between choosing the nodes' ports and writing their configurations."""
+        """Hook called by ``start`` after it chooses the ports and before it writes the configurations."""
 
     def peer_address(self, member: LocalNode, *, dialled_by: LocalNode) -> str:
-        """host:port by which one node reaches another."""
+        """Return the host:port at which ``dialled_by`` reaches ``member``."""
         return member.native
 
     def client_address(self, member: LocalNode) -> str:
-        """host:port by which clients reach a node."""
+        """Return the host:port at which clients reach a node."""
         return member.native
 
     def start_nodes(self, nodes: Sequence[LocalNode], *, timeout_s: float = START_TIMEOUT_S) -> None:
-        """Start processes for these nodes, at once, and wait until each says that it listens."""
+        """Start these nodes in parallel, and wait until each reports that it is listening."""
         deadline = time.monotonic() + timeout_s
         for node in nodes:
             self._spawn(node)
@@ -275,14 +274,14 @@ class LocalCluster:
             wait_until_ready(node, deadline)
 
     def node(self, number: int) -> LocalNode:
-        """By id."""
+        """Return the node with this id."""
         for node in self.nodes:
             if node.node == number:
                 return node
         raise CorgiError("invalid-argument", f"there is no node {number}")
 
     def kill(self, number: int) -> float:
-        """kill -9; returns the monotonic time just before the signal."""
+        """Send SIGKILL to a node, and return the monotonic time just before the signal."""
         process = self._running(number)
         at = time.monotonic()
         process.send_signal(signal.SIGKILL)
@@ -291,7 +290,7 @@ class LocalCluster:
         return at
 
     def ended(self) -> list[tuple[LocalNode, int]]:
-        """Nodes whose process has ended by itself, with its exit code (negative: the signal)."""
+        """Return the nodes that exited unexpectedly, with their exit codes (negative for a signal)."""
         out = []
         for node in self.nodes:
             code = node.process.poll() if node.process is not None else None
@@ -303,12 +302,15 @@ class LocalCluster:
         return out
 
     def runs(self) -> bool:
-        """Is any node left, one that was started again by hand included?"""
+        """Return whether any node is running, including one that was restarted manually."""
         return any(node.pid or started_again(node) for node in self.nodes)
 
     def stop(self, *, grace_s: float = STOP_TIMEOUT_S) -> None:
-        """SIGTERM to all, SIGKILL to those that are left after ``grace_s``; safe to call twice. Nodes that somebody
-        started again by hand, as `corgi dev` tells how to, end too: they could do nothing alone but hold the ports."""
+        """Send SIGTERM to all nodes, and SIGKILL after ``grace_s``. Safe to call twice.
+
+        Nodes that were restarted manually, as `corgi dev` suggests, are stopped too. Alone, they would only hold the
+        ports.
+        """
         running = [node.process for node in self.nodes if node.process is not None]
         others = [pid for node in self.nodes if (pid := started_again(node))]
         for pid in others:
@@ -350,7 +352,7 @@ class LocalCluster:
         return process
 
     def _settle_identity(self) -> list[int]:
-        """The cluster that the folder holds, or a new one; returns the ids of its nodes."""
+        """Load the folder's cluster identity or create a new one. Return its node ids."""
         options = self.options
         held = stored(options.folder)
         if held is None:
@@ -425,7 +427,7 @@ class LocalCluster:
         node.process = self.launch(node, arguments)
 
     def launch(self, node: LocalNode, arguments: Sequence[str]) -> subprocess.Popen[str]:
-        """Run a module with its arguments as the node's process."""
+        """Start the node's process, running a module with its arguments."""
         with node.log.open("ab") as log:
             return subprocess.Popen(
                 [sys.executable, "-m", *arguments],
@@ -433,14 +435,14 @@ class LocalCluster:
                 stdout=subprocess.PIPE,
                 stderr=log,
                 text=True,
-                start_new_session=True,  # Ctrl-C is for the parent, which stops its nodes in order
+                start_new_session=True,  # Ctrl-C goes only to the parent, which stops its nodes gracefully
                 env=self.options.environment,
             )
 
 
 @dataclass(frozen=True, slots=True)
 class Stored:
-    """The cluster that a folder holds. ``made``: all its first nodes were bootstrapped."""
+    """The local cluster stored in a folder. ``made`` means that all its initial nodes were bootstrapped."""
 
     cluster: str
     members: list[int]
@@ -449,7 +451,7 @@ class Stored:
 
 
 def stored(folder: Path) -> Stored | None:
-    """What an earlier run has left in a folder. Raises CorgiError "invalid-configuration"."""
+    """Return the cluster that an earlier run left in ``folder``, or None. Raises "invalid-configuration"."""
     path = folder / IDENTITY_FILE
     try:
         held = json.loads(path.read_text(encoding="utf-8"))
@@ -463,7 +465,7 @@ def stored(folder: Path) -> Stored | None:
 
 
 async def wait_until_settled(mq: Corgi, timeout_s: float) -> None:
-    """Wait until nothing is to move any more. Raises CorgiError "timeout"; "invalid-argument" during a pause."""
+    """Wait until all replica moves are complete. Raises "timeout", or "invalid-argument" if moves are paused."""
     deadline = time.monotonic() + timeout_s
     while (plan := await mq.nodes.plan()).moves:
         if plan.paused:
@@ -474,7 +476,7 @@ async def wait_until_settled(mq: Corgi, timeout_s: float) -> None:
 
 
 async def _wait_until_led(native: str) -> None:
-    """Until the leader of every group says so itself."""
+    """Wait until some node reports itself as the leader of each group."""
     try:
         async with asyncio.timeout(LEADERS_TIMEOUT_S), connect(native) as mq:
             while True:

@@ -1,4 +1,4 @@
-"""One node of a local cluster: where it lives, and how its process is seen to begin and to end."""
+"""One node of a local cluster: its files and ports, and monitoring of its process."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ _ERROR_LINE = re.compile(r"^error: (?P<message>.*) \[(?P<code>[a-z-]+)\]$", re.M
 
 @dataclass(slots=True)
 class LocalNode:
-    """One node: where it lives and, while it runs, its process."""
+    """A node's ports and files and, while it runs, its process."""
 
     node: int
     port: int
@@ -34,7 +34,7 @@ class LocalNode:
     host: str = LOOPBACK
     kafka_port: int = 0
     process: subprocess.Popen[str] | None = field(default=None, repr=False)
-    ended: bool = False  # by itself: somebody may have started it again
+    ended: bool = False  # exited unexpectedly, so it may have been restarted manually
 
     @property
     def native(self) -> str:
@@ -42,12 +42,12 @@ class LocalNode:
 
     @property
     def kafka(self) -> str:
-        """Where Kafka's clients are served; empty: nowhere."""
+        """The Kafka address, or "" if there is no Kafka listener."""
         return f"{self.host}:{self.kafka_port}" if self.kafka_port else ""
 
     @property
     def pid(self) -> int:
-        """0 while it does not run."""
+        """The process id, or 0 if it is not running."""
         return self.process.pid if self.process is not None and self.process.poll() is None else 0
 
     @property
@@ -56,7 +56,7 @@ class LocalNode:
 
 
 def wait_until_ready(node: LocalNode, deadline: float) -> None:
-    """A node prints one JSON line on stdout when it listens."""
+    """Wait for the JSON line that a node prints on stdout once it is listening."""
     process = node.process
     assert process is not None
     assert process.stdout is not None
@@ -71,7 +71,7 @@ def wait_until_ready(node: LocalNode, deadline: float) -> None:
 
 
 def started_again(node: LocalNode) -> int:
-    """The process that holds the folder of a node that ended by itself; 0: none."""
+    """Return the id of the process that holds the folder lock of a node that exited, or 0."""
     if not node.ended:
         return 0
     try:
@@ -80,14 +80,14 @@ def started_again(node: LocalNode) -> int:
                 fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
             except BlockingIOError:
                 return int(lock.read(32))
-    except (OSError, ValueError):  # the folder is gone, or somebody just takes it
+    except (OSError, ValueError):  # the folder is gone, or is just being locked
         pass
     return 0
 
 
 def wait_or_kill(pid: int) -> None:
-    """Until a process that is not our child has ended, which SIGTERM told it to."""
-    with contextlib.suppress(OSError):  # it has
+    """Wait for a process that is not our child to exit after SIGTERM, and kill it if it does not."""
+    with contextlib.suppress(OSError):  # it has already exited
         handle = os.pidfd_open(pid)
         try:
             if not select.select([handle], [], [], STOP_TIMEOUT_S)[0]:
@@ -103,7 +103,7 @@ def close_pipes(process: subprocess.Popen[str]) -> None:
 
 
 def _error_of(node: LocalNode) -> CorgiError:
-    """What a node that ended at once has told its log."""
+    """Return the error that a node logged before it exited at startup."""
     text = node.log.read_text(encoding="utf-8", errors="replace")
     told = list(_ERROR_LINE.finditer(text))
     code = told[-1]["code"] if told else "closed"

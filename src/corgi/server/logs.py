@@ -1,7 +1,6 @@
-"""Structured logs on stderr: an event name and facts, as text for people or as JSON lines for programs.
+"""Structured logging to stderr: an event name with fields, as text or as JSON lines.
 
-No text of a user reaches the log unescaped: values with anything but plain characters are written as JSON
-strings.
+User-supplied text is always escaped: a value with any special character is written as a JSON string.
 """
 
 from __future__ import annotations
@@ -18,7 +17,7 @@ _PLAIN = re.compile(r"[\w.:/@+\[\]-]+", re.ASCII)
 
 
 def configure(level: str, form: str, stream: TextIO | None = None) -> None:
-    """Send everything at ``level`` and above to ``stream`` (default stderr) in ``form`` "text" or "json"."""
+    """Log records of ``level`` and above to ``stream`` (default stderr), with ``form`` "text" or "json"."""
     handler = logging.StreamHandler(stream if stream is not None else sys.stderr)
     handler.setFormatter(JsonFormatter() if form == "json" else TextFormatter())
     root = logging.getLogger()
@@ -28,7 +27,7 @@ def configure(level: str, form: str, stream: TextIO | None = None) -> None:
 
 
 def event(level: int, name: str, /, **facts: Any) -> None:
-    """Log one event; ``facts`` are numbers, text or lists of them."""
+    """Log one event. The fields in ``facts`` are numbers, text or lists of those."""
     if logger.isEnabledFor(level):
         logger.log(level, name, extra={"facts": facts})
 
@@ -46,9 +45,9 @@ def error(name: str, /, **facts: Any) -> None:
 
 
 class JsonFormatter(logging.Formatter):
-    """``{"time": …, "monotonic_s": …, "level": …, "event": …, facts…}``, one line.
+    """Formats a record as one line: ``{"time": …, "monotonic_s": …, "level": …, "event": …, fields…}``.
 
-    ``monotonic_s`` is common to the processes of one machine.
+    ``monotonic_s`` is comparable across the processes of one machine.
     """
 
     def format(self, record: logging.LogRecord) -> str:
@@ -77,7 +76,7 @@ class TextFormatter(logging.Formatter):
 
 
 def shown(value: object) -> str:
-    """A value as one word: plain text as it is, everything else quoted and escaped."""
+    """Format a value as one token: plain text unchanged, anything else quoted and escaped."""
     if isinstance(value, float):
         return f"{value:.6g}"
     text = str(value)
@@ -85,7 +84,7 @@ def shown(value: object) -> str:
 
 
 def _event_of(record: logging.LogRecord) -> str:
-    """The event's name; a sentence that a layer below logged in the usual way is an event named after its logger."""
+    """Return the event name. An ordinary log message from a lower layer is named after its logger."""
     return record.getMessage() if hasattr(record, "facts") else record.name.removeprefix("corgi.")
 
 

@@ -1,8 +1,8 @@
-"""The node's numbers over HTTP, in the text format that Prometheus scrapes (GET /metrics).
+"""The Prometheus endpoint (GET /metrics).
 
-A scrape is answered from the node's own event loop, so it sees one consistent moment; it costs well under a
-millisecond. Nothing here is imported unless ``metrics_listen`` is set. One request per connection, GET only, and a
-client that is slow or talks too much is dropped, as is whoever comes while many others are served.
+A scrape is served on the node's event loop, so it sees a consistent state, and takes well under a millisecond. This
+module is imported only if ``metrics_listen`` is set. Each connection serves one request. Slow clients, oversized
+requests and connections over the limit are dropped.
 """
 
 from __future__ import annotations
@@ -22,12 +22,12 @@ from corgi.server.address import Address
 
 REQUEST_BYTES_MAX = 8192
 REQUEST_S = 5.0
-CONNECTIONS_MAX = 16  # at a time
+CONNECTIONS_MAX = 16  # concurrent
 _REASONS = {200: "OK", 400: "Bad Request", 404: "Not Found", 405: "Method Not Allowed"}
 
 
 class Sample(NamedTuple):
-    """One number. ``name`` without the prefix ``corgi_``; ``counter``: it only grows; ``labels``: name → text."""
+    """One metric value. ``name`` omits the ``corgi_`` prefix. ``labels`` are (name, value) pairs."""
 
     name: str
     value: float
@@ -36,13 +36,13 @@ class Sample(NamedTuple):
 
 
 class NodeCollector(Collector):
-    """Turns samples into metric families, grouped by name."""
+    """Groups samples into metric families by name."""
 
     def __init__(self, samples: Callable[[], Iterable[Sample]]) -> None:
         self._samples = samples
 
     def collect(self) -> Iterator[Metric]:
-        """Called once per scrape."""
+        """Yield the metric families. Called once per scrape."""
         families: dict[str, Metric] = {}
         for name, value, labels, counter in self._samples():
             family = families.get(name)
@@ -54,7 +54,7 @@ class NodeCollector(Collector):
 
 
 class MetricsServer:
-    """The HTTP listener; ``close`` ends it."""
+    """The HTTP listener for metrics."""
 
     def __init__(self, samples: Callable[[], Iterable[Sample]]) -> None:
         self._registry = CollectorRegistry()
@@ -63,7 +63,7 @@ class MetricsServer:
         self._open = 0
 
     async def listen(self, address: Address) -> None:
-        """Raises CorgiError "port-in-use" or "invalid-configuration"."""
+        """Start listening. Raises CorgiError "port-in-use" or "invalid-configuration"."""
         try:
             self._server = await asyncio.start_server(
                 self._serve, address.host, address.port, limit=REQUEST_BYTES_MAX, reuse_address=True
@@ -87,13 +87,13 @@ class MetricsServer:
             writer.write(self.answer(request))
             await asyncio.wait_for(writer.drain(), REQUEST_S)
         except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, TimeoutError, OSError):
-            pass  # a stranger who does not speak HTTP, or does not listen
+            pass  # the client does not speak HTTP, or does not read
         finally:
             self._open -= 1
             writer.close()
 
     def answer(self, request: bytes) -> bytes:
-        """The whole response to a request's head."""
+        """Return the complete response for a request head."""
         method, _, rest = request.partition(b"\r\n")[0].partition(b" ")
         path, _, version = rest.partition(b" ")
         if not version.startswith(b"HTTP/1."):

@@ -1,9 +1,8 @@
-"""Ports for a cluster of local processes, reserved so that no two clusters that start together choose the
-same.
+"""Port reservations for local clusters, so that clusters starting concurrently never pick the same port.
 
-A reservation is a socket that is bound and never listens. On Linux another socket with SO_REUSEADDR may
-bind the same port and listen there; when its process is killed, connections are refused at once, as they
-should be, and the port is still ours for the restart.
+A reservation is a socket that is bound but never listens. On Linux, the node can bind the same port with SO_REUSEADDR
+and listen on it. When the node is killed, connections are refused immediately, and the port stays reserved for its
+restart.
 """
 
 from __future__ import annotations
@@ -20,7 +19,7 @@ PORT_MAX = 65_535
 
 
 class Reservation:
-    """Ports of the loopback that nobody else is given until ``release``."""
+    """Loopback ports that the kernel will not assign to anything else until ``release``."""
 
     def __init__(self, sockets: Sequence[socket.socket]) -> None:
         self._sockets = list(sockets)
@@ -28,7 +27,7 @@ class Reservation:
         self.ports: tuple[int, ...] = tuple(sock.getsockname()[1] for sock in inet)
 
     def release(self) -> None:
-        """Give the ports back; safe to call twice."""
+        """Release the ports. Safe to call twice."""
         while self._sockets:
             self._sockets.pop().close()
 
@@ -42,14 +41,12 @@ class Reservation:
 
 
 def reserve_free(count: int) -> Reservation:
-    """``count`` ports that the kernel chooses."""
+    """Reserve ``count`` ports chosen by the kernel."""
     return Reservation([_bound(0) for _ in range(count)])
 
 
 def reserve_from(base: int, count: int) -> Reservation:
-    """The ports ``base`` to ``base + count - 1``; raises CorgiError "port-in-use" naming the first that is
-    taken.
-    """
+    """Reserve ports ``base`` to ``base + count - 1``. Raises "port-in-use", naming the first one in use."""
     if not 1 <= base <= PORT_MAX - count + 1:
         raise CorgiError("invalid-argument", f"port = {base}: expected 1 to {PORT_MAX - count + 1}, or 0 for free")
     held: list[socket.socket] = []
@@ -68,7 +65,7 @@ def reserve_from(base: int, count: int) -> Reservation:
 def _bound(port: int) -> socket.socket:
     sock = socket.socket(socket.AF_INET, socket.SOCK_STREAM)
     try:
-        if port:  # else a port that lingers (TIME_WAIT) after an earlier process could not be bound
+        if port:  # otherwise a port in TIME_WAIT from an earlier process cannot be bound
             sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         sock.bind((LOOPBACK, port))
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
@@ -79,9 +76,7 @@ def _bound(port: int) -> socket.socket:
 
 
 def _lock(port: int) -> socket.socket:
-    """An abstract Unix name that one process at a time can hold, because SO_REUSEADDR lets both bind the
-    port.
-    """
+    """Lock a port with an abstract Unix socket, since SO_REUSEADDR would let two reservations bind it."""
     sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
     try:
         sock.bind(f"\0corgi-port-{port}")

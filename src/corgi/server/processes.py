@@ -1,8 +1,8 @@
-"""Several nodes on one machine, a process each, so that its cores are used: `corgi server --processes`.
+"""`corgi server --processes`: runs several nodes on one machine, one per process, to use all its cores.
 
-All have one configuration and one label; ports count up, and each has a folder under ``data``. Of a new cluster the
-first is the node that the configuration lists, and the others join it. A process that dies is started again while the
-others go on. They end with this one, however that ends (``child``).
+They share one configuration and one label. Each has consecutive ports and its own folder under ``data``. In a new
+cluster, the first is the configured node and the others join it. A process that dies is restarted while the others keep
+running. All of them exit with the parent, however it ends (``child``).
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ from corgi.server.run import KILL_AFTER_S, Ready
 
 PROCESSES_MAX = 64
 LOOK_S = 0.5
-RESTART_S = 1.0  # until a process that died is started again; twice as long each time that it does not last
+RESTART_S = 1.0  # initial restart delay; doubles each time the process dies again quickly
 RESTART_MAX_S = 30.0
 SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
 
 class Machine:
-    """The configurations of ``count`` processes, from the ``values`` of one. Raises CorgiError as ``check`` does."""
+    """Derives the configurations of ``count`` processes from one. Raises the errors of ``check``."""
 
     def __init__(self, values: Mapping[str, Any], count: int, entry: Entry) -> None:
         if not 1 <= count <= PROCESSES_MAX:
@@ -67,7 +67,7 @@ class Machine:
         return (self.folder(index) / IDENTITY).exists()
 
     def config(self, index: int) -> ServerConfig:
-        """Of one that has yet to join: as if it were alone."""
+        """Return a process's configuration. One that has yet to join is configured as the only member."""
         values = self._own(index)
         if joined(self.folder(index)) is not None:
             return check(remembered(values))
@@ -100,9 +100,9 @@ def run_processes(
     stop_with_stdin: bool = False,
     accept_loss: Loss | None = None,
 ) -> int:
-    """Run them until a signal comes or all were removed; returns 0 then. The arguments are those of ``run_node``.
+    """Run the nodes until a signal arrives or all are removed, then return 0. Arguments are as for ``run_node``.
 
-    Raises the CorgiError of a node that cannot join or start for the first time; the others are stopped then.
+    If a node fails to join or to start for the first time, the others are stopped and its CorgiError is raised.
     """
     first = machine.config(0)
     logs.configure(first.log_level, first.log_format)
@@ -124,7 +124,7 @@ def run_processes(
 
 
 def _start_all(machine: Machine, children: _Children, start: Callable[[int, Mode], None]) -> None:
-    """Those that are nodes already come first: without them there may be no majority to let the others in."""
+    """Start existing nodes first, since admitting new ones may need them for a quorum."""
     entry = machine.entry
     new = [index for index in range(machine.count) if not machine.is_node(index)]
     if new and not entry.bootstrap and entry.seed is None:
@@ -162,7 +162,7 @@ async def _invite(address: str, count: int) -> str:
 
 
 class _Child:
-    """One node. ``process`` is None while it waits to be started again."""
+    """One child node. ``process`` is None while it awaits a restart."""
 
     def __init__(self, order: Order) -> None:
         self.order = order
@@ -178,26 +178,26 @@ class _Child:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             bufsize=0,
-            start_new_session=True,  # Ctrl-C is for the parent, which passes it on once
+            start_new_session=True,  # Ctrl-C goes only to the parent, which forwards it once
         )
         assert self.process.stdin is not None
-        with contextlib.suppress(BrokenPipeError):  # its end is noticed like any other
+        with contextlib.suppress(BrokenPipeError):  # its exit is detected in the usual way
             self.process.stdin.write(msgspec.json.encode(self.order) + b"\n")
 
     def reap(self) -> int:
-        """Its exit code; negative: the signal."""
+        """Collect the process and return its exit code (negative for a signal)."""
         process, self.process = self.process, None
         assert process is not None
         process.communicate()
         return process.returncode
 
     def start_later(self) -> float:
-        """Returns in how many seconds."""
+        """Schedule a restart and return its delay in seconds."""
         now = time.monotonic()
         lasted = now - self.start_at > RESTART_MAX_S
         self._pause_s = RESTART_S if lasted else min(max(2 * self._pause_s, RESTART_S), RESTART_MAX_S)
         self.start_at = now + self._pause_s
-        self.order = msgspec.structs.replace(self.order, mode=Mode.CONTINUE, accept_loss=None)  # both are said once
+        self.order = msgspec.structs.replace(self.order, mode=Mode.CONTINUE, accept_loss=None)  # first start only
         return self._pause_s
 
 
@@ -216,7 +216,7 @@ class _Children:
         self.running[-1].spawn()
 
     def look(self) -> None:
-        """Wait a moment for what they report. Raises KeyboardInterrupt when stdin has ended."""
+        """Restart due children and briefly poll for their reports. Raises KeyboardInterrupt when stdin closes."""
         for child in self.running:
             if child.process is None and time.monotonic() >= child.start_at:
                 child.spawn()
@@ -231,7 +231,7 @@ class _Children:
                 raise KeyboardInterrupt
 
     def stop(self, patience_s: float) -> None:
-        """SIGTERM; SIGKILL for those that are left after so long, or when another signal comes."""
+        """Send SIGTERM, then SIGKILL after ``patience_s`` or on another signal."""
         alive = [child for child in self.running if child.process is not None]
         processes = [child.process for child in alive if child.process is not None]
         try:
@@ -261,7 +261,7 @@ class _Children:
         if code:
             logs.error("ended", node=node, message=f"by {how}; it is started again in {child.start_later():.0f} s")
         else:
-            self.running.remove(child)  # it was removed, or told to stop
+            self.running.remove(child)  # it was removed from the cluster, or stopped deliberately
 
 
 def _terminate(processes: Sequence[subprocess.Popen[bytes]], deadline: float) -> None:
@@ -286,7 +286,7 @@ def _interrupting() -> Iterator[None]:
 
 
 def _shifted(address: str, by: int, what: str) -> str:
-    """So many ports further; nothing stays nothing."""
+    """Add ``by`` to the port of an address. An empty address stays empty."""
     if not address:
         return ""
     host, port = parse_address(address, what=what)

@@ -1,7 +1,4 @@
-"""Whether anybody listens where the other members are said to be: a wrong list is told before somebody wonders.
-
-And whether they still count this node as one of them.
-"""
+"""Checks against the other members: whether any is reachable, and whether they have removed this node."""
 
 from __future__ import annotations
 
@@ -18,7 +15,7 @@ ASK_S = 3.0
 
 
 async def alone(config: ServerConfig) -> str:
-    """Why none of the other members can be reached, each with its address; empty if one can, or there is none."""
+    """Return the connection error of each other member if none is reachable, else ""."""
     others = [member for member in config.everyone if member.node != config.node]
     found = await asyncio.gather(*[_why_not(member.peer_address) for member in others])
     if not all(found):
@@ -28,7 +25,7 @@ async def alone(config: ServerConfig) -> str:
 
 
 async def was_removed(node: int, cluster: bytes, others: Iterable[Address]) -> bool:
-    """Whether the cluster's log tells that it has no such node. They would not talk to one, so it asks as a client."""
+    """Return whether the cluster has removed ``node``. It asks as a client, since peers refuse a removed node."""
     from corgi.client.corgi import connect
 
     with contextlib.suppress(CorgiError, TimeoutError):
@@ -39,7 +36,7 @@ async def was_removed(node: int, cluster: bytes, others: Iterable[Address]) -> b
 
 
 async def _why_not(address: Address) -> str:
-    """Empty if somebody listens there."""
+    """Return why a connection to ``address`` fails, or "" if it succeeds."""
     try:
         async with asyncio.timeout(REACH_S):
             _, writer = await asyncio.open_connection(address.host, address.port)

@@ -1,7 +1,7 @@
-"""One node as a process: its event loop, its signals, its log, from the first line to the exit.
+"""The main routine of a node process: event loop, signals and logging.
 
-SIGTERM and SIGINT stop the node after it handed its leaderships over; a second signal ends the process at once, which
-is safe, because what was acknowledged is on disk.
+SIGTERM and SIGINT start a graceful shutdown, in which the node hands over its leadership. A second signal exits
+immediately, which is safe because acknowledged data is on disk.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from corgi.server.config import ServerConfig
 from corgi.server.kafka_listeners import parse_listeners
 from corgi.server.reach import alone, was_removed
 
-EVENTS_S = 0.05  # how often the node's events are moved to the log
-ALONE_S = 0.7  # without any other node, and that is told
+EVENTS_S = 0.05  # interval for copying the node's events to the log
+ALONE_S = 0.7  # time without any reachable peer before a warning
 LOOK_S = 0.1
-REMOVED_S = 1.0  # how often a node looks whether it still belongs to the cluster
-KILL_AFTER_S = 5.0  # a node that was told to stop and did not is ended after its stop_timeout_ms and this
+REMOVED_S = 1.0  # interval for checking that the node is still a member
+KILL_AFTER_S = 5.0  # added to stop_timeout_ms before a node that does not stop is killed
 
 Ready = Callable[[dict[str, Any]], None]
 
@@ -50,13 +50,16 @@ def run_node(
     disk: DiskOptions | None = None,
     accept_loss: Loss | None = None,
 ) -> int:
-    """Run a node until it is told to stop, or was removed; returns 0 then. Raises the CorgiError that ended it else.
+    """Run a node until it is stopped or removed from the cluster, then return 0.
 
-    ``on_ready`` is told, once the node listens: {"node", "pid", "native", "kafka", "cluster", "dir"}.
-    ``stop_with_stdin``: stop when stdin ends, that is, when the parent process is gone. ``disk``: how the log is kept,
-    for tests.
-    ``accept_loss``: what the operator gives up. Raises CorgiError "invalid-argument" for "votes" of a node that is not
-    alone in its cluster.
+    Args:
+        on_ready: Called once the node listens, with {"node", "pid", "native", "kafka", "cluster", "dir"}.
+        stop_with_stdin: Stop when stdin closes, which means that the parent process has exited.
+        disk: Log settings, for tests.
+        accept_loss: The data loss that the operator accepts.
+
+    Raises:
+        CorgiError: The error that stopped the node, or "invalid-argument" if a node with peers is to accept lost votes.
     """
     if accept_loss == "votes" and len(config.everyone) > 1:
         raise CorgiError(
@@ -77,7 +80,7 @@ def run_node(
 
 
 class _Life:
-    """From assembling to the last line of the log."""
+    """The lifecycle of one node, from assembly to shutdown."""
 
     def __init__(
         self,
@@ -120,7 +123,7 @@ class _Life:
         return 0
 
     async def _serve(self, driver: Driver) -> None:
-        """Start, then stay until the node ends."""
+        """Start the node and wait until it stops."""
         config = self._config
         began = time.monotonic()
         try:
@@ -144,17 +147,16 @@ class _Life:
                 await driver.wait()
 
     async def _look_around(self, driver: Driver) -> None:
-        """Say soon where this node is alone although it has others; it goes on trying. Nodes that are started together
-        do not come at the same moment."""
+        """Warn if no peer becomes reachable shortly after the start, allowing for nodes that start a little later."""
         loop = asyncio.get_running_loop()
         until = loop.time() + ALONE_S
-        while (why := await alone(self._config)) and loop.time() < until:  # noqa: ASYNC110 - others tell nobody here
+        while (why := await alone(self._config)) and loop.time() < until:  # noqa: ASYNC110 - there is no event to wait for
             await asyncio.sleep(LOOK_S)
         if why and not any(link.data for link in driver.peers.statistics()):
             logs.warning("alone", node=self._config.node, message=f"none of the other nodes can be reached: {why}")
 
     async def _stop_if_removed(self, driver: Driver) -> None:
-        """The others cut their links to a node that was removed, perhaps before it has heard why."""
+        """Stop once the node has been removed. Its peers may disconnect it before it has applied the removal."""
         node, own = driver.node, self._folder.node
         while True:
             await asyncio.sleep(REMOVED_S)
@@ -172,7 +174,7 @@ class _Life:
         self._stop.set()
 
     async def _end(self, driver: Driver, serving: asyncio.Task[None]) -> None:
-        """Hand over and close; a node that has not started yet has nothing to hand over."""
+        """Shut down gracefully, or cancel the startup if the node has not started yet."""
         if self._started:
             await driver.stop(self._config.stop_timeout_ms / 1000)
             return
@@ -181,7 +183,7 @@ class _Life:
         raise CorgiError("closed", "the node was stopped before it had started")
 
     def _warn_of_listeners(self) -> None:
-        """A node that has joined leads partitions like any other, so Kafka's clients have to reach it."""
+        """Warn if a joined node lacks a Kafka listener that its peers have, since it will lead partitions too."""
         known = joined(self._folder.path)
         theirs = {
             name for one in (known[2] if known else ()) for name in parse_listeners(str(one["kafka"]), what="kafka")
@@ -225,7 +227,7 @@ class _Life:
 
 @contextlib.contextmanager
 def _event_log(driver: Driver) -> Iterator[None]:
-    """Move what the node notes of itself (takeovers and the like) to the log, with the time at which it happened."""
+    """Copy the node's events, such as takeovers, to the log with their original times."""
     loop = asyncio.get_running_loop()
     node = driver.node.options.node
     timer: asyncio.TimerHandle | None = None
@@ -262,13 +264,13 @@ async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
 
 
 def _settle_memory() -> None:
-    """What is there after the start stays for ever: the collector need not look at it again."""
+    """Exclude the objects created at startup, which live forever, from garbage collection."""
     gc.collect()
     gc.freeze()
 
 
 def _watch_stdin(patience_s: float) -> None:
-    """A thread that waits for the end of stdin, so that it works also while the loop is busy or not yet there."""
+    """Stop the process when stdin closes. It uses a thread, so it works while the loop is busy or not yet running."""
 
     def wait() -> None:
         with contextlib.suppress(OSError):

@@ -1,4 +1,4 @@
-"""The numbers of a running node, as samples for Prometheus."""
+"""The metrics of a running node, as Prometheus samples."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from corgi.server.metrics import Sample
 
 
 def samples(driver: Driver) -> Iterator[Sample]:
-    """One consistent moment, read on the node's event loop."""
+    """Yield all samples. This runs on the node's event loop, so they are consistent."""
     yield from _node(driver)
     yield from _groups(driver)
     yield from _damage(driver)

@@ -1,6 +1,6 @@
-"""Users of the Kafka listeners and what they may do, as the configuration has it, made into what the node checks by.
+"""Converts the configured users and ACLs of the Kafka listeners into the node's security settings.
 
-A refusal names the user and never repeats a credential.
+Error messages name the user and never include a credential.
 """
 
 from __future__ import annotations
@@ -37,27 +37,30 @@ OperationName = Literal[
 
 
 class UserEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """One user; ``corgi user entry NAME`` prints it."""
+    """One user. ``corgi user entry NAME`` prints such an entry."""
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX)]
-    credentials: Annotated[tuple[str, ...], Meta(min_length=1, max_length=2)]  # RFC 5803, one for each hash
-    superuser: bool = False  # may do everything
+    credentials: Annotated[tuple[str, ...], Meta(min_length=1, max_length=2)]  # RFC 5803, one per hash
+    superuser: bool = False  # bypasses all ACLs
 
 
 class AccessEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """One rule of who may do what; every operation of it is a rule of Kafka's."""
+    """One access rule. Each of its operations becomes a Kafka ACL."""
 
-    user: Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX)]  # or "*": everybody
+    user: Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX)]  # "*" matches all users
     permission: Literal["allow", "deny"] = "allow"
     operations: Annotated[tuple[OperationName, ...], Meta(min_length=1, max_length=16)]
     resource: Literal["topic", "group", "transactional_id", "cluster"]
-    name: Annotated[str, Meta(max_length=1_000)] = ""  # or "*": all; none for the cluster
-    pattern: Literal["literal", "prefixed"] = "literal"  # prefixed: all names that begin so
+    name: Annotated[str, Meta(max_length=1_000)] = ""  # "*" matches all names; empty for the cluster
+    pattern: Literal["literal", "prefixed"] = "literal"  # prefixed: all names with this prefix
 
 
 def parse_security(text: str, listeners: Sequence[str], *, users: bool) -> dict[str, str]:
-    """By listener, plaintext or sasl_plaintext: one word for all, or ``name=word,name=word``; empty: the latter where
-    there are users. Raises CorgiError "invalid-argument"."""
+    """Return each listener's protocol, plaintext or sasl_plaintext. Raises CorgiError "invalid-argument".
+
+    ``text`` is one protocol for all listeners, or ``name=protocol,name=protocol``. If it is empty, sasl_plaintext
+    applies when there are users.
+    """
     if not text.strip():
         return dict.fromkeys(listeners, SASL_PLAINTEXT if users else PLAINTEXT)
     if "=" not in text:
@@ -86,7 +89,7 @@ def _word(word: str) -> str:
 
 
 def parse_mechanisms(text: str) -> tuple[str, ...]:
-    """Names of mechanisms, separated by commas. Raises CorgiError "invalid-argument"."""
+    """Parse a comma-separated list of SASL mechanisms. Raises CorgiError "invalid-argument"."""
     found = tuple(dict.fromkeys(piece.strip() for piece in text.split(",") if piece.strip()))
     for name in found:
         if name not in MECHANISMS:
@@ -103,7 +106,7 @@ def security_of(
     security: Mapping[str, str],
     mechanisms: tuple[str, ...],
 ) -> Security:
-    """What the node is told; ``security`` by listener. Raises CorgiError "invalid-argument"."""
+    """Build the security settings. ``security`` is each listener's protocol. Raises "invalid-argument"."""
     found: dict[str, User] = {}
     for entry in users:
         if entry.name in found:
@@ -123,7 +126,7 @@ def security_of(
 
 
 def sends_passwords(mechanisms: Iterable[str]) -> bool:
-    """Whether a password itself may cross the network."""
+    """Return whether a password may cross the network in clear text."""
     return PLAIN in mechanisms
 
 
@@ -146,7 +149,7 @@ def _user(entry: UserEntry) -> User:
 
 
 def _access(entries: Sequence[AccessEntry], users: Mapping[str, User]) -> Access | None:
-    """Without rules everybody may do everything."""
+    """Build the ACLs. Return None, which allows everything, if there are no rules."""
     if not entries:
         return None
     rules = [rule for number, entry in enumerate(entries, start=1) for rule in _rules(number, entry, users)]
