@@ -165,7 +165,7 @@ class OneNode:
         self.timekeeper = SimpleNamespace(settled_ms=self.wall_ms)
         self.origin = make_origin(self.options.node, 1)
         self.slots: dict[tuple[int, int], bytes] = {}
-        self.values = SimpleNamespace(read=self.read_value)
+        self.values = SimpleNamespace(read=self.read_value, in_memory=self.value_in_memory)
         self.snapshots = SimpleNamespace(gauges=dict)
         self.cold: set[tuple[int, int]] = set()
         self.reads: list[tuple[tuple[int, int], Callable[[bytes | CorgiError], None]]] = []
@@ -261,6 +261,9 @@ class OneNode:
     def group_of(self, topic: TopicId, partition: int) -> GroupId:
         topics = self.groups[0].machine.topics
         return topics.group_of(topic, partition)
+
+    def value_in_memory(self, group: GroupId, slot: Slot) -> Buffer | None:
+        return None if (group, slot) in self.cold else self.slots[group, slot]
 
     def read_value(self, group: GroupId, slot: Slot, done: Callable[[bytes | CorgiError], None]) -> Buffer | None:
         if (group, slot) in self.cold:

@@ -32,9 +32,9 @@ from corgi.client.queues import QueueDescription as QueueDescription
 from corgi.client.queues import QueueList as QueueList
 from corgi.client.timers import Timer as Timer
 from corgi.client.timers import TimerList as TimerList
-from corgi.client.trace.search import MessageTrace as MessageTrace
-from corgi.client.trace.search import TraceEvent as TraceEvent
-from corgi.client.trace.search import TracePlace as TracePlace
+from corgi.client.trace.model import MessageTrace as MessageTrace
+from corgi.client.trace.model import TraceEvent as TraceEvent
+from corgi.client.trace.model import TracePlace as TracePlace
 from corgi.client.typed import Topic as Topic
 from corgi.testing.embedded import embedded as embedded
 

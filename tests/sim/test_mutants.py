@@ -21,7 +21,7 @@ NOTICED = {
     "hand-out-too-early": 12,
     "commit-what-is-incomplete": 8,
     "timer-early": 2,
-    "trace-by-one-clock": 4,
+    "trace-index-loses-records": 4,
 }
 # What takes longer than a few seconds to notice is left to campaigns, with all that is noticed rarely.
 SLOW = {

@@ -46,3 +46,8 @@ class KeyedPartitions(dict[bytes, int]):
             self.clear()
         partition = self[bytes(key)] = partition_of(key, self.count)
         return partition
+
+
+def slice_of(key: bytes | None, offset: int, slices: int) -> int:
+    """Return the slice of a record, when several consumers share a partition by key."""
+    return offset % slices if key is None else (murmur2(key) >> 16) % slices

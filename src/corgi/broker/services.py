@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Any, Protocol
 
 from corgi.base.command import Buffer
-from corgi.base.ids import NodeId
+from corgi.base.ids import NodeId, TopicId
 from corgi.broker.consumers import questions as consumers
 from corgi.broker.consumers.classic.commits import ClassicCommits
 from corgi.broker.consumers.classic.groups import ClassicGroups
@@ -30,7 +30,6 @@ from corgi.broker.messages.produce import Produces
 from corgi.broker.messages.producer_expiry import Forgetting
 from corgi.broker.messages.producer_requests import ProducerRequests
 from corgi.broker.messages.subscriptions import Subscriptions
-from corgi.broker.messages.together import Together
 from corgi.broker.node_requests import NodeRequests
 from corgi.broker.queues.dead_letters import DeadLetters
 from corgi.broker.queues.hot import HotQueues
@@ -59,6 +58,8 @@ from corgi.broker.topics.offsets import PLACES, OffsetQueries
 from corgi.broker.topics.reclaiming import Reclaiming
 from corgi.broker.topics.requests import TopicRequests
 from corgi.broker.topics.retention import Retention
+from corgi.broker.trace.find_together import FindTogetherService
+from corgi.broker.trace.service import Traces
 from corgi.broker.transactions import questions as transactions
 from corgi.broker.transactions.requests import TransactionRequests
 from corgi.paxos.messages import PeerMessage
@@ -156,6 +157,10 @@ class Services:
         )
         membership = Membership(node, self.barriers, self.movers, node.incarnations, lambda: node.levels.noted)
         self.administration.groups_for = membership.groups_for
+        self.traces = Traces(
+            node, self.router, self.barriers, self.producer_names, node.values.read, node.values.in_memory,
+            self._holders,
+        )  # fmt: skip
         self.registered: tuple[Service, ...] = (
             self.metadata,
             self.router,
@@ -179,7 +184,8 @@ class Services:
             self.coordinator,
             self.groups,
             Commits(node, self.router),
-            Together(node, self.router, self.producer_names, node.values.read),
+            FindTogetherService(node, self.router, self.producer_names, node.values.read),
+            self.traces,
             self.leading,
             self.queues,
             self.limits,
@@ -193,3 +199,9 @@ class Services:
             membership,
             self.movers,
         )
+
+    def _holders(self, topic: TopicId, partition: int, offset: int) -> list[tuple[str, str]]:
+        """Return each consumer group and worker that has the message in flight, if this node leads its partition."""
+        leading = self.leading.partitions.get((topic, partition))
+        works = {} if leading is None else leading.works
+        return [(name, one.name) for name, work in works.items() for one in work.workers.values() if offset in one.out]

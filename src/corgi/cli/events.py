@@ -16,7 +16,7 @@ from corgi.cli.terminal import say
 from corgi.cli.trace import event_document, event_line
 
 if TYPE_CHECKING:
-    from corgi.client.trace.search import TraceEvent, TracePlace
+    from corgi.client.trace.model import TraceEvent, TracePlace
 
 
 def events(
@@ -30,9 +30,9 @@ def events(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Print what consumer groups do with messages of queues, as it happens.
+    """Print what consumer groups do with messages, as it happens.
 
-    Ctrl-C or SIGTERM ends it.
+    Stop it with Ctrl-C or SIGTERM.
 
     Examples:
 
@@ -43,42 +43,42 @@ def events(
 
     corgi events --start 2h --until-end                (of the last two hours)
 
-    JSON, one line an event: {"topic", "partition", "offset", "timestamp_ms",
+    JSON has one line per event: {"topic", "partition", "offset", "timestamp_ms",
     "kind", "group", "by", "attempt", "text", "again_ms"}
 
     Parameters
     ----------
     topic
-        Only of this topic.
+        Only events of this topic.
     kind
-        given, failed, done, dead or reopened; may be given several times.
+        given, failed, done, dead, reopened, purged or expired. May be repeated.
     group
-        Only of this consumer group.
+        Only events of this consumer group.
     start
         latest, earliest, a time with its zone, or how long ago (30s, 10m, 2h).
     until_end
-        End when everything is told that had happened at the start.
+        Stop after the last event that existed at the start.
     """
     begin = start_of(start)
     if isinstance(begin, int):
-        raise CorgiError("invalid-argument", f"--start {start}: events have no offsets", hint="say since when: 10m, 2h")
+        raise CorgiError("invalid-argument", f"--start {start}: events have no offsets", hint="use a duration: 10m, 2h")
 
-    told = 0
+    shown = 0
 
     async def work() -> None:
-        nonlocal told
+        nonlocal shown
         async with connected(cluster) as mq:
             if topic is not None and (await mq.topics.describe(topic)).config.get("queues") != "true":
-                say(f"{topic} has no queues: only share groups tell what they do with single messages of it")
+                say(f"{topic} has no queues: except in share groups, its only events are failed and dead")
             found = mq.events(topic, kinds=cast("Any", kind), start=cast("Any", begin), follow=not until_end)
             async for place, event in found:
                 if group in (None, event.group):
-                    told += 1
+                    shown += 1
                     _show(place, event, output)
 
     run(work(), until_terminated=not until_end)
-    if until_end and not told:
-        say("nothing of this has happened since; --start looks further back")
+    if until_end and not shown:
+        say("no matching events; --start looks further back")
     return Exit.OK
 
 

@@ -1,10 +1,12 @@
-"""``corgi trace``: what became of messages, and what was made of them."""
+"""``corgi trace``: what happened to messages, and the results that they produced."""
 
 from __future__ import annotations
 
 import sys
 from datetime import datetime
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Annotated, Any
+
+from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
@@ -14,7 +16,10 @@ from corgi.cli.output import OutputOption, print_json
 from corgi.cli.terminal import one_line, say
 
 if TYPE_CHECKING:
-    from corgi.client.trace.search import MessageTrace, TraceEvent
+    from corgi.client.trace.model import MessageTrace, TraceEvent
+
+_NO_MESSAGE = "no matching message; --since looks further back, and --include-timers finds delayed messages"
+_NO_TIMER = "unknown: this timer is not pending, and no record of it is stored"
 
 
 def trace(
@@ -24,13 +29,17 @@ def trace(
     key: str | None = None,
     header: str | None = None,
     at: str | None = None,
+    timer: str | None = None,
     since: str = "1h",
     until: str | None = None,
-    most: int = 10,
+    limit: int = 10,
+    include_deleted: Annotated[bool, Parameter(negative=())] = False,
+    include_timers: Annotated[bool, Parameter(negative=())] = False,
+    most: Annotated[int | None, Parameter(show=False)] = None,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Show what became of messages.
+    """Show what happened to messages.
 
     Examples:
 
@@ -40,30 +49,36 @@ def trace(
 
     corgi trace orders --header traceparent=4bf92f3577b34da6a3ce929d0e0e4736
 
-    JSON, one line a message: {"message": as `corgi sub -o json` prints it,
+    JSON has one line per message: {"message": as printed by `corgi sub -o json`,
     "events": [{"timestamp_ms", "kind", "group", "by", "attempt", "text",
-    "again_ms", "node", "places": [{"topic", "partition", "offset"}]}]}; kinds
-    are published, made, given, failed, done, dead and reopened
+    "again_ms", "node", "places": [{"topic", "partition", "offset"}]}],
+    "history_start_ms", "stored", "timer"}
 
     Parameters
     ----------
     topic
-        Where the messages lie.
+        The topic of the messages.
     key
         Only messages with this key.
     header
-        NAME=TEXT: only messages with this text in their header of that name.
+        NAME=TEXT: only messages whose header NAME contains TEXT.
     at
-        One message: its partition and offset, as 3@1042.
+        One message, as PARTITION@OFFSET.
+    timer
+        One delayed message, by the ID of its timer.
     since
-        How far to look back: 10m, 2h, 3d, or a time with its zone
+        The start of the search: a duration (10m, 2h, 3d), or a time with its zone
         (2026-01-31T12:00:00Z).
     until
-        Likewise, where to stop.
-    most
-        How many messages to show, the newest ones.
+        The end of the search, in the same form.
+    limit
+        How many of the newest messages to show.
+    include_deleted
+        With --at, show the trace even if the message is no longer stored.
+    include_timers
+        Also show pending and cancelled delayed messages.
     """
-    place = None if at is None else _place(at)
+    place = None if at is None else _location(at)
     name, equals, text = ("" if header is None else header).partition("=")
     if header is not None and not (name and equals and text):
         raise CorgiError("invalid-argument", f"--header {header!r} is not NAME=TEXT")
@@ -73,17 +88,18 @@ def trace(
     async def work() -> list[MessageTrace]:
         async with connected(cluster) as mq:
             return await mq.trace(
-                topic, at=place, key=key, header=(name, text) if name else None, since=begin, until=end, most=most
-            )
+                topic, at=place, key=key, header=(name, text) if name else None, timer=timer, since=begin, until=end,
+                limit=limit, include_deleted=include_deleted, include_timers=include_timers, most=most,
+            )  # fmt: skip
 
     found = run(work())
     for number, one in enumerate(found):
         if output == "json":
             print_json(_document(one))
         else:
-            sys.stdout.write("\n" * bool(number) + _shown(one))
+            sys.stdout.write("\n" * bool(number) + _formatted(one))
     if not found:
-        say("no such message was published then; --since looks further back")
+        say(_NO_MESSAGE if timer is None else _NO_TIMER)
     return Exit.OK
 
 
@@ -92,14 +108,14 @@ def _time(text: str, option: str) -> datetime:
 
     found = start_of(text, option)
     if not isinstance(found, datetime):
-        raise CorgiError("invalid-argument", f"{option} {text} is no time", hint="say since when: 10m, 2h")
+        raise CorgiError("invalid-argument", f"{option} {text} is not a time", hint="use a duration, such as 10m or 2h")
     return found
 
 
-def _place(at: str) -> tuple[int, int]:
+def _location(at: str) -> tuple[int, int]:
     partition, _, offset = at.partition("@")
     if not (partition.isdecimal() and offset.isdecimal() and len(at) < 30):
-        raise CorgiError("invalid-argument", f"--at {at!r} is no place", hint="name partition and offset, as in 3@1042")
+        raise CorgiError("invalid-argument", f"--at {at!r} is not valid", hint="use PARTITION@OFFSET, as in 3@1042")
     return int(partition), int(offset)
 
 
@@ -119,54 +135,61 @@ def _document(one: MessageTrace) -> dict[str, Any]:
             }
             for event in one.events
         ],
+        "history_start_ms": one.history_start_ms,
+        "stored": one.stored,
+        "timer": one.timer,
     }
 
 
 def event_document(event: TraceEvent) -> dict[str, Any]:
-    """What JSON tells of it."""
+    """Return the JSON fields of an event."""
     return {
         "timestamp_ms": event.timestamp, "kind": event.kind, "group": event.group, "by": event.by,
         "attempt": event.attempt, "text": event.text, "again_ms": event.again,
     }  # fmt: skip
 
 
-def _shown(one: MessageTrace) -> str:
+def _formatted(one: MessageTrace) -> str:
     message = one.message
-    words = [f"{message.topic} {message.partition}@{message.offset}"]
+    parts = [f"timer {one.timer}" if one.timer else f"{message.topic} {message.partition}@{message.offset}"]
     if message.key is not None:
-        words.append(f"key {one_line(message.key.decode(errors='replace'))}")
-    words.append("no value" if message.value is None else f"{len(message.value)} B")
+        parts.append(f"key {one_line(message.key.decode(errors='replace'))}")
+    if one.stored:
+        parts.append("no value" if message.value is None else f"{len(message.value)} B")
+    else:
+        parts.append("no longer stored")
     parent = message.header("traceparent")
     if parent is not None:
-        words.append(f"trace {one_line(parent.decode(errors='replace'))}")
-    lines = ["  ".join(words)]
-    width = max(len(event.group) for event in one.events)
+        parts.append(f"trace {one_line(parent.decode(errors='replace'))}")
+    lines = ["  ".join(parts)]
+    width = max(len(event.group) for event in one.events) if one.events else 0
     lines += [f"  {event_line(event, width)}" for event in one.events]
     return "\n".join(lines) + "\n"
 
 
 def event_line(event: TraceEvent, width: int = 0) -> str:
-    """When what happened; ``width``: of the consumer group's name."""
+    """Format an event as one line. ``width`` is that of the consumer group column."""
     from corgi.client.arguments import as_datetime
 
     time = as_datetime(event.timestamp).astimezone().strftime("%m-%d %H:%M:%S.%f")[:-3]
-    return f"{time}  {event.kind:9}  {one_line(event.group):{width}}  {_told(event)}".rstrip()
+    return f"{time}  {one_line(event.kind):9}  {one_line(event.group):{width}}  {_details(event)}".rstrip()
 
 
-def _told(event: TraceEvent) -> str:
+def _details(event: TraceEvent) -> str:
     from corgi.client.arguments import as_datetime
 
-    words = []
+    parts = []
     if event.attempt:
-        words.append(f"attempt {event.attempt}" + (f": {one_line(event.text)}" if event.text else ""))
+        parts.append(f"attempt {event.attempt}" + (f": {one_line(event.text)}" if event.text else ""))
     elif event.text:
-        words.append(one_line(event.text))
+        parts.append(one_line(event.text.removeprefix("unknown: ") if event.kind == "unknown" else event.text))
     if event.by:
-        words.append(f"by {one_line(event.by)}")
+        parts.append(f"by {one_line(event.by)}")
     if event.node:
-        words.append(f"through node {event.node}")
+        parts.append(f"through node {event.node}")
     if event.again:
-        words.append("again at " + as_datetime(event.again).astimezone().strftime("%H:%M:%S"))
+        due = as_datetime(event.again).astimezone()
+        parts.append(f"due {due:%Y-%m-%d %H:%M:%S}" if event.kind == "scheduled" else f"again at {due:%H:%M:%S}")
     if event.places:
-        words.append(("of " if event.kind == "made" else "→ ") + ", ".join(map(str, event.places)))
-    return "  ".join(words)
+        parts.append(("of " if event.kind == "made" else "→ ") + ", ".join(map(str, event.places)))
+    return "  ".join(parts)

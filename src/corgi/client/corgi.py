@@ -49,7 +49,6 @@ from corgi.client.consume.subscription import Subscription
 from corgi.client.core.links import Address
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES, ClientOptions
 from corgi.client.core.subscriber import Start
-from corgi.client.events import EventKind, EventStart, events
 from corgi.client.groups import GroupDescription, Groups
 from corgi.client.lateness import Lateness, lateness
 from corgi.client.messages import Message
@@ -60,7 +59,9 @@ from corgi.client.publish.publishing import Key, Publisher, Value
 from corgi.client.queues import Queues
 from corgi.client.shell import Shell
 from corgi.client.topics import Topics, ask_each_node, ask_for
-from corgi.client.trace.search import MessageTrace, TraceEvent, TracePlace, Traces
+from corgi.client.trace.events import EventKind, EventStart, events
+from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
+from corgi.client.trace.search import Traces
 from corgi.client.typed import Topic
 from corgi.wire.messages import RaiseLevel, RaiseLevelReply, Status, StatusReply
 
@@ -177,19 +178,41 @@ class Corgi(Publisher):
         at: tuple[int, int] | None = None,
         key: str | bytes | None = None,
         header: tuple[str, str | bytes] | None = None,
+        timer: str | None = None,
         since: Duration | datetime = "1h",
         until: Duration | datetime | None = None,
-        most: int = 20,
+        limit: int = 20,
+        include_deleted: bool = False,
+        include_timers: bool = False,
+        most: int | None = None,
     ) -> list[MessageTrace]:
-        """What became of messages: when each was published, and which consumer groups were done with it, how and when.
+        """Return what happened to messages: who published them, and what each consumer group did with them.
 
-        ``at`` is (partition, offset) of one message; otherwise the newest ``most`` of this time are meant: from
-        ``since`` to before ``until``, each a time or how long ago. With ``key`` only those that have it, with
-        ``header`` those in whose header of this name the text is. Raises "offset-out-of-range" if the message is not
-        stored any more.
+        A trace states only what the cluster has recorded. If older history was deleted, it has an `unknown` event.
+
+        Args:
+            topic: The topic of the messages.
+            at: The partition and offset of one message. The search arguments are ignored.
+            key: Only messages with this key.
+            header: A header name, and text that its value must contain.
+            timer: The ID of one delayed message. The search arguments are ignored.
+            since: The start of the search, as a time or as a duration before now.
+            until: The end of the search (exclusive), in the same form.
+            limit: How many of the newest matches to return, at most 1,000.
+            include_deleted: With `at`, return the trace even if the message is no longer stored.
+            include_timers: Also return up to `limit` pending and cancelled delayed messages that match and were
+                scheduled in the time range. They come last, and have the offset -1.
+
+        Returns:
+            The traces, oldest message first. The list is empty if nothing matches.
+
+        Raises:
+            CorgiError: `unknown-topic`; `offset-out-of-range` if there is no message at `at`; `unsupported-version` if
+                the partition's leader runs a release before 0.3.0.
         """
         return await Traces(self._shell).find(
-            topic, at=at, key=key, header=header, since=since, until=until, most=most
+            topic, at=at, key=key, header=header, timer=timer, since=since, until=until,
+            limit=limit if most is None else most, include_deleted=include_deleted, include_timers=include_timers,
         )  # fmt: skip
 
     def events(
@@ -200,11 +223,20 @@ class Corgi(Publisher):
         start: EventStart = "latest",
         follow: bool = True,
     ) -> AsyncIterator[tuple[TracePlace, TraceEvent]]:
-        """What consumer groups do with messages of queues, as it happens: which message, and what became of it.
+        """Iterate over what consumer groups do with individual messages, as it happens.
 
-        Of all topics, or of this one. ``kinds``: "given" to a member of a share group, "failed", "done", "dead" and
-        "reopened".
-        ``follow=False`` ends it where the events ended when it began. Raises "unknown-topic" while iterating.
+        Args:
+            topic: Only events of this topic. By default, events of all topics.
+            kinds: Any of "given", "failed", "done", "dead", "reopened", "purged" and "expired". Topics without queues
+                have only "failed" and "dead", except in share groups.
+            start: "latest", "earliest" or a time.
+            follow: If False, stop at the last event that existed at the start.
+
+        Returns:
+            An iterator over the location of each message and its event.
+
+        Raises:
+            CorgiError: `unknown-topic` or `invalid-argument`, while iterating.
         """
         return events(self._shell, self.topics, topic, kinds, start, follow=follow)
 

@@ -17,7 +17,6 @@ from corgi.client.core.asks import Ask
 from corgi.client.core.links import Answer
 from corgi.client.messages import Message
 from corgi.client.shell import Shell
-from corgi.client.trace.filters import MessageFilter
 from corgi.wire.messages import Fetch, FetchReply, WireMessage
 
 PIECE_BYTES = 1 * MIB
@@ -31,7 +30,6 @@ class Place(NamedTuple):
     topic: TopicId
     partition: int
     group: int
-    sought: MessageFilter | None = None
 
 
 class Piece(NamedTuple):
@@ -80,12 +78,9 @@ def _messages(place: Place, offset: int, payload: bytes, lengths: tuple[int, ...
     for length in lengths:
         batch = memoryview(payload)[at : at + length]
         at += length
-        if place.sought is not None and not place.sought.may_be_in(batch):
-            continue
         for one in iter_batch(batch):
             if one.offset >= offset:
                 headers = tuple(one.headers) if one.headers else ()
                 message = Message(place.name, place.partition, one.offset, one.timestamp, one.key, one.value, headers)
-                if place.sought is None or place.sought.fits(message):
-                    found.append(message)
+                found.append(message)
     return found

@@ -79,7 +79,7 @@ class Timers:
         return TimerList(
             reply.total,
             tuple([
-                Timer(self, _id(names[one.topic], one.partition, one.id), names[one.topic], one.partition, one.due_ms)
+                Timer(self, timer_id(name := names[one.topic], one.partition, one.id), name, one.partition, one.due_ms)
                 for one in told
             ]),
         )  # fmt: skip
@@ -87,7 +87,7 @@ class Timers:
     async def cancel(self, id: str) -> None:
         """Do not publish a message; ``id`` is its timer's. May be repeated; raises "timer-over" if it is published
         already, or was cancelled more than a minute ago."""
-        topic, partition, name = _parts(id)
+        topic, partition, name = timer_parts(id)
         route = await route_of(self._shell, topic)
         if partition >= route.partitions:
             raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {route.partitions - 1}")
@@ -129,7 +129,7 @@ class Timers:
         reply = await ask_for(
             self._shell, message, PublishLaterReply, group=group, payload=(batch,), timeout_s=timeout_s
         )
-        return Timer(self, _id(topic, partition, id_), topic, partition, reply.due_ms)
+        return Timer(self, timer_id(topic, partition, id_), topic, partition, reply.due_ms)
 
 
 def _due(delay: Duration | None, deliver_at: Time | None) -> tuple[int, int]:
@@ -143,11 +143,11 @@ def _due(delay: Duration | None, deliver_at: Time | None) -> tuple[int, int]:
     return int(seconds(delay, "delay") * 1000), -1
 
 
-def _id(topic: str, partition: int, id_: bytes) -> str:
+def timer_id(topic: str, partition: int, id_: bytes) -> str:
     return f"{topic}/{partition}/{id_.hex()}"
 
 
-def _parts(id_: str) -> tuple[str, int, bytes]:
+def timer_parts(id_: str) -> tuple[str, int, bytes]:
     said: object = id_
     try:
         topic, partition, name = id_.split("/")

@@ -17,6 +17,7 @@ from typing import NamedTuple
 
 from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
 from corgi.base.command import Buffer
+from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.records import encode_batch, read_batch
@@ -56,6 +57,16 @@ def encode_over(ids: list[bytes], timestamp_ms: int, *, cancelled: bool) -> byte
     """The batch that ends timers."""
     headers = ((_CANCELLED, None),) if cancelled else ()
     return encode_batch([(id_, None, headers, timestamp_ms) for id_ in ids])
+
+
+def head_of(record: Buffer) -> tuple[int, int, int]:
+    """Return the due time, topic and partition in the value of a timer's record."""
+    return _HEAD.unpack_from(record)
+
+
+def is_cancellation(record: DecodedRecord) -> bool:
+    """Return whether a tombstone cancels its timer, as opposed to recording that the timer fired."""
+    return any(name == _CANCELLED for name, _ in record.headers)
 
 
 def message_of(record: Buffer) -> memoryview:

@@ -1,4 +1,4 @@
-"""Records in `__checkpoints` that exist for traces (feature level 3).
+"""The history in `__checkpoints`: how traces decode it, and the records that exist only for them (feature level 3).
 
 A trace note has its own key kind and changes no state. A detailed checkpoint is an ordinary checkpoint with one more
 trailing field, which the state machine ignores.
@@ -6,11 +6,15 @@ trailing field, which the state machine ignores.
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 import msgspec
 
-from corgi.base.records import encode_batch
+from corgi.base.command import Buffer
+from corgi.base.records import encode_batch, read_batch
 from corgi.base.trace_records import CommitDetail, FailedAttempt
-from corgi.state.cursors import CheckpointKey, CheckpointRecord, CursorKey
+from corgi.state.cursors import SETTLEMENT, CheckpointKey, CheckpointRecord, CursorKey
+from corgi.state.settled import Settlement
 
 TRACE_NOTE = 3  # the key kind
 
@@ -33,7 +37,19 @@ class DetailedCheckpoint(CheckpointRecord, frozen=True, array_like=True, gc=Fals
     detail: CommitDetail | None = None
 
 
+class HistoryRecord(NamedTuple):
+    """A record of `__checkpoints`. ``body`` is None if it deletes the consumer group's state in the partition."""
+
+    timestamp: int
+    key: CheckpointKey
+    body: DetailedCheckpoint | Settlement | TraceNote | None
+
+
 _encode = msgspec.msgpack.Encoder().encode
+_decode_key = msgspec.msgpack.Decoder(CheckpointKey).decode
+_decode_checkpoint = msgspec.msgpack.Decoder(DetailedCheckpoint).decode
+_decode_settlement = msgspec.msgpack.Decoder(Settlement).decode
+_decode_note = msgspec.msgpack.Decoder(TraceNote).decode
 
 
 def with_detail(record: CheckpointRecord, detail: CommitDetail) -> DetailedCheckpoint:
@@ -44,3 +60,24 @@ def with_detail(record: CheckpointRecord, detail: CommitDetail) -> DetailedCheck
 def encode_note(key: CursorKey, note: TraceNote, timestamp_ms: int) -> bytes:
     """Return the batch to append to `__checkpoints` in the Paxos group of the partition."""
     return encode_batch([(_encode(CheckpointKey(TRACE_NOTE, *key)), _encode(note), (), timestamp_ms)])
+
+
+def read_history(timestamp: int, key: bytes | None, value: bytes | None) -> HistoryRecord | None:
+    """Decode a record of `__checkpoints`, or return None if this release does not understand it."""
+    try:
+        decoded = _decode_key(key or b"")
+        if value is None:
+            return HistoryRecord(timestamp, decoded, None)
+        if decoded.kind == SETTLEMENT:
+            return HistoryRecord(timestamp, decoded, _decode_settlement(value))
+        if decoded.kind == TRACE_NOTE:
+            return HistoryRecord(timestamp, decoded, _decode_note(value))
+        return HistoryRecord(timestamp, decoded, _decode_checkpoint(value))
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return None
+
+
+def read_history_batch(batch: Buffer) -> HistoryRecord | None:
+    """Decode the only record of a batch that the state machine has accepted."""
+    record = read_batch(batch, checked=True)[0]
+    return read_history(record.timestamp, record.key, record.value)

@@ -9,12 +9,13 @@ import pytest
 
 from corgi.base.batch import PREFIX_BYTES, patched_prefix
 from corgi.base.ids import Offset, TopicId
+from corgi.base.murmur2 import slice_of
 from corgi.base.records import encode_batch
 from corgi.client.consume.consumption import Consumption
 from corgi.client.consume.delivered import AssignedUnit, UnitState
 from corgi.client.consume.partition_stream import PartitionStream
 from corgi.client.consume.streams import Streams
-from corgi.client.core.slices import SLICES_SHARED, slice_of
+from corgi.client.core.slices import SLICES_SHARED
 from corgi.client.core.subscriber import Delivery, Start
 from corgi.client.shell import Shell
 

@@ -7,10 +7,10 @@ from collections import defaultdict
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corgi.base.murmur2 import partition_of
+from corgi.base.murmur2 import partition_of, slice_of
 from corgi.client.core.lanes import Lanes
 from corgi.client.core.progress import RANGES_MAX, Progress
-from corgi.client.core.slices import KeyedSlices, slice_of
+from corgi.client.core.slices import KeyedSlices
 
 
 def covered(checkpoint: tuple[int, tuple[tuple[int, int], ...]], offset: int) -> bool:

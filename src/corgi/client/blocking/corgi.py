@@ -32,7 +32,6 @@ from corgi.client.consume.consuming import GroupWords, HandlerWords, QueueWords
 from corgi.client.consume.replaying import ReplayFrom, ReplayTo
 from corgi.client.consume.run import RunStatistics
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES
-from corgi.client.events import EventKind, EventStart
 from corgi.client.groups import GroupDescription
 from corgi.client.lateness import Lateness
 from corgi.client.messages import Message, Receipt
@@ -43,7 +42,8 @@ from corgi.client.publish.atomic import AtomicReceipt
 from corgi.client.publish.publishing import Item, Key, LaterWords, PublishWords, Value
 from corgi.client.publish.receipts import Outcomes, PendingReceipt
 from corgi.client.timers import Timer as AsyncTimer
-from corgi.client.trace.search import MessageTrace, TraceEvent, TracePlace
+from corgi.client.trace.events import EventKind, EventStart
+from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
 from corgi.client.typed import Topic as AsyncTopic
 from corgi.wire.messages import StatusReply
 
@@ -324,13 +324,20 @@ class Corgi:
         at: tuple[int, int] | None = None,
         key: str | bytes | None = None,
         header: tuple[str, str | bytes] | None = None,
+        timer: str | None = None,
         since: Duration | datetime = "1h",
         until: Duration | datetime | None = None,
-        most: int = 20,
+        limit: int = 20,
+        include_deleted: bool = False,
+        include_timers: bool = False,
+        most: int | None = None,
     ) -> list[MessageTrace]:
         return self._thread.call(
-            lambda: self._mq.trace(topic, at=at, key=key, header=header, since=since, until=until, most=most)
-        )
+            lambda: self._mq.trace(
+                topic, at=at, key=key, header=header, timer=timer, since=since, until=until, limit=limit,
+                include_deleted=include_deleted, include_timers=include_timers, most=most,
+            )
+        )  # fmt: skip
 
     def prepare(
         self,

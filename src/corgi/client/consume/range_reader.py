@@ -90,7 +90,7 @@ def _arrived(stream: Subscription, place: Place, position: int) -> Piece:
     size = 0
     while size < PIECE_BYTES and (delivery := stream.take()) is not None:
         if delivery.next_offset > position:
-            messages += messages_of(place.name, delivery, place.sought)
+            messages += messages_of(place.name, delivery)
             position = delivery.next_offset
             size += len(delivery.batch)
     return Piece(messages, position)

@@ -16,7 +16,6 @@ from corgi.client.fetching import Piece, Place
 from corgi.client.messages import Message
 from corgi.client.shell import Shell
 from corgi.client.topics import Topics, route_of
-from corgi.client.trace.filters import MessageFilter
 
 ReplayFrom = Literal["earliest", "latest"] | int | datetime | Mapping[int, int]
 ReplayTo = ReplayFrom
@@ -38,10 +37,9 @@ async def replay(
     end: ReplayTo,
     partitions: Iterable[int] | None,
     committed: bool,
-    sought: MessageFilter | None = None,
 ) -> AsyncIterator[Message[bytes]]:
     """See ``Corgi.replay``."""
-    async with aclosing(replay_pieces(shell, topics, topic, start, end, partitions, committed, sought)) as pieces:
+    async with aclosing(replay_pieces(shell, topics, topic, start, end, partitions, committed)) as pieces:
         async for piece in pieces:
             for message in piece:
                 yield message
@@ -55,7 +53,6 @@ async def replay_pieces(
     end: ReplayTo,
     partitions: Iterable[int] | None,
     committed: bool,
-    sought: MessageFilter | None = None,
 ) -> AsyncGenerator[list[Message[bytes]], None]:
     """The same, as it was fetched: each piece has messages of one partition."""
     name = topic_name(topic)
@@ -71,7 +68,7 @@ async def replay_pieces(
         if not 0 <= partition < route.partitions or partition not in first.offsets:
             raise CorgiError("unknown-partition", f"{name} has partitions 0 to {route.partitions - 1}")
     wanted = [partition for partition in chosen if first.offsets[partition] < last.offsets[partition]]
-    places = [Place(name, route.topic, partition, int(route.groups[partition]), sought) for partition in wanted]
+    places = [Place(name, route.topic, partition, int(route.groups[partition])) for partition in wanted]
     asked: deque[asyncio.Task[Piece]] = deque()
     try:
         for at, place in enumerate(places):

@@ -17,7 +17,6 @@ from corgi.base.records import read_batch
 from corgi.client.core.subscriber import Delivery, Start
 from corgi.client.messages import Message
 from corgi.client.shell import Shell
-from corgi.client.trace.filters import MessageFilter
 
 V = TypeVar("V")
 TURN_S = 0.005  # a consumer that never has to wait lets the loop turn after this
@@ -173,11 +172,9 @@ class Subscription(Generic[V]):
                 waiter.set_result(None)
 
 
-def messages_of(topic: str, delivery: Delivery, sought: MessageFilter | None = None) -> list[Message[bytes]]:
+def messages_of(topic: str, delivery: Delivery) -> list[Message[bytes]]:
     """The messages of a delivery that are wanted. Raises "corrupt-batch"."""
     partition, batch, wanted, _, not_before_ms, _ = delivery
-    if sought is not None and not sought.may_be_in(batch):
-        return []
     messages = [
         Message(
             topic,
@@ -190,8 +187,6 @@ def messages_of(topic: str, delivery: Delivery, sought: MessageFilter | None = N
         )
         for record in read_batch(batch, checked=True)
     ]
-    if sought is not None:
-        messages = [message for message in messages if sought.fits(message)]
     if messages and messages[0].offset < wanted:
         messages = [message for message in messages if message.offset >= wanted]
     if not_before_ms >= 0:

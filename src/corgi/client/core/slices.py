@@ -5,15 +5,10 @@ Slices use different hash bits than the partitioner, so one partition's keys spr
 
 from __future__ import annotations
 
-from corgi.base.murmur2 import CACHED_KEYS_MAX, murmur2
+from corgi.base.murmur2 import CACHED_KEYS_MAX, slice_of
 
 SLICES_MAX = 256
 SLICES_SHARED = 16  # default for a group that shares partitions by key
-
-
-def slice_of(key: bytes | None, offset: int, slices: int) -> int:
-    """Return (murmur2(key) >> 16) mod ``slices``, or the offset mod ``slices`` if there is no key."""
-    return offset % slices if key is None else (murmur2(key) >> 16) % slices
 
 
 class KeyedSlices(dict[bytes, int]):

@@ -1,95 +1,40 @@
-"""``mq.trace``: what became of a message, from what the cluster keeps anyway.
-
-A message is its own proof that it was published. Checkpoints and settlements are records of their partition's Paxos
-group, so they tell which consumer group was done with it, and when; results lie in one command with them.
-"""
+"""``mq.trace``: finds messages, and has the leaders of their partitions assemble the traces."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
-from datetime import UTC, datetime, timedelta
-from heapq import heappush, heappushpop
-from typing import Literal
+from collections.abc import Coroutine, Iterable
+from datetime import datetime
+from itertools import count
+from typing import Any, TypeVar, cast
 
-import msgspec
+from msgspec.structs import replace
 
-from corgi.base.dead_letters import ERROR, OFFSET
 from corgi.base.errors import CorgiError
-from corgi.base.ids import CHECKPOINTS, Offset, TopicId
-from corgi.client.arguments import Duration, as_datetime, between, seconds, topic_name
-from corgi.client.consume.replaying import ReplayTo, replay
+from corgi.base.ids import Offset
+from corgi.client.arguments import OFFSET_MAX, Duration, between, milliseconds, seconds, topic_name
+from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Message
+from corgi.client.publish.publishing import as_bytes
 from corgi.client.shell import Shell
-from corgi.client.topics import Topics, ask_for, info_of, route_of
-from corgi.client.trace.filters import MessageFilter
-from corgi.state.cursors import SETTLEMENT, CheckpointKey, CheckpointRecord, look_at_checkpoint
-from corgi.state.settled import Settlement, read_settlement
-from corgi.wire.trace_messages import FindTogether, FindTogetherReply
+from corgi.client.timers import timer_id, timer_parts
+from corgi.client.topics import ask_for, route_of
+from corgi.client.trace.model import Kind, MessageTrace, TraceEvent, TracePlace
+from corgi.wire.messages import WireMessage
+from corgi.wire.trace_bounds import FOUND_MAX, TRACED_MAX
+from corgi.wire.trace_messages import FindMessages, FindMessagesReply, TraceInfo, TraceMessages, TraceMessagesReply
 
-Kind = Literal["published", "made", "given", "failed", "done", "dead", "reopened"]
-MOST = 1_000
-CLOCKS_MS = 10_000  # by which those who write may be apart
-ASKED_AT_ONCE = 32
+PARTITIONS_AT_ONCE = 8
 
-
-class TracePlace(msgspec.Struct, frozen=True):
-    """Where a message lies."""
-
-    topic: str
-    partition: int
-    offset: int
-
-    def __str__(self) -> str:
-        return f"{self.topic} {self.partition}@{self.offset}"
-
-
-class TraceEvent(msgspec.Struct, frozen=True):
-    """What happened to a message at ``timestamp`` (ms since 1970).
-
-    ``published``; ``made`` by the consumer group ``group`` from the message in ``places``; and of each group: ``given``
-    to a member, ``failed`` (again not before ``again``), ``done`` with its results in ``places``, ``dead`` with the
-    dead letter there, or ``reopened`` to be handled once more. ``by``: who it was, ``attempt``: the number of the try,
-    ``text``: the reason, ``node``: that put a message into the log, 0 if it is not known.
-    """
-
-    timestamp: int
-    kind: Kind
-    group: str = ""
-    by: str = ""
-    attempt: int = 0
-    text: str = ""
-    again: int = 0
-    places: tuple[TracePlace, ...] = ()
-    node: int = 0
-
-    @property
-    def time(self) -> datetime:
-        return as_datetime(self.timestamp)
-
-
-class MessageTrace(msgspec.Struct, frozen=True):
-    """A message and its events, in the order of their times."""
-
-    message: Message[bytes]
-    events: tuple[TraceEvent, ...]
-
-
-class _Found(msgspec.Struct):
-    """An event, and the record in `__checkpoints` that tells it."""
-
-    event: TraceEvent
-    partition: int
-    offset: int
+T = TypeVar("T")
+R = TypeVar("R", bound=WireMessage)
 
 
 class Traces:
-    """Looks messages up, and what the cluster knows of them."""
+    """Searches for messages and their traces."""
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
-        self._topics = Topics(shell)
-        self._names: dict[TopicId, str] = {}
 
     async def find(
         self,
@@ -98,204 +43,152 @@ class Traces:
         at: tuple[int, int] | None = None,
         key: str | bytes | None = None,
         header: tuple[str, str | bytes] | None = None,
+        timer: str | None = None,
         since: Duration | datetime = "1h",
         until: Duration | datetime | None = None,
-        most: int = 20,
+        limit: int = 20,
+        include_deleted: bool = False,
+        include_timers: bool = False,
     ) -> list[MessageTrace]:
         """See ``Corgi.trace``."""
-        topic_name(topic)
-        between(most, "most", 1, MOST)
+        between(limit, "limit", 1, FOUND_MAX)
+        if at is not None and timer is not None:
+            raise CorgiError("invalid-argument", "pass either at or timer, not both")
+        route = await route_of(self._shell, topic_name(topic))
         if at is not None:
-            messages = [await self._message(topic, *at)]
-        else:
-            messages = await self._messages(topic, key, header, since, until, most)
-        if not messages:
-            return []
-        self._names = {TopicId(one.id): one.name for one in await self._topics.list()}
-        info = await info_of(self._shell, topic)
-        events: dict[tuple[int, int], list[_Found]] = {(one.partition, one.offset): [] for one in messages}
-        first_ms = min(message.timestamp for message in messages) - CLOCKS_MS
-        by_group: dict[int, dict[int, list[Message[bytes]]]] = {}
-        for message in messages:
-            group = int(info.groups[message.partition])
-            by_group.setdefault(group, {}).setdefault(message.partition, []).append(message)
-        for group, wanted in by_group.items():
-            await self._read_group(TopicId(info.topic), group, first_ms, wanted, events)
-        gate = asyncio.Semaphore(ASKED_AT_ONCE)
-        told = await asyncio.gather(*[self._whole(one, events[one.partition, one.offset], gate) for one in messages])
-        return list(told)
-
-    async def _message(self, topic: str, partition: int, offset: int) -> Message[bytes]:
-        last = (await route_of(self._shell, topic)).partitions - 1
-        if not 0 <= partition <= last:
-            raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {last}, not {partition}")
-        start, end = {partition: offset}, {partition: offset + 1}
-        async for message in replay(self._shell, self._topics, topic, start, end, None, committed=False):
-            return message
-        hint = f"see what it holds: corgi topic describe {topic}"
-        raise CorgiError("offset-out-of-range", f"{topic} has no message {partition}@{offset}", hint=hint)
-
-    async def _messages(
-        self,
-        topic: str,
-        key: str | bytes | None,
-        header: tuple[str, str | bytes] | None,
-        since: Duration | datetime,
-        until: Duration | datetime | None,
-        most: int,
-    ) -> list[Message[bytes]]:
-        """The newest ones."""
-        start = _moment(since, "since")
-        end: ReplayTo = "latest" if until is None else _moment(until, "until")
-        partitions = None
-        if key is not None:
-            key = key.encode() if isinstance(key, str) else key
-            partitions = [(await route_of(self._shell, topic)).keyed[key]]
-        if header is not None:
-            name, text = header
-            header = name, text.encode() if isinstance(text, str) else text
-        sought = MessageFilter(key, header) if key is not None or header is not None else None
-        newest: list[tuple[int, int, Message[bytes]]] = []  # time, number, message: a heap, as partitions come in turn
-        number = 0
-        async for message in replay(self._shell, self._topics, topic, start, end, partitions, False, sought):
-            number += 1
-            (heappush if number <= most else heappushpop)(newest, (message.timestamp, number, message))
-        return [message for _, _, message in sorted(newest)]
-
-    async def _records(self, group: int, first_ms: int) -> AsyncIterator[Message[bytes]]:
-        since = as_datetime(max(first_ms, 0))
-        async for record in replay(
-            self._shell, self._topics, "__checkpoints", since, "latest", [group], committed=False
-        ):
-            yield record
-
-    async def _read_group(
-        self,
-        topic: TopicId,
-        group: int,
-        first_ms: int,
-        wanted: dict[int, list[Message[bytes]]],
-        events: dict[tuple[int, int], list[_Found]],
-    ) -> None:
-        """Go through the checkpoints of a Paxos group."""
-        passed: set[tuple[str, int, int, int]] = set()  # consumer group, partition, offset, slice
-        async for record in self._records(group, first_ms):
-            key, told = read_record(record)
-            if key is None or key.topic != topic or key.partition not in wanted:
-                continue
-            for message in wanted[key.partition]:
-                if isinstance(told, Settlement):
-                    event = _settled(key, told, record.timestamp, message.offset)
-                else:
-                    name = key.group, key.partition, message.offset, key.slice
-                    event = (
-                        None if told is None or name in passed else _passed(key, told, record.timestamp, message.offset)
-                    )
-                    if event is not None:
-                        passed.add(name)
-                if event is not None:
-                    events[message.partition, message.offset].append(_Found(event, group, record.offset))
-
-    async def _whole(self, message: Message[bytes], found: list[_Found], gate: asyncio.Semaphore) -> MessageTrace:
-        """With the links to what was made of it, and of what it was made."""
-        begun = await self._beginning(message, gate)
-        events = [begun]
-        for one in found:
-            event = one.event
-            if event.kind in ("done", "dead"):
-                places = await self._together(one.partition, one.offset, gate)
-                event = msgspec.structs.replace(event, places=places)
-                if places and all(place.topic.endswith(f".dead.{event.group}") for place in places):
-                    event = await self._dead(message, event)
-            events.append(event)
-        return MessageTrace(message, tuple(sorted(events, key=lambda event: event.timestamp)))
-
-    async def _dead(self, message: Message[bytes], event: TraceEvent) -> TraceEvent:
-        """Several may have died together: which letter is its own, and why."""
-        for place in event.places:
-            start, end = {place.partition: place.offset}, {place.partition: place.offset + 1}
-            async for letter in replay(self._shell, self._topics, place.topic, start, end, None, committed=False):
-                if letter.header(OFFSET) == b"%d" % message.offset:
-                    why = (letter.header(ERROR) or b"").decode(errors="replace")
-                    return msgspec.structs.replace(event, kind="dead", text=why, places=(place,))
-        return msgspec.structs.replace(event, kind="dead")
-
-    async def _beginning(self, message: Message[bytes], gate: asyncio.Semaphore) -> TraceEvent:
-        route = await route_of(self._shell, message.topic)
-        group = int(route.groups[message.partition])
-        async with gate:
-            reply = await self._ask(group, route.topic, message.partition, message.offset)
-        for number, partition, offset, _ in reply.places:
-            if number != CHECKPOINTS:
-                continue
-            start, end = {partition: int(offset)}, {partition: int(offset) + 1}
-            async for record in replay(self._shell, self._topics, "__checkpoints", start, end, None, committed=False):
-                key, told = read_record(record)
-                if key is not None and isinstance(told, Settlement) and told.done:
-                    origin = TracePlace(self._names.get(TopicId(key.topic), "?"), key.partition, told.done[0][0])
-                    return TraceEvent(message.timestamp, "made", key.group, told.by, places=(origin,), node=reply.node)
-                if key is not None and isinstance(told, CheckpointRecord):  # which message it was is not told there
-                    text = f"from {self._names.get(TopicId(key.topic), '?')}, partition {key.partition}"
-                    return TraceEvent(message.timestamp, "made", key.group, told.member, text=text, node=reply.node)
-        return TraceEvent(message.timestamp, "published", by=reply.by, node=reply.node)
-
-    async def _together(self, group: int, offset: int, gate: asyncio.Semaphore) -> tuple[TracePlace, ...]:
-        """What was stored beside this checkpoint of a Paxos group."""
-        async with gate:
-            reply = await self._ask(group, CHECKPOINTS, group, offset)
-        return tuple(
-            [
-                TracePlace(self._names.get(number, "?"), part, first + i)
-                for number, part, first, count in reply.places
-                if number != CHECKPOINTS
-                for i in range(count)
-            ]
+            return [await self._at(route, *at, include_deleted=include_deleted)]
+        if timer is not None:
+            return await self._timer(route, timer, limit)
+        request = FindMessages(
+            route.topic,
+            0,
+            limit,
+            as_bytes(key, "key"),
+            None if header is None else (header[0], as_bytes(header[1], "header value") or b""),
+            self._time_ms(since, "since"),
+            -1 if until is None else self._time_ms(until, "until"),
         )
+        partitions = range(route.partitions) if request.key is None else [route.keyed[request.key]]
+        requests = [replace(request, partition=partition) for partition in partitions]
+        traces = await self._messages(route, requests, limit)
+        if include_timers:
+            found = await _bounded(self._timers(route, replace(request, timers=True)) for request in requests)
+            timers = [trace for some in found for trace in some]
+            traces += sorted(timers, key=lambda trace: trace.events[0].timestamp)[-limit:]
+        return traces
 
-    async def _ask(self, group: int, topic: TopicId, partition: int, offset: int) -> FindTogetherReply:
-        """The leader of the Paxos group has surely applied it."""
-        message = FindTogether(topic, partition, Offset(offset))
+    async def _at(self, route: TopicRoute, partition: int, offset: int, *, include_deleted: bool) -> MessageTrace:
+        _check_partition(route, partition)
+        missing, hint = f"{route.name} has no message {partition}@{offset}", f"see: corgi topic describe {route.name}"
+        if not 0 <= offset < OFFSET_MAX:
+            raise CorgiError("offset-out-of-range", missing, hint=hint)
         try:
-            return await ask_for(self._shell, message, FindTogetherReply, group=group)
+            [trace] = await self._traces(route, partition, [Offset(offset)])
         except CorgiError as error:
-            if error.code in ("offset-out-of-range", "unsupported-version", "invalid-argument"):
-                return FindTogetherReply(0)  # it is not stored any more, or the node is of a release without traces
-            raise
+            if error.code != "offset-out-of-range":
+                raise
+            raise CorgiError(error.code, f"{missing}: {error.message}", hint=hint) from None
+        if not trace.stored and not include_deleted:
+            hint = "include_deleted=True (corgi trace --include-deleted) shows what is still recorded about it"
+            raise CorgiError("offset-out-of-range", f"{missing}: it is not stored any more", hint=hint)
+        return trace
+
+    async def _timer(self, route: TopicRoute, id_: str, limit: int) -> list[MessageTrace]:
+        topic, partition, name = timer_parts(id_)
+        if topic != route.name:
+            raise CorgiError("invalid-argument", f"the timer {id_} belongs to the topic {topic}, not {route.name}")
+        _check_partition(route, partition)
+        return await self._timers(route, FindMessages(route.topic, partition, limit, timer=name))
+
+    async def _messages(self, route: TopicRoute, requests: list[FindMessages], limit: int) -> list[MessageTrace]:
+        """Return the traces of the newest matches of all partitions, oldest first."""
+        replies = await _bounded(self._search(route, request) for request in requests)
+        ranked: list[tuple[int, int, Offset]] = []
+        for request, reply in zip(requests, replies, strict=True):
+            ranked += [(timestamp, request.partition, offset) for offset, timestamp in reply.found]
+        newest = sorted(ranked)[-limit:]
+        offsets: dict[int, list[Offset]] = {}
+        for _, partition, offset in newest:
+            offsets.setdefault(partition, []).append(offset)
+        found = await _bounded(self._traces(route, partition, sorted(some)) for partition, some in offsets.items())
+        traces = {(trace.message.partition, trace.message.offset): trace for some in found for trace in some}
+        return [traces[partition, offset] for _, partition, offset in newest if traces[partition, offset].stored]
+
+    async def _timers(self, route: TopicRoute, request: FindMessages) -> list[MessageTrace]:
+        reply = await self._search(route, request)
+        return [_trace(route.name, request.partition, info) for info in reversed(reply.timers)]
+
+    async def _search(self, route: TopicRoute, request: FindMessages) -> FindMessagesReply:
+        """Repeat the request until the search is complete, and join the replies."""
+        whole = FindMessagesReply(0)
+        while True:
+            reply = await self._ask(route, request.partition, request, FindMessagesReply)
+            whole = replace(whole, found=whole.found + reply.found, timers=whole.timers + reply.timers)
+            limit = request.limit - len(reply.found) - len(reply.timers)
+            if reply.resume < 0 or limit <= 0:
+                return whole
+            request = replace(request, limit=limit, before=reply.resume)
+
+    async def _traces(self, route: TopicRoute, partition: int, offsets: list[Offset]) -> list[MessageTrace]:
+        traces: list[MessageTrace] = []
+        while len(traces) < len(offsets):
+            request = TraceMessages(route.topic, partition, tuple(offsets[len(traces) : len(traces) + TRACED_MAX]))
+            reply = await self._ask(route, partition, request, TraceMessagesReply)
+            if not reply.traces:
+                raise CorgiError("malformed-frame", "the node's reply has no traces")
+            traces += [_trace(route.name, partition, info) for info in reply.traces]
+        return traces
+
+    async def _ask(self, route: TopicRoute, partition: int, request: WireMessage, kind: type[R]) -> R:
+        try:
+            return await ask_for(self._shell, request, kind, group=int(route.groups[partition]))
+        except CorgiError as error:
+            if error.code != "unsupported-version":
+                raise
+            text = f"the leader of {route.name} partition {partition} runs a release before 0.3.0 and cannot trace"
+            raise CorgiError(error.code, text, hint="upgrade the nodes, or trace with the 0.2.0 client") from None
+
+    def _time_ms(self, time: Duration | datetime, name: str) -> int:
+        """Convert a time, or a duration before now."""
+        if isinstance(time, datetime):
+            return max(milliseconds(time), 0)
+        return max(int((self._shell.wall() - seconds(time, name)) * 1000), 0)
 
 
-def _moment(time: Duration | datetime, name: str) -> datetime:
-    """A time, or so long ago."""
-    return time if isinstance(time, datetime) else datetime.now(UTC) - timedelta(seconds=seconds(time, name))
+def _check_partition(route: TopicRoute, partition: int) -> None:
+    if not 0 <= partition < route.partitions:
+        text = f"{route.name} has partitions 0 to {route.partitions - 1}, not {partition}"
+        raise CorgiError("unknown-partition", text)
 
 
-def read_record(record: Message[bytes]) -> tuple[CheckpointKey | None, Settlement | CheckpointRecord | None]:
-    """What a record in `__checkpoints` says; None for what this release does not understand."""
-    found = look_at_checkpoint(record.key or b"", record.value)
-    if found is None:
-        return None, None
-    key, told = found
-    if key.kind == SETTLEMENT and record.value is not None:
-        return key, read_settlement(record.value)
-    return key, told
+def _trace(topic: str, partition: int, info: TraceInfo) -> MessageTrace:
+    message: Message[bytes] = Message(topic, partition, info.offset)
+    if (record := info.record) is not None:
+        message = Message(topic, partition, info.offset, record.timestamp, record.key, record.value, record.headers)
+    events = [
+        TraceEvent(
+            event.timestamp, cast("Kind", event.kind), event.group, event.by, event.attempt, event.text, event.again,
+            tuple([TracePlace(*place) for place in event.places]), event.node,
+        )
+        for event in info.events
+    ]  # fmt: skip
+    timer = timer_id(topic, partition, info.timer) if info.timer else ""
+    return MessageTrace(message, tuple(events), info.history_start_ms, record is not None, timer)
 
 
-def _settled(key: CheckpointKey, told: Settlement, timestamp: int, offset: int) -> TraceEvent | None:
-    if any(first <= offset < stop for first, stop in told.done):
-        why = dict(told.why).get(offset)
-        return TraceEvent(timestamp, "done" if why is None else "dead", key.group, told.by, text=why or "")
-    if offset in told.reopened:
-        return TraceEvent(timestamp, "reopened", key.group, told.by)
-    for at, _, attempts in told.given:
-        if at == offset:
-            return TraceEvent(timestamp, "given", key.group, told.by, attempts)
-    for at, not_before_ms, attempts in told.tries:
-        if at == offset:
-            again = not_before_ms if not_before_ms > timestamp else 0
-            return TraceEvent(timestamp, "failed", key.group, told.by, attempts, dict(told.why).get(offset, ""), again)
-    return None
+async def _bounded(calls: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Await ``calls``, ``PARTITIONS_AT_ONCE`` at a time. They must be created lazily, since an error drops the rest."""
+    results: dict[int, T] = {}
+    numbered = zip(count(), calls)
 
+    async def work() -> None:
+        for number, call in numbered:
+            results[number] = await call
 
-def _passed(key: CheckpointKey, told: CheckpointRecord, timestamp: int, offset: int) -> TraceEvent | None:
-    if told.offset > offset or any(first <= offset < stop for first, stop in told.ranges):
-        return TraceEvent(timestamp, "done", key.group, told.member)
-    return None
+    workers = [asyncio.create_task(work()) for _ in range(PARTITIONS_AT_ONCE)]
+    try:
+        await asyncio.gather(*workers)
+    finally:
+        for worker in workers:
+            worker.cancel()
+    return [results[number] for number in range(len(results))]

@@ -17,9 +17,10 @@ from typing import Any, Literal
 from corgi.base import errors
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.murmur2 import slice_of
 from corgi.client.consume.consuming import Semantics, run_handler
 from corgi.client.core.links import Answer
-from corgi.client.core.slices import SLICES_SHARED, slice_of
+from corgi.client.core.slices import SLICES_SHARED
 from corgi.client.messages import Message
 from corgi.history.model import (
     AT_LEAST_ONCE,

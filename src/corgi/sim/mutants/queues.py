@@ -14,8 +14,8 @@ from corgi.broker.queues.dispatch import Dispatch, Taker
 from corgi.broker.queues.leading import Leading
 from corgi.broker.queues.partition import GroupWork, Partition
 from corgi.broker.queues.queues import Queues
+from corgi.broker.trace.index import Segment
 from corgi.client.core.works import Attachment, Works
-from corgi.client.trace.search import CLOCKS_MS, Traces
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 from corgi.state import settled
 from corgi.state.settled import Settled, Settlement
@@ -91,13 +91,9 @@ def blame_no_message_for_a_death() -> tuple[object, str, Callable[..., Any]]:
     return Dispatch, "begun", nothing
 
 
-def trust_the_clocks_of_others() -> tuple[object, str, Callable[..., Any]]:
-    find = Traces._read_group
-
-    async def hasty(self: Traces, topic: Any, group: int, first_ms: int, *args: Any) -> None:
-        await find(self, topic, group, first_ms + CLOCKS_MS + 1_000, *args)
-
-    return Traces, "_read_group", hasty
+def lose_the_last_history_record() -> tuple[object, str, Callable[..., Any]]:
+    lookup = Segment.lookup
+    return Segment, "lookup", lambda *args: lookup(*args)[:-1]
 
 
 QUEUES = replace(PLAIN, queues=True, short=True)
@@ -140,9 +136,9 @@ QUEUE_MUTANTS: dict[str, Mutant] = {
         rate=0.16,
         options=replace(QUEUES, nodes=3, faults=("isolate", "pause")),
     ),
-    "trace-by-one-clock": Mutant(
-        "a trace looks for what was done from before the message on, for clocks differ",
-        (trust_the_clocks_of_others,),
+    "trace-index-loses-records": Mutant(
+        "the history index returns every record about a message",
+        (lose_the_last_history_record,),
         ("trace-incomplete",),
         rate=0.5,
         options=replace(QUEUES, nodes=3, faults=("kill", "pause")),

@@ -89,7 +89,7 @@ async def test_events_tell_of_failures_as_they_happen(
     assert [one async for one in mq.events(name, **words)] == live
     every = [event.kind async for _, event in mq.events(kinds=("done", "failed", "dead"), **words)]
     assert every.count("done") >= 3
-    with pytest.raises(CorgiError, match="no events 'lost'"):
+    with pytest.raises(CorgiError, match="unknown event kind 'lost'"):
         await anext(mq.events(kinds=cast("Any", ["lost"])))
     with pytest.raises(CorgiError, match="does not exist"):
         await anext(mq.events("not-there"))

@@ -1,0 +1,28 @@
+"""Reserved values of ``Settlement.by``. They mark settlements that no consumer made, so traces do not show `done`."""
+
+from __future__ import annotations
+
+LIMITS = "limits of the queue"
+RETENTION = "retention"
+RESET = "reset"
+SKIPPED = "skipped"  # offsets with nothing to deliver: control records, aborted messages, deleted messages
+PURGE = "purge"  # sent by the SDK as the worker name; it may be followed by ":" and the name of the client
+
+
+def worker_label(name: str) -> str:
+    """Return the ``by`` of a client, changed if its name is one that only the broker may use."""
+    return f"{name} (client)" if name in (LIMITS, RETENTION, RESET, SKIPPED) else name
+
+
+def name_of(by: str) -> str:
+    """Return the name to show for ``by``: for a purge, that of the client."""
+    return by.partition(":")[2] if kind_of(by) == "purged" else by
+
+
+def kind_of(by: str) -> str:
+    """Return the trace event kind of messages that ``by`` settled without giving a reason."""
+    if by in (LIMITS, RETENTION):
+        return "expired"
+    if by in (RESET, SKIPPED):
+        return "skipped"
+    return "purged" if by.partition(":")[0] == PURGE else "done"

@@ -1,0 +1,1 @@
+"""Message traces: searches, the history index, and the assembly of what happened to a message."""

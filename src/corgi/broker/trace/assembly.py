@@ -1,0 +1,268 @@
+"""Assembly of the traces of some messages of one partition, from the messages, the history and the current state."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import NamedTuple
+
+from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, BatchHeader, parse_header
+from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.errors import CorgiError
+from corgi.base.ids import CHECKPOINTS, Offset, TopicId
+from corgi.base.limits import MIB
+from corgi.base.offset_ranges import contains
+from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.trace.index import Builder, HistoryIndexes, Segment
+from corgi.broker.trace.jobs import READ_BATCHES_MAX, Job, StoredBatch, entry_of, pick, read_one, read_some
+from corgi.broker.trace.links import Command, command_of, sources_of
+from corgi.broker.trace.outcomes import Outcome, outcomes_of
+from corgi.broker.trace.timeline import Timeline
+from corgi.state.index import PartitionLog
+from corgi.state.settled import Settlement
+from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
+from corgi.wire.trace_messages import EventInfo, RecordInfo, TraceInfo
+
+REPLY_BYTES_MAX = 4 * MIB  # of the messages in one reply, unless the first one is larger
+WORK_PER_STEP = 500  # units of about two microseconds
+
+Producer = tuple[int, int]  # ID and epoch
+InFlight = Callable[[TopicId, int, int], list[tuple[str, str]]]  # topic, partition, offset -> (group, worker)
+
+
+class Assembled(NamedTuple):
+    """A trace, and the producer whose name its first event still lacks."""
+
+    trace: TraceInfo
+    producer: Producer | None
+
+
+class _Message(NamedTuple):
+    """``slot`` is where it was first stored, or 0 if that is not known any more."""
+
+    record: DecodedRecord | None = None
+    events: tuple[EventInfo, ...] = ()
+    producer: Producer | None = None
+    slot: int = 0
+
+
+def record_info(record: DecodedRecord) -> RecordInfo:
+    return RecordInfo(record.timestamp, record.key, record.value, tuple(record.headers))
+
+
+def producer_of(header: BatchHeader) -> Producer:
+    """Return the key of the producer's name. A producer without transactions may raise its epoch on its own."""
+    return header.producer_id, header.producer_epoch if header.attributes & ATTRIBUTE_TRANSACTIONAL else 0
+
+
+class Assembly:
+    """One request. The history is read up to the moment at which the state is captured, so that the two agree."""
+
+    def __init__(
+        self, host: ServiceHost, indexes: HistoryIndexes, in_flight: InFlight, group: PaxosGroup, log: PartitionLog
+    ) -> None:
+        self._host = host
+        self._indexes = indexes
+        self._in_flight = in_flight
+        self._group = group
+        self._log = log
+        self._history = group.machine.partitions[CHECKPOINTS, int(group.id)]
+        self._messages: dict[int, _Message] = {}
+        self._timelines: dict[int, Timeline] = {}
+        self._slices: dict[str, int] = {}
+        self._notes: set[tuple[str, str]] = set()
+        self._history_start_ms = 0
+        self._work = 0
+
+    def run(self, offsets: Sequence[int]) -> Job[list[Assembled]]:
+        """Return the traces of ``offsets``, or of the first of them if the messages are large.
+
+        Raises:
+            CorgiError: "offset-out-of-range" if an offset does not exist yet, or an error from reading the log.
+        """
+        if offsets[-1] >= self._log.end:
+            raise CorgiError("offset-out-of-range", f"the partition ends before offset {self._log.end}")
+        yield from self._read_messages(offsets)
+        for offset, message in self._messages.items():
+            info = None if message.record is None else record_info(message.record)
+            aborted = any(event.kind == "aborted" for event in message.events)
+            self._timelines[offset] = Timeline(offset, info, complete=True, aborted=aborted)
+        place, machine, now_ms = (self._log.topic, self._log.partition), self._group.machine, self._host.wall_ms()
+        cursors = dict(machine.cursors.by_partition.get(place, {}))
+        sets = dict(machine.settled.by_partition.get(place, {}))
+        for name, slice_ in cursors:
+            self._slices[name] = max(self._slices.get(name, 0), slice_ + 1)
+        holders = {offset: self._in_flight(*place, offset) for offset in self._timelines}
+        yield from self._read_history(self._history.end)
+        for offset, timeline in self._timelines.items():
+            for (name, slice_), cursor in cursors.items():
+                if cursor.offset >= 0:
+                    covered = offset < cursor.offset or contains(cursor.ranges, offset)
+                    timeline.cursor_state(name, slice_, self._slices[name], now_ms, covered=covered)
+                yield from self._spend(1)
+            for name, settled in sets.items():
+                timeline.settled_state(name, now_ms, settled=settled.has(offset))
+                yield from self._spend(1)
+            for name, worker in holders[offset]:
+                timeline.in_flight(name, worker, now_ms)
+        traces = []
+        for timeline in self._timelines.values():
+            traces.append(self._assembled(timeline))
+            yield from self._spend(len(traces[-1].trace.events))
+        return traces
+
+    def _assembled(self, timeline: Timeline) -> Assembled:
+        message = self._messages[timeline.offset]
+        events = (*message.events, *timeline.events(self._history_start_ms))
+        start_ms = 0 if timeline.complete else self._history_start_ms
+        return Assembled(TraceInfo(timeline.offset, timeline.record, events, start_ms), message.producer)
+
+    def _spend(self, work: int) -> Job[None]:
+        self._work += work
+        if self._work >= WORK_PER_STEP:
+            self._work = 0
+            yield None
+
+    # -- the messages -------------------------------------------------------------------------------------------------
+
+    def _read_messages(self, offsets: Sequence[int]) -> Job[None]:
+        size = 0
+        for first in offsets:
+            if first in self._messages:
+                continue
+            batch = yield from read_one(self._group, self._log, first)
+            if batch is None or parse_header(batch.data).attributes & ATTRIBUTE_CONTROL:
+                self._messages[first] = _Message()
+                continue
+            inside = [offset for offset in offsets if first <= offset < batch.entry.base_offset + batch.entry.records]
+            records, command = (yield from pick(batch, inside)), command_of(batch)
+            for offset in inside:
+                record = records.get(offset)
+                size += 0 if record is None else _size(record)
+                if self._messages and size > REPLY_BYTES_MAX:
+                    return
+                self._messages[offset] = _Message() if record is None else self._message(batch, command, offset, record)
+
+    def _message(self, batch: StoredBatch, command: Command, offset: int, record: DecodedRecord) -> _Message:
+        slot, header = batch.entry.slot if command.node else 0, parse_header(batch.data)
+        if command.history:
+            return _Message(record, (self._made(batch, command, offset, record.timestamp),), None, slot)
+        events = [EventInfo(record.timestamp, "published", node=command.node)]
+        transactions = self._log.transactions
+        if transactions is not None and header.attributes & ATTRIBUTE_TRANSACTIONAL:
+            if transactions.hides(header.producer_id, Offset(offset)):
+                events.append(EventInfo(record.timestamp, "aborted", text="its transaction was aborted"))
+            elif transactions.open.get(header.producer_id, offset + 1) <= offset:
+                events.append(EventInfo(self._host.wall_ms(), "uncommitted", text="its transaction is still open"))
+        return _Message(record, tuple(events), producer_of(header) if header.producer_id >= 0 else None, slot)
+
+    def _made(self, batch: StoredBatch, command: Command, offset: int, timestamp: int) -> EventInfo:
+        """Return the first event of a result. It names the source message only if that is recorded."""
+        result = next(result for result in command.results if result.at == batch.entry.at)
+        record = command.history[0]
+        key, body = record.key, record.body
+        by = body.by if isinstance(body, Settlement) else body.member if isinstance(body, DetailedCheckpoint) else ""
+        if len(command.history) > 1:
+            group = key.group if all(other.key.group == key.group for other in command.history) else ""
+            return EventInfo(timestamp, "made", group, text="from several partitions", node=command.node)
+        source = self._host.meta.topics.by_id.get(TopicId(key.topic))
+        name = "?" if source is None else source.name
+        sources = sources_of(record, result)
+        if sources is None:
+            text = f"from {name}, partition {key.partition}"
+            return EventInfo(timestamp, "made", key.group, by, text=text, node=command.node)
+        places = ((name, key.partition, sources[offset - batch.entry.base_offset]),)
+        return EventInfo(timestamp, "made", key.group, by, places=places, node=command.node)
+
+    # -- the history --------------------------------------------------------------------------------------------------
+
+    def _read_history(self, end: int) -> Job[None]:
+        history, offsets = self._history, list(self._timelines)
+        position: int = 0
+        builder: Builder | None = None
+        while True:
+            if position < history.start:
+                position = history.start
+                self._missing_before(position)
+            if position >= end:
+                return
+            segment = self._indexes.current(self._group.id, history).at(position)
+            if isinstance(segment, int):
+                if builder is None or builder.segment.end != position:
+                    builder = Builder(position)
+                segment = yield from self._index(builder, min(segment, end))
+            stop = min(segment.end, end)
+            if segment.lost >= position:
+                self._missing_before(segment.lost + 1)
+            found = segment.lookup(self._log.topic, self._log.partition, offsets)
+            yield from self._read_records([offset for offset in found if position <= offset < stop], segment)
+            yield from self._spend(5 + len(offsets) * len(segment.levels) // 2)
+            position = stop
+
+    def _index(self, builder: Builder, end: int) -> Job[Segment]:
+        """Index the next segment of a gap by reading all of its records."""
+        history, segment = self._history, builder.segment
+        while history.start <= segment.end < end and not segment.full:
+            first = history.find(Offset(segment.end))
+            entries = [history.entry(i) for i in range(first, first + min(READ_BATCHES_MAX, end - segment.end))]
+            for batch in (yield from read_some(self._group, history, entries)):
+                builder.add(None if batch is None or batch.value is None else read_history_batch(batch.data))
+                if builder.segment.full:
+                    break
+                yield from self._spend(0 if batch is None else batch.entry.length // 50)
+        self._indexes.current(self._group.id, history).insert(builder.seal())
+        self._indexes.enforce_limit()
+        return segment
+
+    def _read_records(self, offsets: list[int], segment: Segment) -> Job[None]:
+        done = 0
+        while done < len(offsets):
+            if offsets[done] < self._history.start:
+                self._missing_before(offsets[done] + 1)
+                done += 1
+                continue
+            entries = [entry_of(self._history, offset) for offset in offsets[done : done + READ_BATCHES_MAX]]
+            for batch in (yield from read_some(self._group, self._history, list(filter(None, entries)))):
+                record = None if batch is None or batch.value is None else read_history_batch(batch.data)
+                if batch is None or record is None:
+                    self._missing_before(offsets[done] + 1)
+                elif (record.key.topic, record.key.partition) == (self._log.topic, self._log.partition):
+                    yield from self._apply(batch, record, first=offsets[done] in segment.without_predecessor)
+                done += 1
+
+    def _missing_before(self, offset: int) -> None:
+        """Note that history records before ``offset`` are gone.
+
+        They can concern only messages that were stored no later than the first record that is left.
+        """
+        entry = entry_of(self._history, max(offset, self._history.start))
+        time_ms = self._host.wall_ms() if entry is None else entry.max_timestamp
+        self._history_start_ms = max(self._history_start_ms, time_ms)
+        for at, timeline in self._timelines.items():
+            if entry is None or self._messages[at].slot <= entry.slot:
+                timeline.gap()
+
+    def _apply(self, batch: StoredBatch, record: HistoryRecord, *, first: bool) -> Job[None]:
+        body, name = record.body, record.key.group
+        if isinstance(body, TraceNote):
+            if (name, body.id) in self._notes:
+                return
+            self._notes.add((name, body.id))
+        outcomes: dict[int, Outcome] = {}
+        if isinstance(body, DetailedCheckpoint) or (isinstance(body, Settlement) and body.done):
+            records = {offset: message.record for offset, message in self._messages.items()}
+            outcomes = yield from outcomes_of(self._group, self._host.meta.topics, batch, record, records)
+        for offset, timeline in self._timelines.items():
+            if isinstance(body, Settlement):
+                timeline.settlement(record, body, outcomes.get(offset))
+            elif isinstance(body, DetailedCheckpoint):
+                timeline.checkpoint(record, body, outcomes.get(offset), self._slices.get(name, 0), first=first)
+            elif isinstance(body, TraceNote):
+                timeline.note(record, body)
+            else:
+                timeline.deleted(record)
+            yield from self._spend(1 + batch.entry.length // 500)
+
+
+def _size(record: DecodedRecord) -> int:
+    headers = sum(len(name) + len(value or b"") for name, value in record.headers)
+    return len(record.key or b"") + len(record.value or b"") + headers

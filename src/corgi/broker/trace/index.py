@@ -1,0 +1,258 @@
+"""An in-memory index from message offsets to the history records that may concern them.
+
+A history record concerns ranges of offsets. Each range is rounded out to at most two aligned cells of 4^n offsets, and
+each cell becomes one 64-bit posting: a 48-bit token for the partition and the cell, and the record's position in its
+segment. A lookup therefore costs one binary search per segment and cell size, however scattered the settlements are.
+
+A checkpoint is indexed by its difference from the previous checkpoint of the same cursor. If that one is not known, the
+record is a candidate for every offset of the partition.
+
+Invariant: a lookup returns every record of the segment that changes anything for the offset. It may return others too.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections.abc import Callable, Iterable, Iterator, Sequence
+
+from corgi.base.command import Buffer
+from corgi.base.ids import GroupId, Offset, Slot
+from corgi.base.offset_ranges import Range, Ranges, committed, difference
+from corgi.state.cursors import CheckpointKey
+from corgi.state.index import PartitionLog
+from corgi.state.settled import Settlement
+from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
+
+SEGMENT_POSTINGS = 8_192  # sorting them takes about a millisecond
+POSTINGS_MAX = 3_000_000  # of one node, 8 bytes each; older history is scanned instead
+FOLLOW_POSTINGS_MAX = 20_000  # in one event loop iteration; the rest is indexed when a trace needs it
+CURSORS_MAX = 50_000  # whose previous checkpoint one builder remembers
+
+_POSITION_BITS = 16
+_POSITION_MASK = (1 << _POSITION_BITS) - 1
+_TOKEN_MASK = (1 << 48) - 1
+_LEVEL_SHIFT = 41
+_WHOLE_PARTITION = 64  # the level whose only cell holds every offset
+
+InMemory = Callable[[GroupId, Slot], Buffer | None]
+
+
+def _salt(topic: int, partition: int) -> int:
+    return (topic << 24 ^ partition) * 0x9E37_79B9_7F4A_7C15 >> 16
+
+
+class Segment:
+    """The postings of the history records from ``first`` to before ``end``.
+
+    ``without_predecessor`` has the checkpoints whose cursor had no known checkpoint before. ``lost`` is the last record
+    that could not be read, or -1.
+    """
+
+    __slots__ = ("end", "first", "levels", "lost", "postings", "sorted", "without_predecessor")
+
+    def __init__(self, first: int) -> None:
+        self.first = self.end = first
+        self.postings = array("Q")
+        self.levels: set[int] = set()  # cells have 2^level offsets
+        self.without_predecessor: set[int] = set()
+        self.lost = -1
+        self.sorted = True
+
+    @property
+    def full(self) -> bool:
+        return len(self.postings) >= SEGMENT_POSTINGS or self.end - self.first > _POSITION_MASK
+
+    def sort(self) -> None:
+        if not self.sorted:
+            self.postings = array("Q", sorted(self.postings))
+            self.sorted = True
+
+    def lookup(self, topic: int, partition: int, offsets: Sequence[int]) -> list[int]:
+        """Return the history offsets of the candidates for these messages, in order."""
+        self.sort()
+        postings, salt = self.postings, _salt(topic, partition)
+        found: set[int] = set()
+        for level in self.levels:
+            for cell in {offset >> level for offset in offsets}:
+                token = salt + (level << _LEVEL_SHIFT) + cell & _TOKEN_MASK
+                i = bisect_left(postings, token << _POSITION_BITS)
+                while i < len(postings) and postings[i] >> _POSITION_BITS == token:
+                    found.add(self.first + (postings[i] & _POSITION_MASK))
+                    i += 1
+        return sorted(found)
+
+
+class Builder:
+    """Indexes consecutive history records into ``segment``."""
+
+    __slots__ = ("_previous", "segment")
+
+    def __init__(self, first: int) -> None:
+        self.segment = Segment(first)
+        self._previous: dict[CheckpointKey, Ranges] = {}
+
+    def add(self, record: HistoryRecord | None) -> None:
+        """Index the next record. None stands for one that cannot be read."""
+        segment = self.segment
+        if record is None:
+            segment.lost = segment.end
+            self._previous.clear()
+        else:
+            self._post(record.key, self._ranges(record))
+        segment.end += 1
+
+    def seal(self) -> Segment:
+        """Return the current segment, and continue in a new one."""
+        segment, self.segment = self.segment, Segment(self.segment.end)
+        segment.sort()
+        return segment
+
+    def _ranges(self, record: HistoryRecord) -> Iterable[Range] | None:
+        """Return the offsets that the record concerns, or None for the whole partition."""
+        body = record.body
+        if isinstance(body, Settlement):
+            return _settlement_ranges(body)
+        if isinstance(body, TraceNote):
+            failed = [(failure.offset, failure.offset + 1) for failure in body.failures]
+            return failed if body.commit is None else (*failed, *body.commit.handled)
+        if body is None:
+            self._previous.pop(record.key, None)
+            return None
+        return self._checkpoint_ranges(record.key, body)
+
+    def _checkpoint_ranges(self, key: CheckpointKey, checkpoint: DetailedCheckpoint) -> Iterable[Range] | None:
+        before, after = self._previous.get(key), committed(checkpoint.offset, checkpoint.ranges)
+        if before is None and len(self._previous) >= CURSORS_MAX:
+            self._previous.clear()
+        self._previous[key] = after
+        if before is None:
+            self.segment.without_predecessor.add(self.segment.end)
+            return None
+        handled = () if checkpoint.detail is None else checkpoint.detail.handled
+        return {*difference(after, before), *difference(before, after), *handled}
+
+    def _post(self, key: CheckpointKey, ranges: Iterable[Range] | None) -> None:
+        segment, salt = self.segment, _salt(key.topic, key.partition)
+        position, append, levels = segment.end - segment.first, segment.postings.append, segment.levels
+        for first, end in ((0, 1 << _WHOLE_PARTITION),) if ranges is None else ranges:
+            level = (end - first - 1).bit_length() + 1 & ~1
+            levels.add(level)
+            base = salt + (level << _LEVEL_SHIFT)
+            low, high = first >> level, end - 1 >> level
+            append((base + low & _TOKEN_MASK) << _POSITION_BITS | position)
+            if high != low:
+                append((base + high & _TOKEN_MASK) << _POSITION_BITS | position)
+        segment.sorted = False
+
+
+def _settlement_ranges(settlement: Settlement) -> Iterable[Range] | None:
+    if not (settlement.tries or settlement.given or settlement.reopened):
+        return settlement.done
+    offsets = [*[attempt[0] for attempt in (*settlement.tries, *settlement.given)], *settlement.reopened]
+    return (*settlement.done, *[(offset, offset + 1) for offset in offsets])
+
+
+class HistoryIndex:
+    """The index of one Paxos group. ``segments`` are in order, and may have gaps between them.
+
+    It follows the end of the log from values that are still in memory, and never reads the disk. What was written
+    before the node started, or arrived in a snapshot, is a gap until a trace has read it.
+    """
+
+    __slots__ = ("_last_slot", "live", "log", "postings", "segments")
+
+    def __init__(self, log: PartitionLog) -> None:
+        self.log = log
+        self.segments: list[Segment] = []
+        self.postings = 0  # in ``segments``
+        self.live = Builder(log.end)
+        self._last_slot = log.entry(log.count - 1).slot if log.count else Slot(0)
+
+    def describes(self, log: PartitionLog) -> bool:
+        """Return False if the log was replaced: it left this node, or a Paxos group in memory lost its data."""
+        last = Offset(self.live.segment.end - 1)
+        if log is not self.log or last >= log.end:
+            return False
+        return last < log.start or log.entry(log.find(last)).slot == self._last_slot
+
+    def follow(self, group: GroupId, in_memory: InMemory) -> None:
+        """Index what was appended since the last call, and forget what retention deleted."""
+        log, budget = self.log, FOLLOW_POSTINGS_MAX
+        while self.segments and self.segments[0].end <= log.start:
+            self.evict()
+        if self.live.segment.end == log.end:
+            return
+        if self.live.segment.end >= log.start:
+            for i in range(log.find(Offset(self.live.segment.end)), log.count):
+                entry, segment = log.entry(i), self.live.segment
+                value = in_memory(group, entry.slot)
+                if value is None or budget <= 0:
+                    break
+                before = len(segment.postings)
+                self.live.add(read_history_batch(value[entry.at : entry.at + entry.length]))
+                budget -= 10 + len(segment.postings) - before  # decoding a record costs about ten postings
+                if segment.full:
+                    self.insert(self.live.seal())
+        if self.live.segment.end < log.end:
+            self.insert(self.live.seal())
+            self.live = Builder(log.end)
+        self._last_slot = log.entry(log.count - 1).slot if log.count else Slot(0)
+
+    def at(self, offset: int) -> Segment | int:
+        """Return the segment that holds the history record at ``offset``, or the end of the gap that it is in."""
+        i = bisect_left(self.segments, offset + 1, key=_end)
+        segment = self.segments[i] if i < len(self.segments) else self.live.segment
+        return segment if segment.first <= offset else segment.first
+
+    def insert(self, segment: Segment) -> None:
+        """Keep ``segment``, unless it is empty or another trace has indexed some of its records meanwhile."""
+        following = self.at(segment.first)
+        if segment.first < segment.end and isinstance(following, int) and segment.end <= following:
+            self.segments.insert(bisect_left(self.segments, segment.end, key=_end), segment)
+            self.postings += _weight(segment)
+
+    def evict(self) -> None:
+        """Drop the oldest segment."""
+        self.postings -= _weight(self.segments.pop(0))
+
+
+def _end(segment: Segment) -> int:
+    return segment.end
+
+
+def _weight(segment: Segment) -> int:
+    """Return the memory of a segment, in postings."""
+    return 100 + len(segment.postings) + 8 * len(segment.without_predecessor)
+
+
+class HistoryIndexes:
+    """The indexes of all Paxos groups that this node hosts, within one memory limit."""
+
+    __slots__ = ("_by_group", "_in_memory")
+
+    def __init__(self, in_memory: InMemory) -> None:
+        self._by_group: dict[GroupId, HistoryIndex] = {}
+        self._in_memory = in_memory
+
+    def __iter__(self) -> Iterator[HistoryIndex]:
+        return iter(self._by_group.values())
+
+    def current(self, group: GroupId, log: PartitionLog) -> HistoryIndex:
+        """Return the index of ``log``, brought up to the end of the log."""
+        index = self._by_group.get(group)
+        if index is None or not index.describes(log):
+            index = self._by_group[group] = HistoryIndex(log)
+        before = index.postings
+        index.follow(group, self._in_memory)
+        if index.postings > before:
+            self.enforce_limit()
+        return index
+
+    def drop(self, group: GroupId) -> None:
+        self._by_group.pop(group, None)
+
+    def enforce_limit(self) -> None:
+        """Evict the oldest segments of the largest indexes until the total is within ``POSTINGS_MAX``."""
+        while sum(index.postings for index in self) > POSTINGS_MAX:
+            max(self, key=lambda index: index.postings).evict()

@@ -1,0 +1,173 @@
+"""The service that answers trace requests and stores the trace notes of consumers."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import TypeVar
+
+from msgspec.structs import replace
+
+from corgi.base import levels
+from corgi.base.command import CommandKind, encode_append
+from corgi.base.errors import BY_NUMBER, OK, CorgiError
+from corgi.base.ids import CHECKPOINTS, GroupId
+from corgi.base.ports import ClientSession, Message
+from corgi.broker.service.barriers import Barriers
+from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.host import PaxosGroup, ServiceHost, log_in
+from corgi.broker.service.producer_names import NameNotes
+from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.trace.assembly import Assembled, Assembly, InFlight, Producer
+from corgi.broker.trace.index import HistoryIndexes, InMemory
+from corgi.broker.trace.jobs import Job, Runner
+from corgi.broker.trace.search import find_messages
+from corgi.broker.trace.timers import find_timers
+from corgi.delivery.ports import ReadValue
+from corgi.state.cursors import CursorKey
+from corgi.state.index import PartitionLog
+from corgi.state.outcomes import Outcome
+from corgi.state.trace_notes import TraceNote, encode_note
+from corgi.wire import trace_messages as t
+
+RUNNING_MAX = 16  # requests that one node works on at a time; each holds a few MiB
+
+T = TypeVar("T")
+
+
+class Traces(Service):
+    """Answers on any replica of the partition, after a barrier. Only the leader knows which messages are in flight."""
+
+    def __init__(
+        self,
+        host: ServiceHost,
+        router: PartitionRouter,
+        barriers: Barriers,
+        names: NameNotes,
+        read: ReadValue,
+        in_memory: InMemory,
+        in_flight: InFlight,
+    ) -> None:
+        self._host = host
+        self._router = router
+        self._barriers = barriers
+        self._names = names
+        self._read = read
+        self._in_flight = in_flight
+        self.indexes = HistoryIndexes(in_memory)
+        self._running = 0
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {
+            t.FindMessages: plain(self.find),
+            t.TraceMessages: plain(self.trace),
+            t.RecordTrace: plain(self.record),
+        }
+
+    def applied(self, group: PaxosGroup) -> None:
+        history = log_in(group, CHECKPOINTS, int(group.id))
+        if history is None:
+            self.indexes.drop(group.id)
+        else:
+            self.indexes.current(group.id, history)
+
+    def leader_changed(self, group: PaxosGroup) -> None:
+        if not group.held:
+            self.indexes.drop(group.id)
+
+    def find(self, client: ClientSession, correlation: int, request: t.FindMessages) -> None:
+        def job(group: PaxosGroup, log: PartitionLog) -> Job[t.FindMessagesReply]:
+            if request.timers or request.timer is not None:
+                return find_timers(group, request)
+            return find_messages(group, log, request)
+
+        def done(result: t.FindMessagesReply | CorgiError) -> None:
+            if isinstance(result, CorgiError):
+                result = t.FindMessagesReply(result.kind.number, result.message)
+            _reply(client, correlation, result)
+
+        self._start(client, request, job, done)
+
+    def trace(self, client: ClientSession, correlation: int, request: t.TraceMessages) -> None:
+        def job(group: PaxosGroup, log: PartitionLog) -> Job[list[Assembled]]:
+            return Assembly(self._host, self.indexes, self._in_flight, group, log).run(request.offsets)
+
+        def done(result: list[Assembled] | CorgiError) -> None:
+            if isinstance(result, CorgiError):
+                _reply(client, correlation, t.TraceMessagesReply(result.kind.number, result.message))
+            else:
+                self._reply_with_names(client, correlation, result)
+
+        self._start(client, request, job, done)
+
+    def record(self, client: ClientSession, correlation: int, request: t.RecordTrace) -> None:
+        group = self._router.to_write(request.topic, request.partition).group
+        if self._host.groups[group].level < levels.TRACE_NOTES:
+            text = f"recording failed attempts needs feature level {levels.TRACE_NOTES}"
+            raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
+
+        def applied(outcome: Outcome) -> None:
+            _reply(client, correlation, t.RecordTraceReply(outcome.error, outcome.detail))
+
+        key = CursorKey(request.group, request.topic, request.partition, request.slice)
+        note = TraceNote(request.id, request.by, request.failures, request.commit)
+        body = encode_append(CHECKPOINTS, int(group), encode_note(key, note, self._host.wall_ms()))
+        self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=timeout_s(request.timeout_ms))
+
+    def _start(
+        self,
+        client: ClientSession,
+        request: t.FindMessages | t.TraceMessages,
+        job: Callable[[PaxosGroup, PartitionLog], Job[T]],
+        done: Callable[[T | CorgiError], None],
+    ) -> None:
+        """Run a job once this replica has applied everything that was acknowledged before the request."""
+        number, log = self._router.to_read(request.topic, request.partition)
+        group, patience_s = self._host.groups[number], timeout_s(request.timeout_ms)
+        deadline = self._host.clock.now() + patience_s
+
+        def check() -> None:
+            if not log.open:
+                raise CorgiError(BY_NUMBER[log.why_ended[0]].code, log.why_ended[1])
+            if client.closed or self._host.clock.now() > deadline:
+                raise CorgiError("timeout", "the trace took too long")
+
+        def finished(result: T | CorgiError) -> None:
+            self._running -= 1
+            done(result)
+
+        def confirmed(errors: dict[GroupId, int]) -> None:
+            if errors or not log.open:
+                done(CorgiError(BY_NUMBER[errors.get(number) or log.why_ended[0]].code))
+            elif self._running >= RUNNING_MAX:
+                done(CorgiError("overloaded", f"a node works on at most {RUNNING_MAX} traces at a time"))
+            else:
+                self._running += 1
+                Runner(self._host.steps, self._read, group, job(group, log), check, finished).start()
+
+        self._barriers.confirm(client, [number], patience_s, confirmed)
+
+    def _reply_with_names(self, client: ClientSession, correlation: int, traces: list[Assembled]) -> None:
+        """Look up the names of the producers, which Paxos group 0 keeps, and send the reply."""
+        producers = {producer for _, producer in traces if producer is not None}
+        names: dict[Producer | None, str] = {}
+
+        def found(producer: Producer | None, name: str) -> None:
+            names[producer] = name
+            if len(names) > len(producers):
+                named = [_published_by(trace, names[producer]) for trace, producer in traces]
+                _reply(client, correlation, t.TraceMessagesReply(OK, "", tuple(named)))
+
+        for producer in sorted(producers):
+            self._names.find(*producer, partial(found, producer))
+        found(None, "")
+
+
+def _published_by(trace: t.TraceInfo, name: str) -> t.TraceInfo:
+    return replace(trace, events=(replace(trace.events[0], by=name), *trace.events[1:])) if name else trace
+
+
+def _reply(client: ClientSession, correlation: int, message: Message) -> None:
+    if not client.closed:
+        client.reply(correlation, message)

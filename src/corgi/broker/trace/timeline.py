@@ -1,0 +1,249 @@
+"""The rules that turn history records into the events of one message.
+
+Invariant: an event states only what a record, or the current state, proves. In particular:
+
+- A settlement by the broker may span messages that were settled earlier, so it counts only for an open message.
+- A committed offset also passes messages that were never delivered, so it means `done` only if the commit lists the
+  message, or if it advances from a known earlier commit.
+- Where the history is incomplete, the first record that covers a message need not be the one that settled it.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+from datetime import UTC, datetime, timedelta
+from operator import itemgetter
+
+from corgi.base import settled_by
+from corgi.base.murmur2 import slice_of
+from corgi.base.offset_ranges import contains
+from corgi.base.trace_records import DEAD, DROPPED, CommitDetail, FailedAttempt
+from corgi.broker.trace.outcomes import Outcome
+from corgi.state.settled import Settlement
+from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote
+from corgi.wire.trace_messages import EventInfo, RecordInfo
+
+EVENTS_MAX = 1_000  # of one message; the oldest are omitted
+PASSED = "the committed offset moved past the message; no acknowledgement is recorded"
+_EXPLANATIONS = {
+    settled_by.LIMITS: "its queue exceeded queue_messages_max or queue_age_ms",
+    settled_by.RETENTION: "retention deleted it before it was acknowledged",
+    settled_by.SKIPPED: "there was nothing to deliver",
+    settled_by.RESET: "the consumer group was reset past the message",
+}
+_EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
+_NO_OUTCOME = Outcome()
+
+
+@dataclass(slots=True)
+class _Group:
+    """The message's state in one consumer group. ``settled`` is None until a record says."""
+
+    settled: bool | None = None
+    last: EventInfo | None = None  # the event that settled it, if there is one
+
+
+class Timeline:
+    """The events of one message. Pass it the history records in log order.
+
+    ``complete`` says that no record about the message was deleted. ``record`` is None if the message was deleted.
+    """
+
+    def __init__(self, offset: int, record: RecordInfo | None, *, complete: bool, aborted: bool = False) -> None:
+        self.offset = offset
+        self.record = record
+        self.complete = complete
+        self._aborted = aborted
+        self._groups: dict[str, _Group] = {}
+        self._events: deque[tuple[int, EventInfo]] = deque(maxlen=EVENTS_MAX)  # each with the time to sort it by
+        self._current: list[EventInfo] = []
+        self._omitted = 0
+        self._clock = 0  # never goes back, although the clocks of the nodes differ
+
+    # -- history ------------------------------------------------------------------------------------------------------
+
+    def gap(self) -> None:
+        """Records are missing here, so any group may have settled the message."""
+        self.complete = False
+        self._groups = {name: group for name, group in self._groups.items() if group.settled}
+
+    def deleted(self, record: HistoryRecord) -> None:
+        """The consumer group's state was deleted, so a group of the same name starts again."""
+        self._groups[record.key.group] = _Group()
+
+    def settlement(self, record: HistoryRecord, body: Settlement, outcome: Outcome | None) -> None:
+        name, time, offset = record.key.group, record.timestamp, self.offset
+        why = next((text for at, text in body.why if at == offset), None)
+        if contains(body.done, offset):
+            self._settled(record, body, why, outcome or _NO_OUTCOME)
+        if offset in body.reopened:
+            self._open(EventInfo(time, "reopened", name, body.by))
+        for at, not_before_ms, attempt in body.tries:
+            if at == offset:
+                again = not_before_ms if not_before_ms > time else 0
+                self._attempt(EventInfo(time, "failed", name, body.by, attempt, why or "", again))
+        for at, _, attempt in body.given:
+            if at == offset:
+                self._attempt(EventInfo(time, "given", name, body.by, attempt))
+
+    def _settled(self, record: HistoryRecord, body: Settlement, why: str | None, outcome: Outcome) -> None:
+        name, time, group = record.key.group, record.timestamp, self._group(record.key.group)
+        kind, places = settled_by.kind_of(body.by), tuple(outcome.places)
+        if why is not None:
+            event = EventInfo(time, "dead", name, body.by, text=why, places=places)
+        else:
+            by = settled_by.name_of(body.by)
+            event = EventInfo(time, kind, name, by, text=_EXPLANATIONS.get(body.by, ""), places=places)
+        if group.settled:  # only a consumer that still had the message when the broker settled it adds anything
+            if event.kind in ("done", "dead") and group.last is not None and group.last.kind not in ("done", "dead"):
+                self._settle(event)
+        elif group.settled is None and not self.complete and event.kind in ("expired", "skipped") and not body.once:
+            text = f"unknown: {event.kind} at this time, unless it was settled before the history starts"
+            self._settle(EventInfo(time, "unknown", name, body.by, text=text))
+        else:
+            self._settle(event)
+
+    def checkpoint(
+        self, record: HistoryRecord, body: DetailedCheckpoint, outcome: Outcome | None, slices: int, *, first: bool
+    ) -> None:
+        """``slices`` is the group's current number of slices, 0 if unknown. ``first``: no earlier commit is known."""
+        name, time, detail = record.key.group, record.timestamp, body.detail
+        slices = 1 if body.beyond else (detail and detail.slices) or slices  # only Kafka clients set ``beyond``
+        if not self._in_slice(record.key.slice, slices):
+            return
+        group = self._group(name)
+        if detail is not None and contains(detail.handled, self.offset):
+            self._handled(record, body.member, detail, outcome or _NO_OUTCOME)
+        elif not (self.offset < body.offset or contains(body.ranges, self.offset)):
+            if group.settled and body.reset:
+                self._open(EventInfo(time, "reopened", name, body.member or settled_by.RESET))
+            group.settled, group.last = False, None
+        elif group.settled:
+            return
+        elif outcome is not None and outcome.letter is not None:
+            self._handled(record, body.member, CommitDetail(), outcome)
+        elif group.settled is None and not self.complete:
+            group.settled = True
+        else:
+            advanced = bool(slices) and (group.settled is False or not first)
+            self._passed(record, body, advanced=advanced)
+
+    def _passed(self, record: HistoryRecord, body: DetailedCheckpoint, *, advanced: bool) -> None:
+        """A commit covers the message for the first time, without listing it as handled."""
+        name, time = record.key.group, record.timestamp
+        moved = body.reset and not body.beyond  # Kafka commits always have ``reset``
+        if moved and not body.member:
+            self._settle(EventInfo(time, "skipped", name, settled_by.RESET, text=_EXPLANATIONS[settled_by.RESET]))
+        elif moved and body.detail is not None:
+            self._settle(EventInfo(time, "skipped", name, body.member, text="the consumer started after the message"))
+        elif advanced and body.detail is None and body.member and not moved and self.record is not None:
+            self._settle(EventInfo(time, "done", name, body.member))
+        else:
+            self._settle(EventInfo(time, "passed", name, body.member, text=PASSED))
+
+    def note(self, record: HistoryRecord, body: TraceNote) -> None:
+        for failure in body.failures:
+            if failure.offset == self.offset:
+                # The report may be stored after the commit of the successful retry, so it is sorted by its own time.
+                event = _failure_event(record, body.by, failure)
+                self._append(event, event.timestamp - (failure.outcome != DROPPED))
+        commit = body.commit
+        if commit and contains(commit.handled, self.offset) and self._in_slice(record.key.slice, commit.slices):
+            self._handled(record, body.by, commit, _NO_OUTCOME)
+
+    def _handled(self, record: HistoryRecord, by: str, detail: CommitDetail, outcome: Outcome) -> None:
+        name, time, places, letter = record.key.group, record.timestamp, tuple(outcome.places), outcome.letter
+        failure = next((failure for failure in detail.failures if failure.offset == self.offset), None)
+        if letter is not None and letter.dead:
+            event = EventInfo(time, "dead", name, by, text=letter.error, places=places)
+        elif letter is not None:
+            event = EventInfo(time, "failed", name, by, letter.attempt, letter.error, letter.not_before_ms, places)
+        elif failure is not None:
+            event = _failure_event(record, by, failure)
+        else:
+            event = EventInfo(time, "done", name, by, places=places)
+        last = self._group(name).last
+        if last is not None and last.kind == "passed":  # the note of a transaction arrived after a later commit
+            self._events = deque([item for item in self._events if item[1] is not last], EVENTS_MAX)
+        self._settle(event)
+
+    # -- the current state --------------------------------------------------------------------------------------------
+
+    def cursor_state(self, name: str, slice_: int, slices: int, now_ms: int, *, covered: bool) -> None:
+        """Compare the history with a consumer group's committed offset."""
+        if self._in_slice(slice_, slices):
+            self._state(EventInfo(now_ms, "passed", name, text=PASSED), settled=covered)
+
+    def settled_state(self, name: str, now_ms: int, *, settled: bool) -> None:
+        """Compare the history with a consumer group's settled set."""
+        if self.record is None:  # the set also covers whatever was deleted
+            self._state(EventInfo(now_ms, "passed", name, text="no acknowledgement is recorded"), settled=settled)
+        else:
+            text = "the consumer group started after the message"
+            self._state(EventInfo(now_ms, "skipped", name, text=text), settled=settled)
+
+    def in_flight(self, name: str, worker: str, now_ms: int) -> None:
+        self._current.append(EventInfo(now_ms, "in_flight", name, worker))
+
+    def _state(self, unexplained: EventInfo, *, settled: bool) -> None:
+        name, now_ms = unexplained.group, unexplained.timestamp
+        if self._aborted:
+            return
+        if not settled and self.record is None:
+            self._current.append(EventInfo(now_ms, "expired", name, text="deleted before it was acknowledged"))
+        elif settled and self._group(name).last is None:
+            text = "unknown: the consumer group is past the message, but the history does not say how"
+            self._current.append(unexplained if self.complete else EventInfo(now_ms, "unknown", name, text=text))
+
+    # -- the result ---------------------------------------------------------------------------------------------------
+
+    def events(self, history_start_ms: int) -> list[EventInfo]:
+        """Return the events after publishing, oldest first."""
+        events = [event for _, event in sorted(self._events, key=itemgetter(0))]
+        if self._omitted:
+            text = f"unknown: {self._omitted} earlier events are omitted"
+            events.insert(0, EventInfo(events[0].timestamp, "unknown", text=text))
+        if not self.complete:
+            start = (_EPOCH + timedelta(milliseconds=history_start_ms)).isoformat(timespec="milliseconds")
+            events.insert(0, EventInfo(history_start_ms, "unknown", text=f"unknown: history starts at {start}"))
+        return events + self._current
+
+    def _group(self, name: str) -> _Group:
+        return self._groups.setdefault(name, _Group())
+
+    def _in_slice(self, slice_: int, slices: int) -> bool:
+        """Return whether the message is known to belong to this slice of the partition."""
+        if slices <= 1:
+            return slice_ == 0
+        return self.record is not None and slice_of(self.record.key, self.offset, slices) == slice_
+
+    def _attempt(self, event: EventInfo) -> None:
+        group = self._group(event.group)
+        group.settled = bool(group.settled)
+        self._add(event)
+
+    def _open(self, event: EventInfo) -> None:
+        self._groups[event.group] = _Group(settled=False)
+        self._add(event)
+
+    def _settle(self, event: EventInfo) -> None:
+        self._groups[event.group] = _Group(settled=True, last=event)
+        if not self._aborted or event.kind in ("dead", "failed"):  # commits pass aborted messages without delivery
+            self._add(event)
+
+    def _add(self, event: EventInfo) -> None:
+        self._clock = max(self._clock, event.timestamp)
+        self._append(event, self._clock)
+
+    def _append(self, event: EventInfo, order: int) -> None:
+        self._omitted += len(self._events) == EVENTS_MAX
+        self._events.append((order, event))
+
+
+def _failure_event(record: HistoryRecord, by: str, failure: FailedAttempt) -> EventInfo:
+    time = max(record.timestamp - failure.age_ms, 0)
+    if failure.outcome == DEAD:
+        return EventInfo(time, "dead", record.key.group, by, text=failure.error)
+    again = time + failure.retry_ms if failure.retry_ms else 0
+    return EventInfo(time, "failed", record.key.group, by, failure.attempt, failure.error, again)

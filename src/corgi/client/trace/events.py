@@ -1,0 +1,147 @@
+"""``mq.events``: a stream of what consumer groups do with messages, read from the same records as traces."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncGenerator, AsyncIterator, Collection, Iterator
+from contextlib import AsyncExitStack, aclosing
+from datetime import datetime
+from heapq import heapify, heappop, heappush
+from typing import Literal, cast, get_args
+
+from corgi.base import settled_by
+from corgi.base.errors import CorgiError
+from corgi.base.trace_records import DEAD, FailedAttempt
+from corgi.client.arguments import start_at, topic_name
+from corgi.client.consume.replaying import replay_pieces
+from corgi.client.consume.subscription import Subscription
+from corgi.client.messages import Message
+from corgi.client.shell import Shell
+from corgi.client.topics import Topics, info_of, route_of
+from corgi.client.trace.model import Kind, TraceEvent, TracePlace
+from corgi.state.settled import Settlement
+from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history
+
+EventKind = Literal["given", "failed", "done", "dead", "reopened", "purged", "expired"]
+EventStart = Literal["earliest", "latest"] | datetime
+_RECORDS = "__checkpoints"
+_NOTES_REMEMBERED = 10_000  # to recognise a note that was stored twice
+
+
+async def events(
+    shell: Shell, topics: Topics, topic: str | None, kinds: Collection[EventKind], start: EventStart, *, follow: bool
+) -> AsyncIterator[tuple[TracePlace, TraceEvent]]:
+    """See ``Corgi.events``."""
+    for kind in kinds:
+        if kind not in get_args(EventKind):
+            text = f"unknown event kind {kind!r}: use {', '.join(get_args(EventKind))}"
+            raise CorgiError("invalid-argument", text)
+    given: object = start
+    if not isinstance(start, datetime) and given not in ("earliest", "latest"):
+        raise CorgiError("invalid-argument", f'start must be "earliest", "latest" or a time, not {start!r}')
+    if topic is not None:
+        await info_of(shell, topic_name(topic))  # fail now if the topic does not exist
+    names: dict[int, str] = {}
+    notes: dict[str, None] = {}
+    async with aclosing(_pieces(shell, topics, start, follow=follow)) as pieces:
+        async for piece in pieces:
+            for message in piece:
+                record = read_history(message.timestamp, message.key, message.value)
+                if record is None or _is_repeated(record, notes):
+                    continue
+                key = record.key
+                if key.topic not in names:
+                    names = {one.id: one.name for one in await topics.list()}
+                    names.setdefault(key.topic, "")  # it was deleted
+                name = names[key.topic]
+                if name and topic in (None, name):
+                    for offset, event in _events(record, kinds):
+                        if event.kind in kinds:
+                            yield TracePlace(name, key.partition, offset), event
+
+
+async def _pieces(
+    shell: Shell, topics: Topics, start: EventStart, *, follow: bool
+) -> AsyncGenerator[list[Message[bytes]], None]:
+    if not follow:
+        async with aclosing(_by_time(shell, topics, start)) as stored:
+            async for record in stored:
+                yield [record]
+        return
+    async with Subscription[bytes](shell, _RECORDS, start_at(start), None, 0, None, committed=False) as coming:
+        async for piece in coming.batches():
+            yield piece
+
+
+async def _by_time(shell: Shell, topics: Topics, start: EventStart) -> AsyncGenerator[Message[bytes], None]:
+    """Yield the stored records of all partitions, merged by timestamp."""
+    async with AsyncExitStack() as opened:
+        heads: list[tuple[int, int, int, list[Message[bytes]]]] = []  # time, partition, index in the piece, piece
+        parts = []
+        for partition in range((await route_of(shell, _RECORDS)).partitions):
+            pieces = replay_pieces(shell, topics, _RECORDS, start, "latest", [partition], committed=False)
+            parts.append(await opened.enter_async_context(aclosing(pieces)))
+            if piece := await anext(pieces, None):
+                heads.append((piece[0].timestamp, partition, 0, piece))
+        heapify(heads)
+        while heads:
+            _, partition, at, piece = heappop(heads)
+            yield piece[at]
+            at = (at + 1) % len(piece)
+            following = piece if at else await anext(parts[partition], None)
+            if following:
+                heappush(heads, (following[at].timestamp, partition, at, following))
+
+
+def _is_repeated(record: HistoryRecord, notes: dict[str, None]) -> bool:
+    if not isinstance(record.body, TraceNote):
+        return False
+    if record.body.id in notes:
+        return True
+    if len(notes) >= _NOTES_REMEMBERED:
+        notes.clear()
+    notes[record.body.id] = None
+    return False
+
+
+def _events(record: HistoryRecord, kinds: Collection[EventKind]) -> Iterator[tuple[int, TraceEvent]]:
+    body = record.body
+    if isinstance(body, Settlement):
+        yield from _settlement_events(record, body, kinds)
+    elif isinstance(body, TraceNote):
+        yield from _failure_events(record, body.by, (*body.failures, *(body.commit.failures if body.commit else ())))
+    elif isinstance(body, DetailedCheckpoint) and body.detail is not None:
+        yield from _failure_events(record, body.member, body.detail.failures)
+
+
+def _failure_events(
+    record: HistoryRecord, by: str, failures: tuple[FailedAttempt, ...]
+) -> Iterator[tuple[int, TraceEvent]]:
+    for failure in failures:
+        time, group = record.timestamp - failure.age_ms, record.key.group
+        if failure.outcome == DEAD:
+            yield failure.offset, TraceEvent(time, "dead", group, by, text=failure.error)
+        else:
+            again = time + failure.retry_ms if failure.retry_ms else 0
+            yield failure.offset, TraceEvent(time, "failed", group, by, failure.attempt, failure.error, again)
+
+
+def _settlement_events(
+    record: HistoryRecord, body: Settlement, kinds: Collection[EventKind]
+) -> Iterator[tuple[int, TraceEvent]]:
+    time, group, reasons = record.timestamp, record.key.group, dict(body.why)
+    kind, by = cast("Kind", settled_by.kind_of(body.by)), settled_by.name_of(body.by)
+    # The broker's ranges may span messages that were settled earlier, unless ``once`` rules that out.
+    exact = kind in ("done", "purged") or body.once
+    for first, end in body.done if reasons or (exact and kind in kinds) else ():
+        for offset in range(first, end):
+            if offset in reasons:
+                yield offset, TraceEvent(time, "dead", group, by, text=reasons[offset])
+            elif exact:
+                yield offset, TraceEvent(time, kind, group, by)
+    for offset in body.reopened:
+        yield offset, TraceEvent(time, "reopened", group, by)
+    for offset, _, attempt in body.given:
+        yield offset, TraceEvent(time, "given", group, by, attempt)
+    for offset, not_before_ms, attempt in body.tries:
+        again = not_before_ms if not_before_ms > time else 0
+        yield offset, TraceEvent(time, "failed", group, by, attempt, reasons.get(offset, ""), again)
