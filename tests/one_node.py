@@ -13,7 +13,7 @@ from corgi.base.ids import Ballot, GroupId, NodeId, Slot, TopicId, make_origin
 from corgi.base.limits import SUSPICION_S
 from corgi.base.ports import Message
 from corgi.base.records import Record, decode_batch, encode_batch
-from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.membership.feature_levels import FeatureLevels
 from corgi.broker.options import NodeOptions
 from corgi.broker.requests import Requests
@@ -191,9 +191,9 @@ class OneNode:
         self.set_changes: list[tuple[GroupId, tuple[NodeId, ...]]] = []
         self.replica_sets = SimpleNamespace(change=lambda *change: self.set_changes.append(change))
         self.repairs = SimpleNamespace(wanted=0, lost=[], lost_ranges=list)
-        self.room = SimpleNamespace(is_full=lambda _: False, full=False)
+        self.disk_space = SimpleNamespace(is_full=lambda _: False, full=False)
         self.levels = FeatureLevels(self, self, None)  # type: ignore[arg-type]
-        self.detector = Detector(self.options.node, self.options.members, SUSPICION_S, self)
+        self.detector = FailureDetector(self.options.node, self.options.members, SUSPICION_S, self)
         self.random = random.Random(1)
         self.steps = Steps(self.later)
         self.services = Services(self)  # type: ignore[arg-type]
@@ -218,7 +218,7 @@ class OneNode:
     def count(self, name: str, by: int = 1) -> None:
         self.counters[name] = self.counters.get(name, 0) + by
 
-    def beat_soon(self, apart_s: float = 0.0) -> None:
+    def heartbeat_soon(self, apart_s: float = 0.0) -> None:
         """Nobody hears of it."""
 
     def status(self) -> StatusReply:

@@ -88,15 +88,15 @@ def test_a_leader_with_a_held_disk_does_not_count_its_own_vote() -> None:
 def test_prepare_leaves_after_the_proposers_own_promise_is_durable() -> None:
     """A proposer's own promise is durable before its Prepare leaves."""
     cluster = settled_cluster()
-    heir = followers(cluster)[0]
-    cluster.wals[heir].held = True
+    successor = followers(cluster)[0]
+    cluster.wals[successor].held = True
     cluster.log.clear()
     cluster.kill(cluster.leader())
-    out = cluster.submit(heir, batch(7, 0))
-    cluster.nodes[heir].flush()
+    out = cluster.submit(successor, batch(7, 0))
+    cluster.nodes[successor].flush()
     cluster.settle()
     assert not [m for _, _, m in cluster.log if isinstance(m, Prepare)]
-    cluster.wals[heir].held = False
+    cluster.wals[successor].held = False
     cluster.settle()
     assert [m for _, _, m in cluster.log if isinstance(m, Prepare)]
     assert out[0].error == 0
@@ -105,10 +105,10 @@ def test_prepare_leaves_after_the_proposers_own_promise_is_durable() -> None:
 def test_takeover_needs_no_time() -> None:
     """When the link to the leader breaks, a replica with a write prepares at once: no timer runs."""
     cluster = settled_cluster()
-    heir = followers(cluster)[0]
+    successor = followers(cluster)[0]
     cluster.kill(cluster.leader())
     before = cluster.clock.time
-    out = push(cluster, heir, batch(7, 0))
+    out = push(cluster, successor, batch(7, 0))
     assert out[0].error == 0
     assert cluster.clock.time == before
 
@@ -167,12 +167,12 @@ def test_gaps_become_no_ops() -> None:
     cluster.filter = lambda *_: True
     cluster.kill(leader)
     cluster.run(0.5)
-    heir = cluster.nodes[cluster.leader()]
-    assert heir.counters["noop_fills"] == 1
-    gap = heir.values.in_memory(0, Slot(start + 1))  # type: ignore[arg-type]
+    successor = cluster.nodes[cluster.leader()]
+    assert successor.counters["noop_fills"] == 1
+    gap = successor.values.in_memory(0, Slot(start + 1))  # type: ignore[arg-type]
     assert gap is not None
     assert list(iter_commands(gap)) == []
-    kinds = [c.kind for s in range(start + 2, start + 4) for c in iter_commands(heir.values.in_memory(0, Slot(s)))]  # type: ignore[arg-type]
+    kinds = [c.kind for s in range(start + 2, start + 4) for c in iter_commands(successor.values.in_memory(0, Slot(s)))]  # type: ignore[arg-type]
     assert kinds == [CommandKind.DATA, CommandKind.EPOCH]
 
 
@@ -219,7 +219,7 @@ def test_a_commit_makes_chosen_only_what_was_accepted_in_its_ballot() -> None:
     a = followers(cluster)[0]
     replica = cluster.nodes[a].groups[0].replica
     slot = Slot(replica.prefix + 1)
-    replica.acceptor.accept(replica.ballot, slot, cluster.nodes[a].noop_value(), replica.prefix)
+    replica.acceptor.accept(replica.ballot, slot, replica.host.noop_value(), replica.prefix)
     higher = make_ballot(99, NodeId(3))
     replica.on_commit(NodeId(3), Commit(replica.group, higher, slot))
     assert replica.prefix == slot - 1
@@ -542,7 +542,7 @@ def test_a_node_that_can_neither_follow_nor_lead_tells_the_leader_without_writes
     cluster.settle()
     cluster.kill(a)
     cluster.start(a)
-    cluster.nodes[a].may_lead = lambda group: False  # type: ignore[method-assign]
+    cluster.nodes[a].groups[0].replica.host.may_lead = lambda group: False  # type: ignore[method-assign]
     cluster.run(3.0)
     replica = cluster.nodes[a].groups[0].replica
     assert replica.leader == cluster.leader()

@@ -23,7 +23,7 @@ class FullScene(Scene):
 
     def full(self, node: NodeId) -> bool:
         process = self.cluster.process_of(node)
-        return process is not None and process.node.room.full
+        return process is not None and process.node.disk_space.full
 
     def try_write(self, node: int) -> int:
         """One batch of 2 KiB; the error."""

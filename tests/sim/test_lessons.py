@@ -12,13 +12,13 @@ from corgi.base.command import Buffer, CommandKind, encode_command, encode_value
 from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot, make_ballot, make_origin, next_boot, origin_boot
 from corgi.base.ports import Hole, LogRecord, RecordKind
 from corgi.base.replica_sets import ReplicaSet
-from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.known_sets import KnownSets
 from corgi.broker.recovery.node_records import NodeRecord
-from corgi.broker.recovery.peer_disks import PeerMarks
+from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.recovery.unsynced_votes import A_HOLE
 from corgi.broker.recovery.witness import Witness
 from corgi.log.record import NO_GROUP
@@ -192,14 +192,14 @@ class Clock:
         return 1_000_000
 
 
-def told(detector: Detector, peer: NodeId, ballot: Ballot = OLD, skew_ms: int = 0) -> None:
+def told(detector: FailureDetector, peer: NodeId, ballot: Ballot = OLD, skew_ms: int = 0) -> None:
     detector.connected(peer)
-    detector.beat(peer, Heartbeat(1, 0, 1_000_000 + skew_ms, 0, (Lead(G, ballot, Slot(0), 1),)))
+    detector.on_heartbeat(peer, Heartbeat(1, 0, 1_000_000 + skew_ms, 0, (Lead(G, ballot, Slot(0), 1),)))
 
 
 def test_a_leader_whose_heartbeats_tell_of_a_lower_ballot_has_forgotten_that_it_led() -> None:
     clock = Clock()
-    detector = Detector(ME, (ME, LEADER, OTHER), 0.15, clock)
+    detector = FailureDetector(ME, (ME, LEADER, OTHER), 0.15, clock)
     higher = make_ballot(9, LEADER)
     told(detector, LEADER)
     assert detector.leader_age_ms(G, higher, self_leads=False, heard_at=clock.time) >= 0, "it may just have won"
@@ -212,7 +212,7 @@ def test_somebody_is_trusted_to_lead_however_far_the_clocks_are_apart(offsets_ms
     trusted = []
     for mine in offsets_ms:
         nodes = tuple(NodeId(number) for number in range(1, len(offsets_ms) + 1))
-        detector = Detector(ME, nodes, 0.15, Clock())
+        detector = FailureDetector(ME, nodes, 0.15, Clock())
         others = [offset for offset in offsets_ms if offset != mine]
         for node, offset in zip(nodes[1:], others, strict=True):
             told(detector, node, skew_ms=offset - mine)
@@ -225,7 +225,7 @@ class LoneNode:
     """What an identity sees of its node while the log is read."""
 
     options = NodeOptions(ME, bytes(16), bytes(16), 1, (ME, LEADER, OTHER), groups=1)
-    holdings = SimpleNamespace(here=(), absent=set())
+    local_groups = SimpleNamespace(here=(), absent=set())
     snapshots = SimpleNamespace(void_before=(0, 0))
     groups: tuple[Any, ...] = ()
 
@@ -236,7 +236,7 @@ class LoneNode:
 def identity_of(ctx: Any) -> Identity:
     """Build an Identity on a stub context, for a node that has no snapshots."""
     stub: Any = LoneNode()
-    return Identity(ctx, stub, stub.snapshots, KnownSets(ctx), stub.holdings, PeerMarks(ctx), stub, stub, stub)
+    return Identity(ctx, stub, stub.snapshots, KnownSets(ctx), stub.local_groups, PeerDisks(ctx), stub, stub, stub)
 
 
 def test_the_last_record_about_itself_tells_a_node_whether_it_is_in_doubt() -> None:
@@ -385,7 +385,7 @@ def test_a_node_that_restarted_still_objects_to_an_old_disk_of_a_peer() -> None:
     answers: list[Remembered] = []
 
     class Node:
-        options, holdings = LoneNode.options, LoneNode.holdings
+        options, local_groups = LoneNode.options, LoneNode.local_groups
 
         class wal:  # noqa: N801
             append = staticmethod(appended.append)
@@ -406,15 +406,15 @@ def test_a_node_that_restarted_still_objects_to_an_old_disk_of_a_peer() -> None:
         return identity
 
     def asked(identity: Identity, durable_to: int) -> bool:
-        Witness(identity._ctx, Node.holdings, identity).on_recall(
+        Witness(identity._ctx, Node.local_groups, identity).on_recall(
             LEADER, Recall(b"disk", ((G, OLD, Slot(1)),), durable_to)
         )
         return answers[-1].trusted
 
     first = life()
     assert asked(first, 100)
-    first.peer_marks.beaten(LEADER, 5_000)
-    first.peer_marks.beaten(LEADER, 6_000)
+    first.peer_disks.on_heartbeat(LEADER, 5_000)
+    first.peer_disks.on_heartbeat(LEADER, 6_000)
     assert len(appended) == 2, "its identity, and one mark a second"
     assert not asked(life(), 4_000)
     assert asked(life(), 5_500), "younger than the mark: nobody can tell"

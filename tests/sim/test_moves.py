@@ -13,7 +13,7 @@ from corgi.base import errors
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import META, ballot_node
-from corgi.broker.membership.moves import Movers
+from corgi.broker.membership.moves import ReplicaMover
 from corgi.broker.recovery.identity import Identity
 from corgi.paxos.messages import Refuse
 from corgi.sim.cluster import Cluster, ClusterOptions, address_of
@@ -26,7 +26,7 @@ MEMORY = BUSY + 1
 
 @pytest.fixture(autouse=True)
 def nobody_plans(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(Movers, "_decide", lambda *_: None)
+    monkeypatch.setattr(ReplicaMover, "_decide", lambda *_: None)
 
 
 class Moves(FullScene):

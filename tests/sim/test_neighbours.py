@@ -61,7 +61,7 @@ class Spread:
 
     def only_neighbours_beat(self) -> bool:
         self.run(0.3)
-        pairs = {("Heartbeat", node.options.node, peer) for node in self.nodes for peer in node.holdings.neighbours}
+        pairs = {("Heartbeat", node.options.node, peer) for node in self.nodes for peer in node.local_groups.neighbours}
         return {key for key in self.sent if key[0] != "Gossip"} == pairs and len(pairs) == 6
 
 
@@ -73,7 +73,7 @@ def test_neighbours_change_and_nobody_is_suspected() -> None:
     for _ in range(600):
         spread.run(0.01)
         assert all(node.linked(peer) for node in spread.nodes for peer in node.detector.peers)
-    assert not spread.nodes[leader - 1].holdings.neighbours
+    assert not spread.nodes[leader - 1].local_groups.neighbours
     assert spread.only_neighbours_beat()
 
 

@@ -8,13 +8,13 @@ import pytest
 
 from corgi.base.command import CommandKind
 from corgi.base.ids import GroupId, NodeId
-from corgi.broker.election.leadership import HOME_AFTER_S
+from corgi.broker.election.leadership import RETURN_AFTER_S
 from corgi.sim.cluster import Cluster, ClusterOptions
 from corgi.sim.world import World
 
 GROUPS = 4
 EVERY_S = 0.03
-START_S = HOME_AFTER_S + 3.0  # then groups are led by those who are preferred
+START_S = RETURN_AFTER_S + 3.0  # then groups are led by those who are preferred
 
 
 class Busy:

@@ -14,7 +14,7 @@ from corgi.base.ids import NodeId, Position, Slot
 from corgi.base.ports import SnapshotName
 from corgi.base.records import encode_batch
 from corgi.broker.recovery import snapshot_install as installs
-from corgi.broker.recovery.snapshot_install import ASK_AGAIN_S, Installs
+from corgi.broker.recovery.snapshot_install import ASK_AGAIN_S, SnapshotInstaller
 from corgi.broker.replication.group import Group
 from corgi.paxos.messages import AskSnapshot, SnapshotPart
 from corgi.sim.snapshots import SimSnapshots
@@ -159,20 +159,20 @@ class _Parts:
     def __init__(self, monkeypatch: pytest.MonkeyPatch, come: Callable[[int, Callable[[], None]], None]) -> None:
         self.asked: Counter[int] = Counter()
         self.came = 0
-        on_part, on_ask = Installs.on_part, Installs.on_ask
+        on_part, on_ask = SnapshotInstaller.on_part, SnapshotInstaller.on_ask
 
-        def count(installs: Installs, sender: NodeId, message: AskSnapshot, group: Group) -> None:
+        def count(installs: SnapshotInstaller, sender: NodeId, message: AskSnapshot, group: Group) -> None:
             self.asked[message.offset] += 1
             on_ask(installs, sender, message, group)
 
-        def take(installs: Installs, sender: NodeId, message: SnapshotPart, payload: memoryview) -> None:
+        def take(installs: SnapshotInstaller, sender: NodeId, message: SnapshotPart, payload: memoryview) -> None:
             self.came += 1
             content = bytes(payload)
             come(self.came, lambda: on_part(installs, sender, message, memoryview(content)))
 
         monkeypatch.setattr(installs, "PART_BYTES", 512)
-        monkeypatch.setattr(Installs, "on_ask", count)
-        monkeypatch.setattr(Installs, "on_part", take)
+        monkeypatch.setattr(SnapshotInstaller, "on_ask", count)
+        monkeypatch.setattr(SnapshotInstaller, "on_part", take)
 
 
 def _wiped_and_far(scene: Scene) -> None:
@@ -322,7 +322,7 @@ def test_damage_of_what_nobody_wants_is_missed_by_nobody_and_stops_nobody() -> N
     scene.run(0.5)
     for node in (1, 2):
         values = scene.cluster.process_of(NodeId(node)).node.values
-        assert not values.tellable(BUSY, slot)
+        assert not values.is_local(BUSY, slot)
         assert scene.cluster.process_of(NodeId(node)).node.repairs.wanted == 0
     scene.cluster.start(NodeId(3))
     scene.until(lambda: scene.equal() and not scene.missing(3))

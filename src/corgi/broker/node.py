@@ -30,31 +30,31 @@ from corgi.base.ports import (
     Wal,
 )  # fmt: skip
 from corgi.broker.context import META_GROUP, NodeContext
-from corgi.broker.election.failure_detector import Detector
-from corgi.broker.election.gossip import Gossiping
-from corgi.broker.election.heartbeats import Beats
+from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.election.gossip import GossipDriver
+from corgi.broker.election.heartbeats import Heartbeats
 from corgi.broker.election.leadership import Leadership
-from corgi.broker.election.log_time import LogTimes
+from corgi.broker.election.log_time import LogTimeCorrector
 from corgi.broker.election.timekeeper import Timekeeper
 from corgi.broker.membership.announcements import Announcements
 from corgi.broker.membership.feature_levels import FeatureLevels
-from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.membership.meta_sync import OF_NODES, MetaSync
 from corgi.broker.membership.migration import Migration
 from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.broker.membership.roster import Roster
 from corgi.broker.options import NodeOptions
-from corgi.broker.overdue import Overdue
+from corgi.broker.overdue import OverdueDeadlines
 from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.recovery.catch_up import CatchUp
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.known_sets import KnownSets
-from corgi.broker.recovery.peer_disks import PeerMarks
+from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.recovery.replay import Replay
-from corgi.broker.recovery.snapshot_install import Installs
+from corgi.broker.recovery.snapshot_install import SnapshotInstaller
 from corgi.broker.recovery.witness import Witness
 from corgi.broker.replication.applier import Applier
-from corgi.broker.replication.apply_queue import Applying
+from corgi.broker.replication.apply_queue import ApplyQueue
 from corgi.broker.replication.group import Group
 from corgi.broker.replication.outgoing import Outgoing
 from corgi.broker.replication.paxos_host import PaxosHost
@@ -65,13 +65,13 @@ from corgi.broker.requests import Requests
 from corgi.broker.service.steps import Steps
 from corgi.broker.services import Services
 from corgi.broker.status import status_reply
-from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.maintenance import Maintenance
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.restart_work import RestartWork
 from corgi.broker.storage.scrub import Scrubber
-from corgi.broker.storage.segment_rewriting import Rewriting
-from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.segment_rewriting import SegmentRewriter
+from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Values
 from corgi.paxos.messages import PEER_VERSION, PeerMessage
 from corgi.paxos.quorum import NOBODY, Members
@@ -113,11 +113,11 @@ class Node(NodeContext):
 
     def _build_write_path(self) -> None:
         options = self.options
-        self.detector = Detector(options.node, options.members, options.suspicion_s, self.clock)
+        self.detector = FailureDetector(options.node, options.members, options.suspicion_s, self.clock)
         self.timekeeper = Timekeeper(self, self.detector)
         self.wall_ms = self.timekeeper.now_ms
-        self.room = Room(self, self.detector)
-        self.submitter = Submitter(self, self.room)
+        self.disk_space = DiskSpace(self, self.detector)
+        self.submitter = Submitter(self, self.disk_space)
         self.submit, self.append = self.submitter.submit, self.submitter.append
         self.values = Values(
             options.all_groups,
@@ -134,63 +134,72 @@ class Node(NodeContext):
             self._leader_changed,
             lambda: self.meta_sync.applied(),
         )
-        self.applying = Applying(self, self.applier)
-        self.outgoing = Outgoing(self, self.detector, self.room, self.applying)
+        self.apply_queue = ApplyQueue(self, self.applier)
+        self.outgoing = Outgoing(self, self.detector, self.disk_space, self.apply_queue)
 
     def _build_storage(self, port: Snapshots | None) -> None:
-        self.snapshots = Snapshotting(
-            self, self.room, self.values, self.applying, self.add_groups, port, self._restart_work
+        self.snapshots = Snapshotter(
+            self, self.disk_space, self.values, self.apply_queue, self.add_groups, port, self._restart_work
         )
         self.known_sets = KnownSets(self)
         self.catch_up = CatchUp(self.values, self.network, self.options.chunk_bytes)
         self.repairs: Repairs = Repairs(
             self, self.detector, self.values, self.snapshots, self.known_sets, self.catch_up
         )
-        self.rewriting = Rewriting(self, self.room, self.values, self.snapshots, self.repairs)
+        self.rewriter = SegmentRewriter(self, self.disk_space, self.values, self.snapshots, self.repairs)
 
     def _build_recovery(self) -> None:
-        self.peer_marks = PeerMarks(self)
-        self.holdings = Holdings(self, self.snapshots, self.known_sets, self.peer_marks, self.beat_soon)
+        self.peer_disks = PeerDisks(self)
+        self.local_groups = LocalGroups(self, self.snapshots, self.known_sets, self.peer_disks, self.heartbeat_soon)
         self.replay = Replay(self, self.applier)
         self.identity = Identity(
             self,
             self.submitter,
             self.snapshots,
             self.known_sets,
-            self.holdings,
-            self.peer_marks,
+            self.local_groups,
+            self.peer_disks,
             self.values,
             self.replay,
             self.applier,
         )
-        self.witness = Witness(self, self.holdings, self.identity)
-        self.backfill = Backfill(self, self.room, self.values, self.snapshots, self.repairs, self.holdings)
+        self.witness = Witness(self, self.local_groups, self.identity)
+        self.backfill = Backfill(self, self.disk_space, self.values, self.snapshots, self.repairs, self.local_groups)
         self.scrubber = Scrubber(self, self.repairs, self.identity)
 
     def _build_membership(self, port: Snapshots | None) -> None:
-        detector, holdings, identity = self.detector, self.holdings, self.identity
+        detector, local_groups, identity = self.detector, self.local_groups, self.identity
         self.replica_sets = ReplicaSets(self, detector, self.backfill)
-        self.announcements = Announcements(self, detector, self.room, holdings, self.replica_sets)
+        self.announcements = Announcements(self, detector, self.disk_space, local_groups, self.replica_sets)
         self.roster = Roster(
-            self, detector, self.peer_marks, self.repairs, holdings, self.announcements, self.add_groups, self.peer_lost
+            self,
+            detector,
+            self.peer_disks,
+            self.repairs,
+            local_groups,
+            self.announcements,
+            self.add_groups,
+            self.peer_lost,
         )
         self.meta_sync: MetaSync = MetaSync(self, detector, self.applier, self.roster)
         self.levels = FeatureLevels(self, self.submitter, self.roster)
-        self.gossip = Gossiping(self, detector, self.room, self.peer_marks, holdings, identity, self.roster)
-        self.leadership = Leadership(self, detector, self.room, holdings, identity, self.roster)
+        self.gossip = GossipDriver(
+            self, detector, self.disk_space, self.peer_disks, local_groups, identity, self.roster
+        )
+        self.leadership = Leadership(self, detector, self.disk_space, local_groups, identity, self.roster)
         self.migration = Migration(
             self,
             self.values,
             self.applier,
             self.snapshots,
             self.repairs,
-            holdings,
+            local_groups,
             self.replay,
             identity,
             self.meta_sync,
             lambda group: self.requests.leader_changed(group),
         )
-        self.installs = Installs(
+        self.installs = SnapshotInstaller(
             self,
             detector,
             self.submitter,
@@ -198,7 +207,7 @@ class Node(NodeContext):
             self.applier,
             self.snapshots,
             self.repairs,
-            holdings,
+            local_groups,
             self.replay,
             identity,
             self.backfill,
@@ -210,49 +219,56 @@ class Node(NodeContext):
     def _build_groups(self, meta_state: Machine) -> None:
         options = self.options
         self._paxos_host = PaxosHost(
-            self, self.detector, self.room, self.values, self.applying, self.replay, self.identity, self.leadership
+            self,
+            self.detector,
+            self.disk_space,
+            self.values,
+            self.apply_queue,
+            self.replay,
+            self.identity,
+            self.leadership,
         )
         for number in map(GroupId, range(options.all_groups)):
             machine = meta_state if number == META_GROUP else Machine(number, options.first_groups)
             self.groups.append(self._new_group(number, machine, options.first_replicas))
-        self.holdings.here = list(self.groups)
+        self.local_groups.here = list(self.groups)
 
     def _build_services(self) -> None:
         services = self.services = Services(self)
         self.requests: Requests = Requests(services.registered, self.meta, self.count, self.counters)
-        periodic = (LogTimes(self, self.timekeeper, self.submitter), services.retention, services.compaction)
+        periodic = (LogTimeCorrector(self, self.timekeeper, self.submitter), services.retention, services.compaction)
         self.maintenance = Maintenance(
             self,
             self.values,
             self.snapshots,
             self.backfill,
             self.installs,
-            self.rewriting,
+            self.rewriter,
             periodic,
             services.compaction.step,
         )
-        self._beats = Beats(
+        self._heartbeats = Heartbeats(
             self,
             self.detector,
-            self.room,
-            self.peer_marks,
-            self.holdings,
+            self.disk_space,
+            self.peer_disks,
+            self.local_groups,
             self.identity,
             self.backfill,
             self.leadership,
             services.liveness,
         )
-        self.heartbeat = self._beats.received
-        self._overdue = Overdue(self, self.requests.owner_of)
+        self.heartbeat = self._heartbeats.received
+        self._overdue = OverdueDeadlines(self, self.requests.owner_of)
         self.dispatch = PeerDispatch(
             self,
             self.detector,
-            self.room,
+            self.disk_space,
             self.submitter,
-            self.peer_marks,
+            self.peer_disks,
             self.catch_up,
             self.repairs,
-            self.holdings,
+            self.local_groups,
             self.identity,
             self.witness,
             self.meta_sync,
@@ -285,7 +301,7 @@ class Node(NodeContext):
             self.groups.append(self._new_group(number, Machine(number, self.options.first_groups), ()))
             self.groups[number].replica.learner.damaged = self.groups[META_GROUP].replica.learner.damaged
             self.snapshots.add_group(number)
-            self.peer_marks.add_group()
+            self.peer_disks.add_group()
             self.identity.added(number)
             self.count("groups_added")
             self.group_added(self.groups[number])
@@ -321,7 +337,7 @@ class Node(NodeContext):
     def start(self) -> None:
         """The scan is over: begin to take part."""
         self.applier.scanning = False
-        self.applying.flush()
+        self.apply_queue.flush()
         for group in self.groups:
             group.machine.take_appended()
             own = group.machine.windows.get(self.options.node)
@@ -329,9 +345,9 @@ class Node(NodeContext):
                 self.submitter.renew_origin(own.origin)
         self.applier.changed.clear()
         self.meta.follow()
-        self.roster.look_at_groups()
-        self.roster.look()
-        self.holdings.start()
+        self.roster.add_recorded_groups()
+        self.roster.refresh()
+        self.local_groups.start()
         self.started = True
         self.identity.start()
         self.snapshots.start()
@@ -352,7 +368,7 @@ class Node(NodeContext):
             return  # it was removed just now
         self.incarnations[peer] = incarnation
         self.detector.connected(peer)
-        self.announcements.tell(peer)
+        self.announcements.send_to(peer)
         self.gossip.peer_connected(peer)
         self.identity.peer_connected(peer)
         self.repairs.peer_connected(peer, version)
@@ -361,7 +377,7 @@ class Node(NodeContext):
         self.installs.peer_connected(peer)
         for group in self.groups:
             group.replica.peer_connected(peer)
-        self.beat_soon()
+        self.heartbeat_soon()
 
     def peer_lost(self, peer: NodeId) -> None:
         """The data connection to ``peer`` broke."""
@@ -393,15 +409,15 @@ class Node(NodeContext):
             if record.kind is RecordKind.STORE:
                 self.maintenance.stored(record)
                 continue
-            self._took_place(record)
+            self._record_written(record)
 
     def log_written(self, records: Sequence[LogRecord]) -> None:
         """These lazy records are written, and not yet durable: votes in memory groups, which count."""
         for record in records:
             self._written_to = record.position
-            self._took_place(record)
+            self._record_written(record)
 
-    def _took_place(self, record: LogRecord) -> None:
+    def _record_written(self, record: LogRecord) -> None:
         if record.group in self.snapshots.unmarked:
             self.groups[record.group].replica.acceptor.durable(record)
             return  # it is of before the group was given up
@@ -414,9 +430,9 @@ class Node(NodeContext):
 
     def log_full(self, full: bool) -> None:
         """The disk has no room for the next segment (or has again)."""
-        self.room.full = full
-        self.room.look()
-        self.beat_soon()
+        self.disk_space.full = full
+        self.disk_space.refresh()
+        self.heartbeat_soon()
         self.note("disk-full" if full else "disk-has-room", GroupId(0))
 
     def loop_lag(self, seconds: float) -> None:
@@ -437,24 +453,26 @@ class Node(NodeContext):
     def next_deadline(self) -> float | None:
         """When ``advance`` must be called at the latest (monotonic seconds)."""
         request_deadline = self.requests.next_deadline()
-        deadline = min(self._wake, self._beats.at, self.scrubber.next_deadline(), self.outgoing.due, self.backfill.due)
+        deadline = min(
+            self._wake, self._heartbeats.at, self.scrubber.next_deadline(), self.outgoing.due, self.backfill.due
+        )
         if request_deadline is not None and request_deadline < deadline:
             deadline = request_deadline
         if deadline < self._advanced_at:
-            self._overdue.look(deadline, self._advanced_at)
+            self._overdue.check(deadline, self._advanced_at)
         return deadline
 
     def advance(self) -> None:
         """Run what is due."""
         now = self._advanced_at = self.clock.now()
         self.detector.own_disk(self.wal.unsynced_age())
-        if now >= self._beats.at:
+        if now >= self._heartbeats.at:
             self.gossip.advance(now)
-            self._beats.send(now)
+            self._heartbeats.send(now)
             self._wake = now
             self.outgoing.retry_forwards(now)
             self.leadership.check(now)
-            self.levels.look(now)
+            self.levels.advance(now)
             if self.spread:
                 self.announcements.advance(now)
                 self.migration.advance(now)
@@ -476,9 +494,9 @@ class Node(NodeContext):
         self.maintenance.advance(now)
         self.scrubber.advance(now)
 
-    def beat_soon(self, apart_s: float = 0.0) -> None:
+    def heartbeat_soon(self, apart_s: float = 0.0) -> None:
         """Let the next heartbeat leave now, or when the last one was sent so long ago."""
-        self._beats.soon(apart_s)
+        self._heartbeats.soon(apart_s)
 
     # -- the end of a turn ----------------------------------------------------------------------------------------
 
@@ -486,33 +504,33 @@ class Node(NodeContext):
         """Propose or forward what waits, tell what became chosen, answer and push."""
         self.turns_ended += 1
         self.flush_again = False
-        if self.submitter.gathering:
+        if self.submitter.shared:
             self.submitter.close()
         for group in self.outgoing.in_turn(self.groups):
-            if group.proposals.line.waiting or group.foreign.line.waiting:
+            if group.proposals.queue.waiting or group.forwarded.queue.waiting:
                 self.outgoing.move(group)
-            if group.told_to:
-                self.outgoing.tell_outcomes(group)
-        if self.applying:
+            if group.awaited_to:
+                self.outgoing.notify_origins(group)
+        if self.apply_queue.waiting:
             self.flush_again = True  # who waited for that goes out in the next turn
-        self.applying.flush()
+        self.apply_queue.flush()
         if self.spread:
-            self._tell_remote()
+            self._send_remote_outcomes()
         later, self._later = self._later, []
         for call in later:
             call()
         if self.applier.changed:
             applied, self.applier.changed = self.applier.changed, set()
             if META_GROUP in applied:
-                self.roster.look()
+                self.roster.refresh()
             for number in sorted(applied):
                 self.requests.applied(self.groups[number])
         self.requests.flush()
         self._maintenance_left = self.maintenance.flush()
 
-    def _tell_remote(self) -> None:
+    def _send_remote_outcomes(self) -> None:
         """What became of commands of nodes that do not hold their groups."""
-        for group in self.holdings.here:
+        for group in self.local_groups.here:
             if group.remote:
                 for peer, told in group.remote.take(group.id, group.machine):
                     self.network.send(peer, told)
@@ -520,7 +538,7 @@ class Node(NodeContext):
     @property
     def unflushed(self) -> bool:
         """Whether ``flush`` itself caused work that only the next ``flush`` does: call it again in the next turn."""
-        return self.flush_again or self._maintenance_left or bool(self._later or self.applying)
+        return self.flush_again or self._maintenance_left or bool(self._later or self.apply_queue.waiting)
 
     # -- what the broker's parts use ------------------------------------------------------------------------------
 
@@ -541,13 +559,13 @@ class Node(NodeContext):
         self.stopping = True
         self.leadership.stop()
         self.requests.stopping()
-        self.beat_soon()
+        self.heartbeat_soon()
 
     def send(self, peer: NodeId, message: PeerMessage, payload: Buffer = b"") -> None:
         self.network.send(peer, message, payload)
 
     def _leader_changed(self, group: Group) -> None:
-        self.announcements.look()
+        self.announcements.refresh()
         self.witness.epoch_applied(group.id)
         self.requests.leader_changed(group)
 

@@ -18,9 +18,9 @@ class NodeRequests(Service):
         self._raise_level = raise_level
 
     def handlers(self) -> Mapping[type, Handler]:
-        return {Status: plain(self._tell_status), RaiseLevel: plain(self._raise), Ping: plain(self._ping)}
+        return {Status: plain(self._send_status), RaiseLevel: plain(self._raise), Ping: plain(self._ping)}
 
-    def _tell_status(self, client: ClientSession, correlation: int, _: Status) -> None:
+    def _send_status(self, client: ClientSession, correlation: int, _: Status) -> None:
         client.reply(correlation, self._status())
 
     def _raise(self, client: ClientSession, correlation: int, message: RaiseLevel) -> None:

@@ -12,7 +12,7 @@ from corgi.base.ids import GroupId
 from corgi.broker.context import NodeContext
 
 
-class Overdue:
+class OverdueDeadlines:
     """Looks at deadlines that lie before the node's last ``advance``."""
 
     __slots__ = ("_ctx", "_deadline", "_owner_of", "_seen_at")
@@ -23,7 +23,7 @@ class Overdue:
         self._deadline = float("-inf")
         self._seen_at = 0.0  # when the node had advanced last as this deadline was first seen
 
-    def look(self, deadline: float, advanced_at: float) -> None:
+    def check(self, deadline: float, advanced_at: float) -> None:
         """``deadline`` is the node's next one, before ``advanced_at``: what came up since then has another turn."""
         if deadline != self._deadline:
             self._deadline, self._seen_at = deadline, advanced_at

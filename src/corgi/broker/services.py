@@ -18,16 +18,16 @@ from corgi.broker.consumers.share_offsets import ShareOffsets
 from corgi.broker.consumers.terms import Terms
 from corgi.broker.delays.release import Release
 from corgi.broker.delays.requests import TIMER, TIMERS, DelayRequests
-from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.election.liveness import LivenessChecks
 from corgi.broker.election.timekeeper import Timekeeper
 from corgi.broker.membership.feature_levels import FeatureLevels
-from corgi.broker.membership.moves import Movers
+from corgi.broker.membership.moves import ReplicaMover
 from corgi.broker.membership.replica_sets import ReplicaSets
-from corgi.broker.membership.requests import Membership
+from corgi.broker.membership.requests import MembershipRequests
 from corgi.broker.messages.fetch import Fetches
 from corgi.broker.messages.produce import Produces
-from corgi.broker.messages.producer_expiry import Forgetting
+from corgi.broker.messages.producer_expiry import ProducerExpiry
 from corgi.broker.messages.producer_requests import ProducerRequests
 from corgi.broker.messages.subscriptions import Subscriptions
 from corgi.broker.node_requests import NodeRequests
@@ -48,7 +48,7 @@ from corgi.broker.service.questions import Questions
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.spool.spools import Spools
-from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.values import Values
 from corgi.broker.topics.administration import OPENED, Administration
 from corgi.broker.topics.compaction import Compaction
@@ -81,9 +81,9 @@ KINDS: tuple[Kind[Any, Any], ...] = (
 class NodeParts(ServiceHost, Protocol):
     """The parts of a node that ``Services`` passes to individual services."""
 
-    detector: Detector
+    detector: FailureDetector
     timekeeper: Timekeeper
-    room: Room
+    disk_space: DiskSpace
     values: Values
     levels: FeatureLevels
     replica_sets: ReplicaSets
@@ -93,7 +93,7 @@ class NodeParts(ServiceHost, Protocol):
 
     def linked(self, peer: NodeId) -> bool: ...
 
-    def beat_soon(self, apart_s: float = 0.0) -> None: ...
+    def heartbeat_soon(self, apart_s: float = 0.0) -> None: ...
 
     def status(self) -> StatusReply: ...
 
@@ -114,7 +114,7 @@ class Services:
         self.retention = Retention(node, node.timekeeper.settled_ms)
         self.compaction = Compaction(node, node.values.read)
         self.reclaiming = Reclaiming(node, node.values.read)
-        self.liveness = LivenessChecks(node, node.detector, node.beat_soon)
+        self.liveness = LivenessChecks(node, node.detector, node.heartbeat_soon)
         self.delivering = Delivering(node, node.values.read)
         self.produces = Produces(node, self.router)
         self.spools = Spools(node, self.router)
@@ -148,14 +148,14 @@ class Services:
         self.queues = Queues(node, self.router, self.leading)
         self.shares = Shares(node, self.leading, self.share_groups.settings, self.share_groups.learn, letters)
         offsets = OffsetQueries(node, self.router, self.questions)
-        self.movers = Movers(
+        self.movers = ReplicaMover(
             node,
             node.replica_sets.change,
             node.linked,
-            node.room.is_full,
+            node.disk_space.is_full,
             lambda: self.spools.gauges()["spool_bytes"] > 0,
         )
-        membership = Membership(node, self.barriers, self.movers, node.incarnations, lambda: node.levels.noted)
+        membership = MembershipRequests(node, self.barriers, self.movers, node.incarnations, lambda: node.levels.noted)
         self.administration.groups_for = membership.groups_for
         self.traces = Traces(
             node, self.router, self.barriers, self.producer_names, node.values.read, node.values.in_memory,
@@ -177,7 +177,7 @@ class Services:
             self.administration,
             TopicRequests(self.administration),
             self.reclaiming,
-            Forgetting(node),
+            ProducerExpiry(node),
             self.transactions,
             self.terms,
             self.classic,

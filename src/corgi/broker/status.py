@@ -10,9 +10,9 @@ from corgi.broker.options import NodeOptions
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.replication.group import Group
 from corgi.broker.services import Services
-from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.repair import Repairs
-from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.snapshots import Snapshotter
 from corgi.state.catalog import Catalog
 from corgi.wire.messages import GroupStatus, StatusReply
 
@@ -24,10 +24,10 @@ class StatusSource(Protocol):
     groups: list[Group]
     meta: Catalog
     counters: dict[str, float]
-    room: Room
+    disk_space: DiskSpace
     levels: FeatureLevels
     repairs: Repairs
-    snapshots: Snapshotting
+    snapshots: Snapshotter
     identity: Identity
     services: Services
 
@@ -39,7 +39,7 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
     options = node.options
     groups = tuple([group_status(group) for group in node.groups])
     process = {"process_id": float(options.process_id)} if options.process_id else {}
-    disk = {"disk_full": float(node.room.full)}
+    disk = {"disk_full": float(node.disk_space.full)}
     damage = {"values_missing": float(node.repairs.wanted), "values_lost": float(len(node.repairs.lost))}
     memory = memory_gauges(node)
     needed = [group for group in groups if memory.get("memory_topics") or not options.is_memory(group.group)]

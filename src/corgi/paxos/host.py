@@ -110,7 +110,7 @@ class Host(Protocol):
         """Return whether this node's clock, disk and state let it lead, and it has applied all known chosen slots."""
         ...
 
-    def heirs(self, group: GroupId) -> list[NodeId]:
+    def successors(self, group: GroupId) -> list[NodeId]:
         """Return the other reachable members that report they can lead the group, best first."""
         ...
 

@@ -43,7 +43,7 @@ class Replica:
         self.members = members
         self._undecided = Slot(0)  # a chosen but unapplied slot that may change the replica set
         self._leads_on: bool | None = None  # role to resume after a set change: True leader, False candidate
-        self._heir_until = 0.0  # grace period of the forced ballot that this node last promised
+        self._successor_until = 0.0  # grace period of the forced ballot that this node last promised
         self.acceptor = Acceptor(group, me, host)
         self.learner = Learner(group, self.acceptor, host)
         self.takeover = Takeover(group, me, members, host)
@@ -155,8 +155,8 @@ class Replica:
         elif self._may_lead():
             self.proposer.prepare(forced=leads_on, renews=leads_on)
         elif leads_on:
-            for heir in self.host.heirs(self.group)[:1]:
-                self.host.send(heir, Handover(self.group, self.acceptor.promised))
+            for successor in self.host.successors(self.group)[:1]:
+                self.host.send(successor, Handover(self.group, self.acceptor.promised))
 
     def _look_at_leader(self) -> None:
         """Forget the leader if it has been removed from the replica set."""
@@ -246,7 +246,7 @@ class Replica:
             self.host.count("polite_refusals")  # the sender will retry
         else:
             self.view.declined = None
-            self._heir_until = self.host.now() + RENEWAL_S if message.forced else 0.0
+            self._successor_until = self.host.now() + RENEWAL_S if message.forced else 0.0
             self.takeover.overtaken(self.proposer.candidate)
             self.proposer.step_down("a higher ballot was prepared")
             acceptor.promise(message.ballot, self.prefix)
@@ -490,7 +490,11 @@ class Replica:
             return
         if (not forced and self.view.route() != 0) or not self._may_lead():
             return
-        if not forced and self.host.now() < self._heir_until and self.host.linked(ballot_node(self.acceptor.promised)):
+        if (
+            not forced
+            and self.host.now() < self._successor_until
+            and self.host.linked(ballot_node(self.acceptor.promised))
+        ):
             self._takeover_in(self.takeover.turn_s)
             return
         # Without a quorum, retry at a later tick. A newly connected peer may know a leader, so wait for its heartbeat.

@@ -376,7 +376,7 @@ class Cluster:
     def outdated(self, node: NodeId, image: Image) -> bool:
         """Every neighbour has written down that the node's log was longer than this image of it."""
         process = self.process_of(node)
-        peers = [self.computers[other].memory for other in (process.node.holdings.neighbours if process else ())]
+        peers = [self.computers[other].memory for other in (process.node.local_groups.neighbours if process else ())]
         return bool(peers) and all(memory.marks.get(node, 0) > image.durable_to for memory in peers)
 
     def wipe(self, node: NodeId) -> None:
@@ -457,7 +457,7 @@ class Cluster:
             prints = {}
             for node in self.members:
                 process = self.process_of(node)
-                if process is not None and any(one.id == group for one in process.node.holdings.here):
+                if process is not None and any(one.id == group for one in process.node.local_groups.here):
                     machine = process.node.groups[group].machine
                     prints[node] = (machine.applied, fingerprint(machine))
             if len(set(prints.values())) > 1:

@@ -6,7 +6,7 @@ import pytest
 
 from corgi.base.ids import GroupId, NodeId, Slot, make_ballot
 from corgi.base.limits import HEARTBEAT_S
-from corgi.broker.election.failure_detector import DISK_PATIENCE, GAPS_FORGIVEN, PATIENCE_MAX, Detector
+from corgi.broker.election.failure_detector import DISK_PATIENCE, GAPS_FORGIVEN, PATIENCE_MAX, FailureDetector
 from corgi.paxos.messages import Heartbeat, Lead
 from memory_cluster import TestClock
 
@@ -20,8 +20,8 @@ def clock() -> TestClock:
 
 
 @pytest.fixture
-def detector(clock: TestClock) -> Detector:
-    detector = Detector(ME, (ME, PEER, OTHER), 0.15, clock)
+def detector(clock: TestClock) -> FailureDetector:
+    detector = FailureDetector(ME, (ME, PEER, OTHER), 0.15, clock)
     detector.connected(PEER)
     return detector
 
@@ -50,8 +50,8 @@ def beat(
     )
 
 
-def test_silence_makes_suspicious(detector: Detector, clock: TestClock) -> None:
-    detector.beat(PEER, beat(clock, 1))
+def test_silence_makes_suspicious(detector: FailureDetector, clock: TestClock) -> None:
+    detector.on_heartbeat(PEER, beat(clock, 1))
     clock.time += 0.14
     assert detector.linked(PEER)
     clock.time += 0.02
@@ -59,25 +59,25 @@ def test_silence_makes_suspicious(detector: Detector, clock: TestClock) -> None:
     assert not detector.linked(OTHER), "never connected"
 
 
-def test_a_broken_link_needs_no_silence(detector: Detector, clock: TestClock) -> None:
-    detector.beat(PEER, beat(clock, 1))
+def test_a_broken_link_needs_no_silence(detector: FailureDetector, clock: TestClock) -> None:
+    detector.on_heartbeat(PEER, beat(clock, 1))
     detector.lost(PEER)
     assert not detector.linked(PEER)
 
 
-def test_own_lag_is_not_their_silence(detector: Detector, clock: TestClock) -> None:
-    detector.beat(PEER, beat(clock, 1))
+def test_own_lag_is_not_their_silence(detector: FailureDetector, clock: TestClock) -> None:
+    detector.on_heartbeat(PEER, beat(clock, 1))
     clock.time += 0.4
     detector.loop_lagged(0.35)
     assert detector.linked(PEER)
 
 
-def test_own_lag_makes_no_majority_of_the_future(detector: Detector, clock: TestClock) -> None:
+def test_own_lag_makes_no_majority_of_the_future(detector: FailureDetector, clock: TestClock) -> None:
     """A stall ends, a beat is read, and only then the timer tells of the stall. With an age below zero a leader would
     say that it leads no more."""
-    number = detector.next_beat()
+    number = detector.next_heartbeat()
     clock.time += 0.4
-    detector.beat(PEER, beat(clock, 1, echo=number))
+    detector.on_heartbeat(PEER, beat(clock, 1, echo=number))
     clock.time += 0.01
     detector.loop_lagged(7200.0)
     assert detector.quorum_age_s() == 0.0
@@ -86,9 +86,9 @@ def test_own_lag_makes_no_majority_of_the_future(detector: Detector, clock: Test
     assert not detector.linked(PEER), "silence counts again from then on"
 
 
-def test_a_peer_that_pauses_gets_patience_within_bounds(detector: Detector, clock: TestClock) -> None:
+def test_a_peer_that_pauses_gets_patience_within_bounds(detector: FailureDetector, clock: TestClock) -> None:
     for number in range(1, 4):
-        detector.beat(PEER, beat(clock, number))
+        detector.on_heartbeat(PEER, beat(clock, number))
         clock.time += 0.1
     clock.time += 0.1 * GAPS_FORGIVEN - 0.1 - 0.02
     assert detector.linked(PEER), "a pause of 0.1 s was seen before"
@@ -96,41 +96,41 @@ def test_a_peer_that_pauses_gets_patience_within_bounds(detector: Detector, cloc
     assert not detector.linked(PEER)
 
 
-def test_patience_is_forgotten(detector: Detector, clock: TestClock) -> None:
-    detector.beat(PEER, beat(clock, 1))
+def test_patience_is_forgotten(detector: FailureDetector, clock: TestClock) -> None:
+    detector.on_heartbeat(PEER, beat(clock, 1))
     clock.time += 0.1
     for number in range(2, 300):
-        detector.beat(PEER, beat(clock, number))
+        detector.on_heartbeat(PEER, beat(clock, number))
         clock.time += 0.01
     clock.time += 0.16
     assert not detector.linked(PEER)
 
 
-def test_a_stuck_disk_is_suspected_only_while_the_own_one_moves(detector: Detector, clock: TestClock) -> None:
+def test_a_stuck_disk_is_suspected_only_while_the_own_one_moves(detector: FailureDetector, clock: TestClock) -> None:
     stuck_ms = int(0.15 * DISK_PATIENCE * 1000) + 1
-    detector.beat(PEER, beat(clock, 1, disk_ms=stuck_ms - 1))
+    detector.on_heartbeat(PEER, beat(clock, 1, disk_ms=stuck_ms - 1))
     assert detector.linked(PEER), "a sync may be slow"
-    detector.beat(PEER, beat(clock, 2, disk_ms=stuck_ms))
+    detector.on_heartbeat(PEER, beat(clock, 2, disk_ms=stuck_ms))
     assert not detector.linked(PEER)
     detector.own_disk(stuck_ms / 1000 - 0.01)
     assert detector.linked(PEER)
 
 
-def test_the_age_of_the_quorum_is_that_of_the_echo(detector: Detector, clock: TestClock) -> None:
-    number = detector.next_beat()
+def test_the_age_of_the_quorum_is_that_of_the_echo(detector: FailureDetector, clock: TestClock) -> None:
+    number = detector.next_heartbeat()
     clock.time += 0.05
     assert detector.quorum_age_s() > 1000
-    detector.beat(PEER, beat(clock, 1, echo=number))
+    detector.on_heartbeat(PEER, beat(clock, 1, echo=number))
     assert detector.quorum_age_s() == pytest.approx(0.05, abs=0.002)
 
 
-def test_a_way_that_is_always_long_makes_no_majority_old(detector: Detector, clock: TestClock) -> None:
+def test_a_way_that_is_always_long_makes_no_majority_old(detector: FailureDetector, clock: TestClock) -> None:
     """250 ms there and back, a heartbeat every 30 ms."""
     sent = []
     for number in range(1, 400):
-        sent.append((detector.next_beat(), clock.time))
+        sent.append((detector.next_heartbeat(), clock.time))
         echoed = [beaten for beaten, at in sent if at <= clock.time - 0.25]
-        detector.beat(PEER, beat(clock, number, echo=max(echoed, default=0)))
+        detector.on_heartbeat(PEER, beat(clock, number, echo=max(echoed, default=0)))
         clock.time += 0.03
     assert detector.quorum_age_s() < 0.05
     assert detector.round_s() == pytest.approx(0.25 - HEARTBEAT_S, abs=0.03)
@@ -138,73 +138,73 @@ def test_a_way_that_is_always_long_makes_no_majority_old(detector: Detector, clo
     assert detector.quorum_age_s() > 0.3, "silence counts in full"
 
 
-def test_a_round_takes_no_time_worth_telling_on_a_quick_machine(detector: Detector, clock: TestClock) -> None:
+def test_a_round_takes_no_time_worth_telling_on_a_quick_machine(detector: FailureDetector, clock: TestClock) -> None:
     for number in range(1, 400):
-        echo = detector.next_beat()
+        echo = detector.next_heartbeat()
         clock.time += 0.02  # until the next heartbeat of the other
-        detector.beat(PEER, beat(clock, number, echo=echo))
+        detector.on_heartbeat(PEER, beat(clock, number, echo=echo))
         detector.own_disk(0.001)
     assert detector.round_s() == pytest.approx(0.001)
     detector.own_disk(0.3)
     assert detector.round_s() == pytest.approx(0.3), "a sync that has just been slow may be so again"
 
 
-def test_an_answer_vouches_for_the_quorum_too(detector: Detector, clock: TestClock) -> None:
+def test_an_answer_vouches_for_the_quorum_too(detector: FailureDetector, clock: TestClock) -> None:
     detector.acknowledged(PEER)
     clock.time += 0.03
     assert detector.quorum_age_s() == pytest.approx(0.03)
 
 
-def test_a_leader_lives_as_long_as_it_tells_of_a_quorum(detector: Detector, clock: TestClock) -> None:
-    detector.beat(PEER, beat(clock, 1, age=20))
+def test_a_leader_lives_as_long_as_it_tells_of_a_quorum(detector: FailureDetector, clock: TestClock) -> None:
+    detector.on_heartbeat(PEER, beat(clock, 1, age=20))
     clock.time += 0.05
     assert detector.leader_age_ms(GroupId(0), BALLOT, self_leads=False) == pytest.approx(70, abs=2)
-    detector.beat(PEER, beat(clock, 2, age=900))
+    detector.on_heartbeat(PEER, beat(clock, 2, age=900))
     assert detector.leader_age_ms(GroupId(0), BALLOT, self_leads=False) == -1
-    detector.beat(PEER, beat(clock, 3, age=-1))
+    detector.on_heartbeat(PEER, beat(clock, 3, age=-1))
     assert detector.leader_age_ms(GroupId(0), BALLOT, self_leads=False) == -1
 
 
-def test_it_can_be_told_why_a_leader_is_not_taken_for_alive(detector: Detector, clock: TestClock) -> None:
+def test_it_can_be_told_why_a_leader_is_not_taken_for_alive(detector: FailureDetector, clock: TestClock) -> None:
     group = GroupId(0)
 
     def why() -> str:
         return detector.doubt(PEER, group, BALLOT)[0]
 
-    detector.beat(PEER, beat(clock, 1, age=-1))
+    detector.on_heartbeat(PEER, beat(clock, 1, age=-1))
     assert why() == "word"
-    detector.beat(PEER, beat(clock, 2, age=900))
+    detector.on_heartbeat(PEER, beat(clock, 2, age=900))
     assert why() == "majority"
-    detector.beat(PEER, beat(clock, 3, disk_ms=10_000))
+    detector.on_heartbeat(PEER, beat(clock, 3, disk_ms=10_000))
     assert why() == "disk"
     clock.time += 1.0
-    detector.beat(PEER, beat(clock, 4))
+    detector.on_heartbeat(PEER, beat(clock, 4))
     clock.time += 1.0
     assert why() == "silence"
     detector.lost(PEER)
     assert why() == "link"
 
 
-def test_an_overtaken_heartbeat_is_ignored(detector: Detector, clock: TestClock) -> None:
-    detector.beat(PEER, beat(clock, 5, age=20))
-    detector.beat(PEER, beat(clock, 4, age=-1))
+def test_an_overtaken_heartbeat_is_ignored(detector: FailureDetector, clock: TestClock) -> None:
+    detector.on_heartbeat(PEER, beat(clock, 5, age=20))
+    detector.on_heartbeat(PEER, beat(clock, 4, age=-1))
     assert detector.leader_age_ms(GroupId(0), BALLOT, self_leads=False) >= 0
 
 
-def test_who_relays(detector: Detector, clock: TestClock) -> None:
-    detector.beat(PEER, beat(clock, 1, age=20))
+def test_who_relays(detector: FailureDetector, clock: TestClock) -> None:
+    detector.on_heartbeat(PEER, beat(clock, 1, age=20))
     assert detector.relays(PEER, GroupId(0), BALLOT)
     assert not detector.relays(PEER, GroupId(0), make_ballot(5, OTHER))
     assert not detector.relays(OTHER, GroupId(0), BALLOT)
 
 
-def test_clocks_far_apart_are_not_trusted(detector: Detector, clock: TestClock) -> None:
+def test_clocks_far_apart_are_not_trusted(detector: FailureDetector, clock: TestClock) -> None:
     detector.connected(OTHER)
-    detector.beat(PEER, beat(clock, 1, skew_ms=60_000))
-    detector.beat(OTHER, beat(clock, 1, skew_ms=60_100))
+    detector.on_heartbeat(PEER, beat(clock, 1, skew_ms=60_000))
+    detector.on_heartbeat(OTHER, beat(clock, 1, skew_ms=60_100))
     assert not detector.clock_trusted()
-    detector.beat(OTHER, beat(clock, 2, skew_ms=10))
-    detector.beat(PEER, beat(clock, 2, skew_ms=-10))
+    detector.on_heartbeat(OTHER, beat(clock, 2, skew_ms=10))
+    detector.on_heartbeat(PEER, beat(clock, 2, skew_ms=-10))
     assert detector.clock_trusted()
 
 
@@ -214,45 +214,47 @@ def test_if_nobody_near_the_median_may_lead_the_nearest_does(clock: TestClock, c
     trusted = []
     barred = sorted(clocks_ms)[1]
     for mine in clocks_ms:
-        detector = Detector(ME, (ME, PEER, OTHER), 0.15, clock)
+        detector = FailureDetector(ME, (ME, PEER, OTHER), 0.15, clock)
         for peer, other in zip((PEER, OTHER), [other for other in clocks_ms if other != mine], strict=True):
             detector.connected(peer)
-            detector.beat(peer, beat(clock, 1, skew_ms=other - mine, barred=other == barred))
+            detector.on_heartbeat(peer, beat(clock, 1, skew_ms=other - mine, barred=other == barred))
         if mine != barred and detector.clock_trusted():
             trusted.append(mine)
     assert trusted == [min((other for other in clocks_ms if other != barred), key=lambda other: abs(other - barred))]
 
 
-def test_who_recovers_memory_groups_leads_none_of_them_and_all_others(detector: Detector, clock: TestClock) -> None:
+def test_who_recovers_memory_groups_leads_none_of_them_and_all_others(
+    detector: FailureDetector, clock: TestClock
+) -> None:
     detector.connected(OTHER)
-    detector.beat(PEER, beat(clock, 1, skew_ms=17_000, memory_barred=True))
-    detector.beat(OTHER, beat(clock, 1, skew_ms=77_000))
+    detector.on_heartbeat(PEER, beat(clock, 1, skew_ms=17_000, memory_barred=True))
+    detector.on_heartbeat(OTHER, beat(clock, 1, skew_ms=77_000))
     assert not detector.clock_trusted()
     assert detector.clock_trusted(memory=True)
-    assert detector.heirs() == [PEER, OTHER]
-    assert detector.heirs(memory=True) == [OTHER]
-    detector.beat(PEER, beat(clock, 2, skew_ms=17_000))
+    assert detector.successors() == [PEER, OTHER]
+    assert detector.successors(memory=True) == [OTHER]
+    detector.on_heartbeat(PEER, beat(clock, 2, skew_ms=17_000))
     assert not detector.clock_trusted(memory=True)
 
 
-def test_a_restarted_peer_is_listened_to_first(detector: Detector, clock: TestClock) -> None:
-    detector.beat(PEER, beat(clock, 900))
+def test_a_restarted_peer_is_listened_to_first(detector: FailureDetector, clock: TestClock) -> None:
+    detector.on_heartbeat(PEER, beat(clock, 900))
     assert detector.heard_all()
     detector.lost(PEER)
     detector.connected(PEER)
     assert not detector.heard_all()
-    detector.beat(PEER, beat(clock, 1))
+    detector.on_heartbeat(PEER, beat(clock, 1))
     assert detector.heard_all()
 
 
-def test_a_leader_that_is_heard_and_hears_nobody_tells_so_itself(detector: Detector, clock: TestClock) -> None:
+def test_a_leader_that_is_heard_and_hears_nobody_tells_so_itself(detector: FailureDetector, clock: TestClock) -> None:
     group = GroupId(0)
     assert not detector.out_of_touch(PEER, group, BALLOT), "nothing was heard: silence is judged elsewhere"
-    detector.beat(PEER, beat(clock, 1, age=299))
+    detector.on_heartbeat(PEER, beat(clock, 1, age=299))
     assert not detector.out_of_touch(PEER, group, BALLOT)
-    detector.beat(PEER, beat(clock, 2, age=300))
+    detector.on_heartbeat(PEER, beat(clock, 2, age=300))
     assert detector.out_of_touch(PEER, group, BALLOT)
     assert detector.linked(PEER)
     assert not detector.out_of_touch(PEER, group, make_ballot(5, PEER)), "that was said of an earlier leadership"
-    detector.beat(PEER, beat(clock, 3, age=-1))
+    detector.on_heartbeat(PEER, beat(clock, 3, age=-1))
     assert not detector.out_of_touch(PEER, group, BALLOT), "it does not lead, which is told otherwise"

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 from corgi.base.ids import NodeId
 from corgi.base.records import encode_batch
 from corgi.broker.election.failure_detector import DISK_PATIENCE
-from corgi.broker.election.leadership import HOME_AFTER_S
+from corgi.broker.election.leadership import RETURN_AFTER_S
 from corgi.paxos.messages import Accept, Handover, Heartbeat
 from memory_cluster import Cluster
 
@@ -32,7 +32,7 @@ def cluster_without_one_at_home() -> Cluster:
 
 def test_a_group_goes_home_when_its_node_was_there_for_a_while() -> None:
     cluster = cluster_without_one_at_home()
-    cluster.run(HOME_AFTER_S - 0.5)
+    cluster.run(RETURN_AFTER_S - 0.5)
     assert led_by(cluster) == [TWO, TWO, THREE]
     cluster.run(1.0)
     assert led_by(cluster) == [ONE, TWO, THREE]
@@ -74,7 +74,7 @@ def test_writes_go_on_while_the_disk_of_their_leader_pauses(monkeypatch: pytest.
 def test_a_node_that_comes_and_goes_is_given_nothing() -> None:
     cluster = cluster_without_one_at_home()
     for _ in range(4):
-        cluster.run(HOME_AFTER_S - 1.0)
+        cluster.run(RETURN_AFTER_S - 1.0)
         cluster.kill(ONE)
         cluster.run(0.3)
         cluster.start(ONE)
@@ -85,7 +85,7 @@ def test_a_node_that_comes_and_goes_is_given_nothing() -> None:
 def test_a_node_that_may_not_lead_is_given_nothing() -> None:
     cluster = cluster_without_one_at_home()
     cluster.nodes[ONE].log_full(True)
-    cluster.run(2 * HOME_AFTER_S)
+    cluster.run(2 * RETURN_AFTER_S)
     assert led_by(cluster) == [TWO, TWO, THREE]
     cluster.nodes[ONE].log_full(False)
     cluster.run(0.5)
@@ -95,7 +95,7 @@ def test_a_node_that_may_not_lead_is_given_nothing() -> None:
 def test_a_node_that_does_not_take_over_is_not_asked_again_at_once() -> None:
     cluster = cluster_without_one_at_home()
     cluster.filter = lambda sender, to, message: not isinstance(message, Handover)
-    cluster.run(HOME_AFTER_S + 5.0)
+    cluster.run(RETURN_AFTER_S + 5.0)
     assert led_by(cluster) == [TWO, TWO, THREE]
     assert cluster.nodes[TWO].counters["sent_home"] == 1
     out = cluster.submit(TWO, encode_batch([(b"k", b"v", (), 1)]))
@@ -111,7 +111,7 @@ def test_a_node_far_behind_is_given_nothing() -> None:
         cluster.submit(TWO, encode_batch([(b"k", str(number).encode(), (), 1)]))
         cluster.nodes[TWO].flush()
         cluster.settle()
-    cluster.run(HOME_AFTER_S + 1.0)
+    cluster.run(RETURN_AFTER_S + 1.0)
     assert led_by(cluster)[0] == TWO
     assert "sent_home" not in cluster.nodes[TWO].counters
 
@@ -143,7 +143,7 @@ def test_a_disk_too_full_to_hear_of_topics_leads_nothing() -> None:
     """All disks are full, and so nobody is better; but who cannot take what is decided about topics would never make
     the room in its groups that a shorter retention asks for."""
     cluster = Cluster(groups=3)
-    cluster.run(HOME_AFTER_S + 1.0)
+    cluster.run(RETURN_AFTER_S + 1.0)
     assert led_by(cluster) == [ONE, TWO, THREE]
     cluster.filter = lambda _, to, message: to != THREE or getattr(message, "group", 1) != 0
     message = cluster.submit(ONE, encode_batch([(b"k", b"v", (), 1)]), topic=16)

@@ -8,8 +8,8 @@ import pytest
 
 from corgi.base.ids import NodeId
 from corgi.base.limits import ECHO_APART_S, HEARTBEAT_S, SUSPICION_S
-from corgi.broker.election.failure_detector import Detector
-from corgi.broker.election.liveness import LOOK_S, WAIT_S, LivenessChecks
+from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.election.liveness import CHECK_S, WAIT_S, LivenessChecks
 from corgi.paxos.messages import Heartbeat
 from memory_cluster import Cluster
 
@@ -25,8 +25,8 @@ class World:
 
     def __post_init__(self) -> None:
         self.clock = self
-        self.detector = Detector(ME, (ME, OTHER, THIRD), SUSPICION_S, self)
-        self.liveness = LivenessChecks(self, self.detector, self.beat_soon)  # type: ignore[arg-type]
+        self.detector = FailureDetector(ME, (ME, OTHER, THIRD), SUSPICION_S, self)
+        self.liveness = LivenessChecks(self, self.detector, self.heartbeat_soon)  # type: ignore[arg-type]
         for peer in (OTHER, THIRD):
             self.detector.connected(peer)
 
@@ -36,7 +36,7 @@ class World:
     def wall_ms(self) -> int:
         return 0
 
-    def beat_soon(self, apart_s: float) -> None:
+    def heartbeat_soon(self, apart_s: float) -> None:
         """The tests send heartbeats themselves."""
 
     def ask(self, *nodes: NodeId, client: str = "client") -> None:
@@ -44,10 +44,10 @@ class World:
 
     def echo(self, peer: NodeId, number: int) -> None:
         view = self.detector.peers[peer]
-        self.detector.beat(peer, Heartbeat(view.number + 1, number, 0, 0, ()))
+        self.detector.on_heartbeat(peer, Heartbeat(view.number + 1, number, 0, 0, ()))
 
     def look(self) -> list[str]:
-        self.time += LOOK_S
+        self.time += CHECK_S
         self.liveness.advance(self.time)
         found, self.answered = self.answered, []
         return found
@@ -59,11 +59,11 @@ def world() -> World:
 
 
 def test_an_echo_of_a_later_heartbeat_is_a_proof_and_one_of_an_earlier_is_none(world: World) -> None:
-    before = world.detector.next_beat()
+    before = world.detector.next_heartbeat()
     world.ask(OTHER)
     world.echo(OTHER, before)
     assert world.look() == []
-    world.echo(OTHER, world.detector.next_beat())
+    world.echo(OTHER, world.detector.next_heartbeat())
     assert world.look() == ["client"]
     assert len(world.liveness) == 0
     assert world.liveness.next_deadline() is None
@@ -77,7 +77,7 @@ def test_a_loop_that_stood_still_proves_nothing(world: World) -> None:
 
 def test_all_that_are_named_have_to_live_or_to_be_gone(world: World) -> None:
     world.ask(OTHER, THIRD)
-    world.echo(OTHER, world.detector.next_beat())
+    world.echo(OTHER, world.detector.next_heartbeat())
     assert world.look() == []
     world.detector.lost(THIRD)
     assert world.look() == ["client"]
@@ -93,7 +93,7 @@ def test_who_names_nobody_else_is_answered_at_once(world: World) -> None:
 
 def test_silence_ends_by_suspicion_and_the_wait_in_any_case(world: World) -> None:
     world.ask(OTHER)
-    for _ in range(round(SUSPICION_S / LOOK_S) + 2):
+    for _ in range(round(SUSPICION_S / CHECK_S) + 2):
         found = world.look()
         if found:
             break
@@ -112,7 +112,7 @@ def test_nothing_stays_of_a_client_that_is_gone(world: World) -> None:
     world.ask(OTHER)
     world.ask(OTHER, client="another")
     world.liveness.client_closed("client")  # type: ignore[arg-type]
-    world.echo(OTHER, world.detector.next_beat())
+    world.echo(OTHER, world.detector.next_heartbeat())
     assert world.look() == ["another"]
 
 

@@ -15,7 +15,7 @@ from corgi.base.ids import GroupId, NodeId, TopicId
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_SKEW_MS_MAX, CLOCK_STEP_MS
 from corgi.base.ports import ClientSession
 from corgi.base.records import encode_batch
-from corgi.broker.election.timekeeper import Steady
+from corgi.broker.election.timekeeper import SteadyClock
 from corgi.broker.node import Node
 from corgi.state.commands import encode_feature_level, encode_partition_open
 from corgi.state.outcomes import Outcome
@@ -32,7 +32,7 @@ HOLD_MS = int(CLOCK_HOLD_S * 1000)
 
 
 def test_a_step_ahead_counts_when_it_has_held() -> None:
-    clock = Steady()
+    clock = SteadyClock()
     assert clock.judge(1000, 0) == 1000, "what it shows first is right"
     assert clock.judge(1000 + CLOCK_STEP_MS, 1) == 1000 + CLOCK_STEP_MS, "so small a step counts at once"
     assert clock.judge(YEAR_MS, 2) == 1000 + CLOCK_STEP_MS
@@ -41,7 +41,7 @@ def test_a_step_ahead_counts_when_it_has_held() -> None:
 
 
 def test_a_step_that_is_taken_back_leaves_nothing() -> None:
-    clock = Steady(0)
+    clock = SteadyClock(0)
     assert clock.judge(YEAR_MS, 0) == 0
     assert clock.judge(7, 1) == 7
     assert clock.judge(YEAR_MS, HOLD_MS) == 7, "it has to hold anew"
@@ -49,14 +49,14 @@ def test_a_step_that_is_taken_back_leaves_nothing() -> None:
 
 
 def test_of_steps_that_follow_each_other_only_the_smallest_has_held() -> None:
-    clock = Steady(0)
+    clock = SteadyClock(0)
     clock.judge(YEAR_MS, 0)
     clock.judge(HOUR_MS, 1)
     assert clock.judge(YEAR_MS, HOLD_MS) == HOUR_MS
 
 
 def test_a_step_back_counts_at_once_and_can_be_taken_back() -> None:
-    clock = Steady(0)
+    clock = SteadyClock(0)
     clock.judge(0, 0)
     assert clock.judge(-YEAR_MS, HOLD_MS) == -YEAR_MS
     assert clock.judge(3, HOLD_MS + 1) == 3
@@ -67,7 +67,7 @@ def test_a_step_back_counts_at_once_and_can_be_taken_back() -> None:
 
 def test_what_a_clock_shows_first_gives_way_to_what_is_earlier() -> None:
     """As when a machine starts with a wrong clock, and a time service or the other nodes set it right."""
-    clock = Steady()
+    clock = SteadyClock()
     clock.judge(YEAR_MS, 0)
     clock.judge(0, 1)
     assert clock.judge(YEAR_MS, 2) == 0

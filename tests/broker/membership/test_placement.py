@@ -9,15 +9,15 @@ from hypothesis import strategies as st
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.membership import placement
-from corgi.broker.membership.placement import Places, Wish
+from corgi.broker.membership.placement import Placement, Requirement
 
 
-def place(present: Places, nodes: dict[NodeId, str], replicas: int) -> Places:
+def place(present: Placement, nodes: dict[NodeId, str], replicas: int) -> Placement:
     """Groups from 8 on are memory groups."""
-    return placement.place({group: Wish(found, replicas, group >= 8) for group, found in present.items()}, nodes)
+    return placement.place({group: Requirement(found, replicas, group >= 8) for group, found in present.items()}, nodes)
 
 
-def spread(groups: int, nodes: int) -> Places:
+def spread(groups: int, nodes: int) -> Placement:
     """As a cluster begins: everything on all nodes."""
     return {GroupId(g): tuple(NodeId(1 + (g + i) % nodes) for i in range(nodes)) for g in range(groups)}
 
@@ -26,7 +26,7 @@ def labels(*nodes: int) -> dict[NodeId, str]:
     return {NodeId(node): f"host-{node}" for node in nodes}
 
 
-def moved(before: Places, after: Places) -> int:
+def moved(before: Placement, after: Placement) -> int:
     return sum(len(set(after[group]) - set(before[group])) for group in before)
 
 
@@ -74,7 +74,7 @@ def test_nine_nodes_are_three_triples_with_even_loads_of_each_kind() -> None:
 
 
 def test_each_group_has_its_own_number_and_closed_nodes_get_nothing() -> None:
-    wishes = {group: Wish(nodes, 1 + 2 * group) for group, nodes in spread(3, 3).items()}
+    wishes = {group: Requirement(nodes, 1 + 2 * group) for group, nodes in spread(3, 3).items()}
     after = placement.place(wishes, labels(1, 2, 3, 4, 5, 6), closed={NodeId(4)})
     assert [len(nodes) for nodes in after.values()] == [1, 3, 5]
     assert not any(4 in nodes for nodes in after.values())

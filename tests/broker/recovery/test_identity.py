@@ -110,7 +110,7 @@ def know_other_disks(cluster: Cluster, *members: NodeId) -> None:
     for one in members:
         for other in members:
             if one != other:
-                cluster.nodes[one].identity.peer_marks.of[other].incarnation = b"x" * 16
+                cluster.nodes[one].identity.peer_disks.of[other].incarnation = b"x" * 16
 
 
 def test_two_that_know_other_disks_of_each_other_do_not_wait_for_ever() -> None:
@@ -132,7 +132,7 @@ def test_the_one_of_two_whose_disk_is_an_old_one_recovers() -> None:
         cluster.kill(member)
         cluster.start(member)
     know_other_disks(cluster, ONE, TWO)
-    cluster.nodes[THREE].identity.peer_marks.of[TWO].incarnation = b""  # it was never told
+    cluster.nodes[THREE].identity.peer_disks.of[TWO].incarnation = b""  # it was never told
     cluster.run(12.0)
     assert [cluster.nodes[member].counters.get("recoveries", 0) for member in (ONE, TWO)] == [0, 1]
     assert all(node.identity.voting for node in cluster.nodes.values())

@@ -9,7 +9,7 @@ import pytest
 
 from corgi.base.ids import GroupId, Slot
 from corgi.broker.replication import apply_queue as applying
-from corgi.broker.replication.apply_queue import Applying
+from corgi.broker.replication.apply_queue import ApplyQueue
 
 ROOM = 10
 
@@ -21,7 +21,7 @@ class Host:
         self.options = SimpleNamespace(apply_per_turn=ROOM)
         self.groups = [SimpleNamespace(machine=SimpleNamespace(applied=0, work=4)) for _ in range(2)]
         self.done: list[tuple[int, int]] = []
-        self.applying = Applying(self, self)  # type: ignore[arg-type]
+        self.applying = ApplyQueue(self, self)  # type: ignore[arg-type]
         self.applying.flush()
 
     def apply(self, group: int, slot: int, value: Any) -> None:
@@ -49,7 +49,7 @@ def test_a_turn_applies_until_it_has_done_enough() -> None:
     assert host.turn() == [(0, 4), (0, 5), (0, 6)]
     assert host.turn() == [(0, 7), (0, 8), (0, 9)]
     assert host.turn() == [(0, 10)]
-    assert not host.applying
+    assert not host.applying.waiting
     host.chosen(0, 11)
     assert host.done[-1] == (0, 11), "at once again"
 
@@ -74,7 +74,7 @@ def test_a_snapshot_may_overtake_what_waits() -> None:
     host.chosen(0, *range(1, 8))
     host.groups[0].machine.applied = 6
     assert host.turn() == [(0, 7)]
-    assert not host.applying
+    assert not host.applying.waiting
 
 
 def test_nothing_is_applied_of_what_counts_as_chosen_no_more() -> None:
@@ -91,4 +91,4 @@ def test_what_is_behind_a_value_that_cannot_be_read_is_left_alone() -> None:
     host = Host()
     host.chosen(0, 2, 3)
     assert host.done == []
-    assert not host.applying
+    assert not host.applying.waiting

@@ -5,8 +5,8 @@ from __future__ import annotations
 from corgi.base.command import Buffer, CommandKind, encode_command, encode_data, peek_command
 from corgi.base.ids import Ballot, NodeId, Origin, TopicId, make_origin
 from corgi.base.limits import PENDING_BYTES_MAX
-from corgi.broker.replication.command_queue import Line
-from corgi.broker.replication.forwarded import Foreign
+from corgi.broker.replication.command_queue import CommandQueue
+from corgi.broker.replication.forwarded import ForwardedCommands
 
 ORIGIN = make_origin(NodeId(1), 1)
 LARGE_BYTES = 1000
@@ -27,8 +27,8 @@ def numbers(commands: list[Buffer]) -> list[int]:
     return [peek_command(command)[2] for command in commands]
 
 
-def line(*commands: bytes) -> Line[Buffer]:
-    return Line(lambda command: command, LARGE_BYTES, commands)
+def line(*commands: bytes) -> CommandQueue[Buffer]:
+    return CommandQueue(lambda command: command, LARGE_BYTES, commands)
 
 
 def test_small_messages_pass_a_large_one_of_another_partition() -> None:
@@ -73,7 +73,7 @@ def test_a_large_one_is_taken_alone_or_with_what_fits() -> None:
 
 
 def test_a_forwarded_command_is_taken_once_in_a_ballot() -> None:
-    foreign = Foreign(LARGE_BYTES)
+    foreign = ForwardedCommands(LARGE_BYTES)
     assert foreign.put(data(1, 0), OLD)
     assert not foreign.put(data(1, 0), OLD), "it waits"
     assert numbers(foreign.take(10**6, 100, large=True)) == [1]
@@ -84,7 +84,7 @@ def test_a_forwarded_command_is_taken_once_in_a_ballot() -> None:
 
 
 def test_forwarded_commands_that_are_given_up_may_come_again() -> None:
-    foreign = Foreign(LARGE_BYTES)
+    foreign = ForwardedCommands(LARGE_BYTES)
     foreign.put(data(1, 0), OLD)
     foreign.put(barrier(2), OLD)
     foreign.refuse(lambda command: peek_command(command)[0] == CommandKind.DATA)
@@ -96,7 +96,7 @@ def test_forwarded_commands_that_are_given_up_may_come_again() -> None:
 
 
 def test_forwarded_commands_fill_no_memory_without_bound() -> None:
-    foreign = Foreign(LARGE_BYTES)
+    foreign = ForwardedCommands(LARGE_BYTES)
     size = PENDING_BYTES_MAX // 4
     large = bytes(size)
     taken = 0

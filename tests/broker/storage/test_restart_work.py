@@ -8,7 +8,7 @@ ONE = VALUE_WORK + 1  # a value with one command
 
 
 def test_nothing_is_due_while_a_start_has_little_to_do() -> None:
-    work = RestartWork(2, most=10 * ONE)
+    work = RestartWork(2, limit=10 * ONE)
     for _ in range(10):
         work.applied(0, 1)
     assert work.due(1, [1, 1]) == []
@@ -17,7 +17,7 @@ def test_nothing_is_due_while_a_start_has_little_to_do() -> None:
 
 
 def test_a_snapshot_holds_what_was_done_when_it_began() -> None:
-    work = RestartWork(2, most=10 * ONE)
+    work = RestartWork(2, limit=10 * ONE)
     for _ in range(20):
         work.applied(0, 1)
     begun = work.done(0)
@@ -30,7 +30,7 @@ def test_a_snapshot_holds_what_was_done_when_it_began() -> None:
 
 def test_what_snapshots_hold_is_still_read() -> None:
     """An idle group whose scan begins far back has the start read everything that the others wrote since."""
-    work = RestartWork(2, most=10 * ONE)
+    work = RestartWork(2, limit=10 * ONE)
     assert work.due(1, [1, 1]) == []
     for _ in range(12 * READ_SHARE):
         work.applied(0, 1)
@@ -44,7 +44,7 @@ def test_what_snapshots_hold_is_still_read() -> None:
 
 def test_after_a_start_everything_applied_counts() -> None:
     """Where in the log that lay is not known any more."""
-    work = RestartWork(1, most=ONE)
+    work = RestartWork(1, limit=ONE)
     work.applied(0, 1)
     work.applied(0, 1)
     assert work.due(7, [5]) == [0]

@@ -186,7 +186,7 @@ def test_damage_of_a_value_that_nobody_can_ask_for_any_more_is_no_loss() -> None
     story.values.damaged(G, S, Position(200))
     assert not story.wanted
     assert not story.values.faulty[G]
-    assert not story.values.tellable(G, S), "who wants to learn it gets a snapshot"
+    assert not story.values.is_local(G, S), "who wants to learn it gets a snapshot"
 
 
 def test_a_damaged_value_that_a_restart_begins_with_is_wanted() -> None:
@@ -268,7 +268,7 @@ def test_a_vote_that_a_snapshot_overtakes_is_kept_and_is_not_the_value() -> None
     assert len(REJECTED) == len(CHOSEN)
     assert story.values.read(G, S, lambda _: None) is None
     assert story.wanted == [S], "a peer has to tell"
-    assert not story.values.tellable(G, S)
+    assert not story.values.is_local(G, S)
     assert story.values.tables[G].missing == 1
     assert story.values.damaged_segments() == {0}, "and its segment stays"
     story.values.fetched(G, S, CHOSEN)

@@ -39,8 +39,6 @@ class PeerView:
     __slots__ = (
         "acknowledged_at",
         "barred",
-        "beat_at",
-        "beaten",
         "clock_ms",
         "connected",
         "connected_at",
@@ -49,7 +47,9 @@ class PeerView:
         "echoed",
         "full",
         "gap_s",
+        "has_heartbeat",
         "heard_at",
+        "heartbeat_at",
         "lacking",
         "leads",
         "memory_barred",
@@ -72,8 +72,8 @@ class PeerView:
         self.connected = False
         self.connected_at = NEVER
         self.heard_at = NEVER
-        self.beat_at = NEVER
-        self.beaten = False  # a heartbeat came since the connection came up
+        self.heartbeat_at = NEVER
+        self.has_heartbeat = False  # a heartbeat came since the connection came up
         self.number = 0  # highest heartbeat number received, echoed back
         self.echoed = 0  # highest number of our heartbeats that the peer has echoed
         self.acknowledged_at = NEVER  # when it was last known to hear us and be heard
@@ -87,7 +87,7 @@ class PeerView:
         self.lacking: tuple[GroupId, ...] = ()  # groups of which it does not hold all values yet
 
 
-class Detector:
+class FailureDetector:
     """Liveness of all peers of ``me``."""
 
     def __init__(self, me: NodeId, members: tuple[NodeId, ...], suspicion_s: float, clock: Clock) -> None:
@@ -98,8 +98,8 @@ class Detector:
         self.neighbours = dict(self.peers)
         self.distant: frozenset[NodeId] = frozenset()
         self.full: set[NodeId] = set()  # peers whose disks were full when they were last heard
-        self._passing: dict[NodeId, PeerView] = {}  # distant peers with which heartbeats are exchanged for a while
-        self._told_by: dict[NodeId, PeerView] = {}  # the distant peers that were heard last
+        self._temporary: dict[NodeId, PeerView] = {}  # distant peers with which heartbeats are exchanged for a while
+        self._gossiped: dict[NodeId, PeerView] = {}  # the distant peers that were heard last
         self.own_disk_age_s = 0.0
         self._own_sync_s = 0.0  # the longest recent write, decaying
         self._number = 0
@@ -117,7 +117,7 @@ class Detector:
 
     def forget(self, peer: NodeId) -> None:
         """It was removed."""
-        for views in (self.peers, self.neighbours, self._passing, self._told_by):
+        for views in (self.peers, self.neighbours, self._temporary, self._gossiped):
             views.pop(peer, None)
         self.distant -= {peer}
         self.full.discard(peer)
@@ -125,17 +125,17 @@ class Detector:
     def set_distant(self, distant: frozenset[NodeId]) -> None:
         """These peers share no group with this node; all others are its neighbours."""
         self.distant = distant
-        self._passing |= self.neighbours
+        self._temporary |= self.neighbours
         self.neighbours = {peer: view for peer, view in self.peers.items() if peer not in distant}
         for peer, view in self.neighbours.items():
-            self._passing.pop(peer, None)
-            self._told_by.pop(peer, None)
+            self._temporary.pop(peer, None)
+            self._gossiped.pop(peer, None)
             self._begin_to_watch(view)
 
     def watch(self, peer: NodeId) -> None:
         """Ask a peer for heartbeats for a moment, also if it is distant."""
         if peer in self.distant:
-            view = self._passing[peer] = self.peers[peer]
+            view = self._temporary[peer] = self.peers[peer]
             view.watched_until = self.clock.now() + WATCH_S
             self._begin_to_watch(view)
 
@@ -147,25 +147,25 @@ class Detector:
             if view.connected:
                 view.heard_at = self.clock.now()
 
-    def beating(self) -> dict[NodeId, PeerView]:
+    def heartbeat_targets(self) -> dict[NodeId, PeerView]:
         """Who is to be sent a heartbeat now. Who has fallen silent stays watched: gossip may not know yet."""
-        if not self._passing:
+        if not self._temporary:
             return self.neighbours
         now = self.clock.now()
-        for peer, view in list(self._passing.items()):
+        for peer, view in list(self._temporary.items()):
             if now >= view.watched_until and (self.linked(peer) or not view.connected):
                 view.watched = False
             if not view.watched and now >= view.wants_until:
-                del self._passing[peer]
-                view.beaten, view.leads, view.lacking, view.disk_age_ms = False, {}, (), 0
-        return self.neighbours | self._passing
+                del self._temporary[peer]
+                view.has_heartbeat, view.leads, view.lacking, view.disk_age_ms = False, {}, (), 0
+        return self.neighbours | self._temporary
 
-    def told(self, peer: NodeId, message: Gossip) -> None:
+    def on_gossip(self, peer: NodeId, message: Gossip) -> None:
         """Take what a distant peer says of itself."""
-        self._told_by.pop(peer, None)
-        view = self._told_by[peer] = self.peers[peer]
-        if len(self._told_by) > DISTANT_CLOCKS:
-            del self._told_by[next(iter(self._told_by))]
+        self._gossiped.pop(peer, None)
+        view = self._gossiped[peer] = self.peers[peer]
+        if len(self._gossiped) > DISTANT_CLOCKS:
+            del self._gossiped[next(iter(self._gossiped))]
         view.clock_ms = message.wall_ms - int(self.clock.now() * 1000)
         self._set_full(peer, full=message.full)
 
@@ -181,14 +181,14 @@ class Detector:
             distant = peer in self.distant
             up = self.linked(peer) if distant else view.connected
             silent_s = 0.0 if distant and up else min(now - view.heard_at, 1e9)
-            has_clock = view.beaten or (distant and view.clock_ms != 0)
+            has_clock = view.has_heartbeat or (distant and view.clock_ms != 0)
             found.append((peer, up, silent_s, float(view.clock_ms - own_ms if has_clock else 0)))
         return found
 
     def connected(self, peer: NodeId) -> None:
         view = self.peers[peer]
         view.connected = True
-        view.beaten = False
+        view.has_heartbeat = False
         view.number = 0  # a peer that has restarted counts anew: an echo of its last life would prove what is not true
         view.heard_at = view.connected_at = self.clock.now()
         if peer in self.distant:
@@ -198,29 +198,29 @@ class Detector:
         view = self.peers[peer]
         view.connected = False
         view.leads = {}
-        self._told_by.pop(peer, None)
+        self._gossiped.pop(peer, None)
 
     def heard(self, peer: NodeId) -> None:
         self.peers[peer].heard_at = self.clock.now()
 
-    def beat(self, peer: NodeId, message: Heartbeat) -> None:
+    def on_heartbeat(self, peer: NodeId, message: Heartbeat) -> None:
         """Take a heartbeat; an old one that was overtaken is ignored."""
         view = self.peers[peer]
         now = self.clock.now()
         view.heard_at = now
-        if message.number <= view.number and view.beaten:
+        if message.number <= view.number and view.has_heartbeat:
             return
         if type(message) is Heartbeat:
             view.wants_until = now + WATCH_S
         if not view.watched:
-            self._passing[peer] = view
+            self._temporary[peer] = view
         view.number = message.number
         self._take_echo(view, message.echo, now)
-        gap = now - view.beat_at if view.beaten else 0.0
+        gap = now - view.heartbeat_at if view.has_heartbeat else 0.0
         view.gap_s = max(gap, view.gap_s * GAP_DECAY)
         view.patience_s = self._patience_s(view.gap_s)
-        view.beat_at = now
-        view.beaten = True
+        view.heartbeat_at = now
+        view.has_heartbeat = True
         view.disk_age_ms = message.disk_age_ms
         view.unfit = message.unfit
         if view.full != message.full:
@@ -250,16 +250,16 @@ class Detector:
         self.peers[peer].acknowledged_at = self.clock.now()
 
     @property
-    def beats(self) -> int:
+    def heartbeats_sent(self) -> int:
         """How many heartbeats this node has sent: the number of the newest."""
         return self._number
 
     @property
-    def beat_sent_at(self) -> float:
+    def heartbeat_sent_at(self) -> float:
         """When the newest heartbeat was sent."""
         return self._sent[-1][1] if self._sent else NEVER
 
-    def next_beat(self) -> int:
+    def next_heartbeat(self) -> int:
         """The number of the heartbeat that is sent now."""
         self._number += 1
         self._own_sync_s *= SYNC_DECAY
@@ -285,7 +285,7 @@ class Detector:
         now = self.clock.now()
         for view in self.peers.values():
             view.heard_at = min(view.heard_at + seconds, now)
-            view.beat_at = min(view.beat_at + seconds, now)
+            view.heartbeat_at = min(view.heartbeat_at + seconds, now)
             view.acknowledged_at = min(view.acknowledged_at + seconds, now)
 
     def linked(self, peer: NodeId) -> bool:
@@ -337,15 +337,15 @@ class Detector:
         if leader == self.me:
             return self.quorum_age_ms(members) if self_leads else -1
         view = self.peers.get(leader)
-        if view is None or not view.beaten or not self.linked(leader):
+        if view is None or not view.has_heartbeat or not self.linked(leader):
             return -1
         lead = view.leads.get(group)
-        since_beat = self.clock.now() - view.beat_at
+        since_heartbeat = self.clock.now() - view.heartbeat_at
         if lead is None or lead.ballot < ballot:
-            return 0 if view.beat_at < heard_at + 2 * HEARTBEAT_S else -1  # it won after its last heartbeat
+            return 0 if view.heartbeat_at < heard_at + 2 * HEARTBEAT_S else -1  # it won after its last heartbeat
         if lead.ballot > ballot or lead.quorum_age_ms < 0:
             return -1
-        age_ms = lead.quorum_age_ms + int(since_beat * 1000)
+        age_ms = lead.quorum_age_ms + int(since_heartbeat * 1000)
         return age_ms if self.fresh(age_ms) else -1
 
     def leader_age_of(self, replica: Replica) -> int:
@@ -362,7 +362,7 @@ class Detector:
     def out_of_touch(self, leader: NodeId, group: GroupId, ballot: Ballot) -> bool:
         """The leader of ``ballot`` itself tells that it has had no majority for too long to count as alive."""
         view = self.peers.get(leader)
-        lead = view.leads.get(group) if view is not None and view.beaten else None
+        lead = view.leads.get(group) if view is not None and view.has_heartbeat else None
         return (
             lead is not None
             and lead.ballot == ballot
@@ -390,20 +390,20 @@ class Detector:
         lead = self.peers[peer].leads.get(group)
         return lead is not None and lead.ballot == ballot and self.fresh(lead.quorum_age_ms)
 
-    def heirs(self, *, memory: bool = False) -> list[NodeId]:
+    def successors(self, *, memory: bool = False) -> list[NodeId]:
         """Peers that the leadership of a group, or of a memory group, can be handed to."""
         able = [peer for peer, view in self.neighbours.items() if not (view.memory_unfit if memory else view.unfit)]
         return [peer for peer in able if self.linked(peer)]
 
     def heard_all(self) -> bool:
-        return all(view.beaten for view in self.neighbours.values() if view.connected)
+        return all(view.has_heartbeat for view in self.neighbours.values() if view.connected)
 
     def median_clock_ms(self, own_ms: int) -> int:
         """The median of the wall clocks in sight, each as what it showed when this node's monotonic clock was at 0;
         ``own_ms`` is this node's. Of two in the middle the earlier one: what is late can be made good."""
-        clocks = [view.clock_ms for view in self.neighbours.values() if view.connected and view.beaten]
+        clocks = [view.clock_ms for view in self.neighbours.values() if view.connected and view.has_heartbeat]
         if len(clocks) < CLOCKS_MIN:
-            clocks += [view.clock_ms for view in self._told_by.values()]
+            clocks += [view.clock_ms for view in self._gossiped.values()]
         clocks = sorted((own_ms, *clocks))
         return clocks[(len(clocks) - 1) // 2]
 
@@ -414,7 +414,7 @@ class Detector:
         So of any set of nodes that see each other somebody is trusted, however far their clocks are apart.
         """
         own_ms = self._own_clock_ms()
-        seen = [view for view in self.neighbours.values() if view.connected and view.beaten]
+        seen = [view for view in self.neighbours.values() if view.connected and view.has_heartbeat]
         if all(abs(view.clock_ms - own_ms) <= CLOCK_SKEW_MS_MAX for view in seen):
             return True  # the median is one of them
         clocks = sorted((own_ms, *(view.clock_ms for view in seen)))

@@ -11,65 +11,65 @@ from __future__ import annotations
 from corgi.base.gossip import Kind, Packet, Status
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import Detector
-from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.membership.roster import Roster
 from corgi.broker.recovery.identity import Identity
-from corgi.broker.recovery.peer_disks import PeerMarks
-from corgi.broker.storage.disk_space import Room
+from corgi.broker.recovery.peer_disks import PeerDisks
+from corgi.broker.storage.disk_space import DiskSpace
 from corgi.gossip.membership import Membership
 from corgi.paxos.messages import Gossip
 
 
-class Gossiping:
+class GossipDriver:
     """Joins ``gossip.membership`` with the links and the detector."""
 
     def __init__(
         self,
         ctx: NodeContext,
-        detector: Detector,
-        room: Room,
-        peer_marks: PeerMarks,
-        holdings: Holdings,
+        detector: FailureDetector,
+        disk_space: DiskSpace,
+        peer_disks: PeerDisks,
+        local_groups: LocalGroups,
         identity: Identity,
         roster: Roster,
     ) -> None:
         self._ctx = ctx
         self._detector = detector
-        self._room = room
-        self._peer_marks = peer_marks
-        self._holdings = holdings
+        self._disk_space = disk_space
+        self._peer_disks = peer_disks
+        self._local_groups = local_groups
         self._identity = identity
         self._roster = roster
         self._membership = Membership(ctx.options.node, ctx.random, self._send, self._changed)
         self._seen: tuple[object, object] = (None, None)  # members and neighbours
-        self._told_full = False
+        self._reported_full = False
 
     def advance(self, now: float) -> None:
         """Do what is due, before each heartbeat."""
         ctx = self._ctx
         if not self._roster.records:
             return
-        members, neighbours = ctx.options.members, self._holdings.neighbours
+        members, neighbours = ctx.options.members, self._local_groups.neighbours
         if (members, neighbours) != self._seen:
             self._seen = members, neighbours
             self._divide(frozenset(members) - {ctx.options.node}, neighbours)
-        if self._room.full != self._told_full:
-            self._told_full = self._room.full
+        if self._disk_space.full != self._reported_full:
+            self._reported_full = self._disk_space.full
             for peer in self._detector.distant:
-                self._tell_of_disk(peer)
+                self._send_disk_state(peer)
         self._membership.advance(now, self._detector.distant)
 
     def peer_connected(self, peer: NodeId) -> None:
         self._membership.reached(peer)
-        if self._told_full and peer in self._detector.distant:
-            self._tell_of_disk(peer)
+        if self._reported_full and peer in self._detector.distant:
+            self._send_disk_state(peer)
 
     def received(self, sender: NodeId, message: Gossip) -> None:
         ctx = self._ctx
         if sender in self._detector.distant:
-            self._detector.told(sender, message)
-            self._peer_marks.beaten(sender, message.durable_to)
+            self._detector.on_gossip(sender, message)
+            self._peer_disks.on_heartbeat(sender, message.durable_to)
         self._membership.received(sender, message.packet, ctx.clock.now())
 
     def _divide(self, others: frozenset[NodeId], neighbours: frozenset[NodeId]) -> None:
@@ -81,7 +81,7 @@ class Gossiping:
                 self._membership.reached(peer)
         detector.set_distant(others - neighbours)
 
-    def _tell_of_disk(self, peer: NodeId) -> None:
+    def _send_disk_state(self, peer: NodeId) -> None:
         """On the data link: the other one may not be up yet."""
         self._ctx.network.send(peer, self._message(Packet(Kind.NEWS, self._membership.incarnation)))
 
@@ -90,7 +90,9 @@ class Gossiping:
 
     def _message(self, packet: Packet) -> Gossip:
         ctx = self._ctx
-        return Gossip(packet, ctx.clock.wall_ms(), ctx.durable_to if self._identity.voting else 0, self._room.full)
+        return Gossip(
+            packet, ctx.clock.wall_ms(), ctx.durable_to if self._identity.voting else 0, self._disk_space.full
+        )
 
     def _changed(self, peer: NodeId, status: Status) -> None:
         view = self._detector.peers.get(peer)

@@ -11,29 +11,29 @@ from collections.abc import Sized
 from corgi.base.ids import NodeId, Slot, ballot_node
 from corgi.base.limits import BUSY_HEARTBEAT_S, ECHO_APART_S, HEARTBEAT_S
 from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.election.leadership import Leadership
-from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.recovery.identity import Identity
-from corgi.broker.recovery.peer_disks import PeerMarks
+from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.replication.group import Group
-from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.disk_space import DiskSpace
 from corgi.paxos.messages import Heartbeat, HeartbeatReply, Lead
 
 QUICK_NEIGHBOURS_MAX = 2  # to more of them, the quicker heartbeats of a busy node cost as much as a light load does
 
 
-class Beats:
+class Heartbeats:
     """``at``: when the next one leaves."""
 
     def __init__(
         self,
         ctx: NodeContext,
-        detector: Detector,
-        room: Room,
-        peer_marks: PeerMarks,
-        holdings: Holdings,
+        detector: FailureDetector,
+        disk_space: DiskSpace,
+        peer_disks: PeerDisks,
+        local_groups: LocalGroups,
         identity: Identity,
         backfill: Backfill,
         leadership: Leadership,
@@ -41,9 +41,9 @@ class Beats:
     ) -> None:
         self._ctx = ctx
         self._detector = detector
-        self._room = room
-        self._peer_marks = peer_marks
-        self._holdings = holdings
+        self._disk_space = disk_space
+        self._peer_disks = peer_disks
+        self._local_groups = local_groups
         self._identity = identity
         self._backfill = backfill
         self._leadership = leadership
@@ -52,7 +52,7 @@ class Beats:
 
     def soon(self, apart_s: float) -> None:
         """Let the next one leave now, or when the last one was sent so long ago."""
-        self.at = min(self.at, max(self._detector.beat_sent_at + apart_s, self._ctx.clock.now()))
+        self.at = min(self.at, max(self._detector.heartbeat_sent_at + apart_s, self._ctx.clock.now()))
         self._ctx.wake_at(self.at)
 
     def send(self, now: float) -> None:
@@ -60,24 +60,24 @@ class Beats:
         ctx = self._ctx
         detector = self._detector
         ages_ms: dict[tuple[NodeId, ...], int] = {}
-        here = self._holdings.here
+        here = self._local_groups.here
         leads = tuple([self._lead(group, ages_ms) for group in here])
-        number = detector.next_beat()
+        number = detector.next_heartbeat()
         disk_age_ms = int(detector.own_disk_age_s * 1000)
         leadership = self._leadership
         unfit, barred = not leadership.fit, leadership.barred
         wall_ms = ctx.clock.wall_ms()
         durable_to = ctx.durable_to if self._identity.voting else 0
-        self._room.look()
+        self._disk_space.refresh()
         memory = (not leadership.memory_fit, leadership.memory_barred)
         asks = len(self._liveness) > 0
         lacking = tuple(self._backfill.lacking())
-        facts = (disk_age_ms, leads, unfit, durable_to, self._room.full, barred, asks, *memory, lacking)
-        for peer, view in detector.beating().items():
+        facts = (disk_age_ms, leads, unfit, durable_to, self._disk_space.full, barred, asks, *memory, lacking)
+        for peer, view in detector.heartbeat_targets().items():
             if view.connected:
                 kind = Heartbeat if view.watched else HeartbeatReply
                 ctx.network.beat(peer, kind(number, view.number, wall_ms, *facts))
-        many = ctx.spread and len(self._holdings.neighbours) > QUICK_NEIGHBOURS_MAX
+        many = ctx.spread and len(self._local_groups.neighbours) > QUICK_NEIGHBOURS_MAX
         busy = not many and any(group.busy for group in here)
         self.at = now + min(BUSY_HEARTBEAT_S if busy else HEARTBEAT_S, ctx.options.suspicion_s / 5)
 
@@ -86,8 +86,8 @@ class Beats:
         if peer not in self._detector.peers:
             return False
         news = message.asks or not self._detector.linked(peer)
-        self._detector.beat(peer, message)
-        if self._peer_marks.beaten(peer, message.durable_to):
+        self._detector.on_heartbeat(peer, message)
+        if self._peer_disks.on_heartbeat(peer, message.durable_to):
             news = True
         if message.asks:
             self.soon(ECHO_APART_S)
@@ -110,7 +110,7 @@ class Beats:
     def _lead(self, group: Group, ages_ms: dict[tuple[NodeId, ...], int]) -> Lead:
         """What this node knows of who leads a group; ``ages_ms`` keeps how long ago it had a majority of each set."""
         replica = group.replica
-        prefix = replica.learner.prefix if self._identity.unsynced_votes.tells(group.id) else Slot(0)
+        prefix = replica.learner.prefix if self._identity.unsynced_votes.may_share(group.id) else Slot(0)
         ballot = replica.view.ballot
         if replica.proposer.candidate is not None and replica.proposer.renewing:
             return Lead(group.id, ballot, Slot(0), 0)  # it goes on leading, and tells nothing chosen in the old ballot

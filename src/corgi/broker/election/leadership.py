@@ -11,51 +11,57 @@ from __future__ import annotations
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.context import META_GROUP, NodeContext
-from corgi.broker.election.failure_detector import Detector
-from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.membership.roster import Roster
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.replication.group import Group
-from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.disk_space import DiskSpace
 
 SKEW_PATIENCE_S = 1.0
 STOP_PATIENCE_S = 3.0
 LACK_PATIENCE_S = 1.0  # for a full disk that does not take what is decided about topics
 CATCH_UP_S = 2.0
-HOME_AFTER_S = 5.0
-HOME_PAUSE_S = 0.1
-HOME_RETRY_S = 30.0
-HOME_ROUND_S = 0.25  # a handover stops writes for about three rounds: none where one takes longer
-HOME_LAG_SLOTS = 256  # beats tell prefixes that are a few milliseconds old
+RETURN_AFTER_S = 5.0
+RETURN_PAUSE_S = 0.1
+RETURN_RETRY_S = 30.0
+RETURN_ROUND_S = 0.25  # a handover stops writes for about three rounds: none where one takes longer
+RETURN_LAG_SLOTS = 256  # beats tell prefixes that are a few milliseconds old
 
 
 class Leadership:
     """Looks at every heartbeat at what this node leads."""
 
     def __init__(
-        self, ctx: NodeContext, detector: Detector, room: Room, holdings: Holdings, identity: Identity, roster: Roster
+        self,
+        ctx: NodeContext,
+        detector: FailureDetector,
+        disk_space: DiskSpace,
+        local_groups: LocalGroups,
+        identity: Identity,
+        roster: Roster,
     ) -> None:
         self._ctx = ctx
         self._detector = detector
-        self._room = room
-        self._holdings = holdings
+        self._disk_space = disk_space
+        self._local_groups = local_groups
         self._identity = identity
         self._roster = roster
         self._skewed_since: float | None = None
         self._lacking_since: float | None = None  # what is decided about topics
         self._stop_until = 0.0
-        self._home_at = 0.0
-        self._home_again: dict[GroupId, float] = {}
+        self._return_at = 0.0
+        self._return_again: dict[GroupId, float] = {}
 
     @property
     def barred(self) -> bool:
         """Something else than its clock forbids this node to lead. One whose disk is full leads only when too few
         others could, and not if it cannot even take what is decided about topics: to make room somebody has to know."""
         ctx = self._ctx
-        has_room = not self._room.full or (
-            bool(self._room.restricted) and self._room.any and not self._lacks(ctx.clock.now())
+        has_space = not self._disk_space.full or (
+            bool(self._disk_space.restricted) and self._disk_space.any and not self._lacks(ctx.clock.now())
         )
-        return ctx.stopping or not has_room or not self._identity.voting
+        return ctx.stopping or not has_space or not self._identity.voting
 
     @property
     def fit(self) -> bool:
@@ -76,12 +82,12 @@ class Leadership:
         """As ``fit`` or ``memory_fit``; whether this one group is in doubt its replica knows."""
         return not self.barred and self._detector.clock_trusted(memory=self._is_memory(group))
 
-    def heirs_of(self, group: Group) -> list[NodeId]:
+    def successors_of(self, group: Group) -> list[NodeId]:
         """As ``Host.heirs``. Who has just come back has yet to catch up, and comes last."""
         peers, since = self._detector.peers, self._ctx.clock.now() - CATCH_UP_S
-        able = self._heirs(memory=self._is_memory(group.id), to_full=True)
-        heirs = [node for node in group.replica.replicas if node in able]
-        return sorted(heirs, key=lambda node: peers[node].connected_at > since)
+        able = self._successors(memory=self._is_memory(group.id), to_full=True)
+        successors = [node for node in group.replica.replicas if node in able]
+        return sorted(successors, key=lambda node: peers[node].connected_at > since)
 
     def _is_memory(self, group: GroupId) -> bool:
         return self._ctx.options.is_memory(group)
@@ -99,14 +105,14 @@ class Leadership:
         elif self._skewed_since is None:
             self._skewed_since = now
         skewed = self._skewed_since is not None and now - self._skewed_since > SKEW_PATIENCE_S
-        if self._room.full and self._behind():
+        if self._disk_space.full and self._behind():
             self._lacking_since = now if self._lacking_since is None else self._lacking_since
         else:
             self._lacking_since = None
-        if ctx.stopping or self._room.full or skewed:
+        if ctx.stopping or self._disk_space.full or skewed:
             self._give_away(now, to_full=ctx.stopping or skewed or self._lacks(now))
-        elif now >= self._home_at:
-            self._go_home(now)
+        elif now >= self._return_at:
+            self._return_to_preferred(now)
 
     def _lacks(self, now: float) -> bool:
         return self._lacking_since is not None and now - self._lacking_since > LACK_PATIENCE_S
@@ -125,12 +131,16 @@ class Leadership:
         """``to_full``: rather to a node whose disk is full as well than to nobody."""
         ctx = self._ctx
         led = [group for group in ctx.groups if group.replica.proposer.tenure is not None]
-        if not (ctx.stopping or self._room.full):  # only its clock is wrong
+        if not (ctx.stopping or self._disk_space.full):  # only its clock is wrong
             led = [group for group in led if not self.fit_for(group.id)]
-        heirs = {memory: self._heirs(memory=memory, to_full=to_full) for memory in (False, True)}
+        successors = {memory: self._successors(memory=memory, to_full=to_full) for memory in (False, True)}
         going = False
         for group in led:
-            able = [heir for heir in heirs[self._is_memory(group.id)] if heir in group.replica.members.bit]
+            able = [
+                successor
+                for successor in successors[self._is_memory(group.id)]
+                if successor in group.replica.members.bit
+            ]
             if able:
                 group.replica.handover(able[group.id % len(able)])
                 going = True
@@ -138,39 +148,41 @@ class Leadership:
             idle = not any(len(group.proposals) for group in ctx.groups)
             ctx.stopped = (idle and not going) or now > self._stop_until
 
-    def _heirs(self, *, memory: bool, to_full: bool) -> list[NodeId]:
+    def _successors(self, *, memory: bool, to_full: bool) -> list[NodeId]:
         """Who may be given groups, or memory groups."""
         detector = self._detector
-        heirs = detector.heirs(memory=memory)
-        return [heir for heir in heirs if not detector.peers[heir].full] or (heirs if to_full else [])
+        successors = detector.successors(memory=memory)
+        return [successor for successor in successors if not detector.peers[successor].full] or (
+            successors if to_full else []
+        )
 
-    def _go_home(self, now: float) -> None:
+    def _return_to_preferred(self, now: float) -> None:
         """Hand over the first group that another node should lead and can."""
-        for group in self._holdings.here:
+        for group in self._local_groups.here:
             replica = group.replica
-            home = self._roster.home(group)
-            if home == self._ctx.options.node or not (replica.leading and replica.proposing):
+            preferred = self._roster.preferred(group)
+            if preferred == self._ctx.options.node or not (replica.leading and replica.proposing):
                 continue
-            if now >= self._home_again.get(group.id, 0.0) and self._ready(home, group, now):
-                self._home_at = now + HOME_PAUSE_S
-                self._home_again[group.id] = now + HOME_RETRY_S
+            if now >= self._return_again.get(group.id, 0.0) and self._ready(preferred, group, now):
+                self._return_at = now + RETURN_PAUSE_S
+                self._return_again[group.id] = now + RETURN_RETRY_S
                 self._ctx.count("sent_home")
-                replica.handover(home)
+                replica.handover(preferred)
                 return
 
-    def _ready(self, home: NodeId, group: Group, now: float) -> bool:
+    def _ready(self, preferred: NodeId, group: Group, now: float) -> bool:
         detector = self._detector
-        view = detector.peers.get(home)
+        view = detector.peers.get(preferred)
         if view is None:
             return False
         lead = view.leads.get(group.id)
         return (
-            detector.linked(home)
-            and detector.round_s() < HOME_ROUND_S
+            detector.linked(preferred)
+            and detector.round_s() < RETURN_ROUND_S
             and not (view.memory_unfit if self._is_memory(group.id) else view.unfit)
             and not view.full
-            and now - view.connected_at >= HOME_AFTER_S
+            and now - view.connected_at >= RETURN_AFTER_S
             and now - view.acknowledged_at < detector.suspicion_s
             and lead is not None
-            and lead.prefix + HOME_LAG_SLOTS >= group.replica.prefix
+            and lead.prefix + RETURN_LAG_SLOTS >= group.replica.prefix
         )

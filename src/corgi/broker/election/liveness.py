@@ -19,27 +19,27 @@ from collections.abc import Callable, Collection
 from corgi.base.ids import NodeId
 from corgi.base.limits import ECHO_APART_S
 from corgi.base.ports import ClientSession
-from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 
 WAIT_S = 0.400  # more than a suspicion takes, with the patience that a busy machine gets
-LOOK_S = 0.002  # between two looks at who has been heard of
+CHECK_S = 0.002  # between two looks at who has been heard of
 
 Then = Callable[[], None]
 
 
-class _Question:
+class _Waiter:
     """Who waits, for whom, until when; ``beats``: how many heartbeats this node had sent when the question came."""
 
-    __slots__ = ("beats", "client", "deadline", "nodes", "then")
+    __slots__ = ("client", "deadline", "heartbeats_sent", "nodes", "then")
 
     def __init__(
-        self, client: ClientSession, nodes: frozenset[NodeId], beats: int, deadline: float, then: Then
+        self, client: ClientSession, nodes: frozenset[NodeId], heartbeats_sent: int, deadline: float, then: Then
     ) -> None:
         self.client = client
         self.nodes = nodes
-        self.beats = beats
+        self.heartbeats_sent = heartbeats_sent
         self.deadline = deadline
         self.then = then
 
@@ -47,54 +47,56 @@ class _Question:
 class LivenessChecks(Service):
     """All questions that wait for a sign of life."""
 
-    __slots__ = ("_beat_soon", "_detector", "_host", "_look_at", "_questions")
+    __slots__ = ("_check_at", "_detector", "_heartbeat_soon", "_host", "_waiters")
 
-    def __init__(self, host: ServiceHost, detector: Detector, beat_soon: Callable[[float], None]) -> None:
+    def __init__(self, host: ServiceHost, detector: FailureDetector, heartbeat_soon: Callable[[float], None]) -> None:
         """``beat_soon``: have a heartbeat leave, so long after the last one."""
         self._host = host
         self._detector = detector
-        self._beat_soon = beat_soon
-        self._questions: list[_Question] = []
-        self._look_at = 0.0
+        self._heartbeat_soon = heartbeat_soon
+        self._waiters: list[_Waiter] = []
+        self._check_at = 0.0
 
     def __len__(self) -> int:
-        return len(self._questions)
+        return len(self._waiters)
 
     def wait(self, client: ClientSession, nodes: Collection[NodeId], then: Then) -> None:
         """Call ``then`` when each of the nodes has proved to live now, or seems not to; at once if there are none."""
         detector = self._detector
-        question = _Question(client, frozenset(nodes) - {detector.me}, detector.beats, 0.0, then)
-        if self._answered(question):
+        waiter = _Waiter(client, frozenset(nodes) - {detector.me}, detector.heartbeats_sent, 0.0, then)
+        if self._answered(waiter):
             then()
             return
-        for node in filter(detector.linked, question.nodes):
+        for node in filter(detector.linked, waiter.nodes):
             detector.watch(node)
-        self._beat_soon(ECHO_APART_S)
+        self._heartbeat_soon(ECHO_APART_S)
         now = self._host.clock.now()
-        question.deadline = now + WAIT_S
-        if not self._questions:
-            self._look_at = now + LOOK_S
-        self._questions.append(question)
+        waiter.deadline = now + WAIT_S
+        if not self._waiters:
+            self._check_at = now + CHECK_S
+        self._waiters.append(waiter)
 
     def client_closed(self, client: ClientSession) -> None:
-        if self._questions:
-            self._questions = [question for question in self._questions if question.client is not client]
+        if self._waiters:
+            self._waiters = [waiter for waiter in self._waiters if waiter.client is not client]
 
     def advance(self, now: float) -> None:
         """Answer the questions whose nodes were heard of, or whose time is up."""
-        if not self._questions or now < self._look_at:
+        if not self._waiters or now < self._check_at:
             return
-        self._look_at = now + LOOK_S
-        questions, self._questions = self._questions, []
-        for question in questions:
-            if now >= question.deadline or self._answered(question):
-                question.then()
+        self._check_at = now + CHECK_S
+        waiters, self._waiters = self._waiters, []
+        for waiter in waiters:
+            if now >= waiter.deadline or self._answered(waiter):
+                waiter.then()
             else:
-                self._questions.append(question)
+                self._waiters.append(waiter)
 
     def next_deadline(self) -> float | None:
-        return self._look_at if self._questions else None
+        return self._check_at if self._waiters else None
 
-    def _answered(self, question: _Question) -> bool:
+    def _answered(self, waiter: _Waiter) -> bool:
         detector = self._detector
-        return all(not detector.linked(node) or detector.peers[node].echoed > question.beats for node in question.nodes)
+        return all(
+            not detector.linked(node) or detector.peers[node].echoed > waiter.heartbeats_sent for node in waiter.nodes
+        )

@@ -21,11 +21,11 @@ from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.producer_ids import EPOCH_MS
 from corgi.state.commands import encode_log_time
 
-LOOK_S = 1.0
+CHECK_S = 1.0
 SUBMIT_TIMEOUT_S = 5.0
 
 
-class LogTimes:
+class LogTimeCorrector:
     """Looks at the groups that this node leads."""
 
     def __init__(self, ctx: NodeContext, timekeeper: Timekeeper, submitter: Submitter) -> None:
@@ -33,13 +33,13 @@ class LogTimes:
         self._timekeeper = timekeeper
         self._submitter = submitter
         self._ahead_since: dict[GroupId, float] = {}
-        self._look_at = 0.0
+        self._check_at = 0.0
 
     def advance(self, now: float) -> None:
-        if now < self._look_at:
+        if now < self._check_at:
             return
-        self._look_at = now + LOOK_S
-        self._timekeeper.look()
+        self._check_at = now + CHECK_S
+        self._timekeeper.check()
         now_ms = self._timekeeper.latest_ms()
         for group in self._ctx.groups:
             ahead_ms = group.machine.log_time_ms - now_ms

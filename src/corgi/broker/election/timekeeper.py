@@ -15,7 +15,7 @@ from __future__ import annotations
 from corgi.base.ids import GroupId
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_SKEW_MS_MAX, CLOCK_STEP_MS
 from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.failure_detector import FailureDetector
 
 _HOLD_MS = int(CLOCK_HOLD_S * 1000)
 
@@ -26,11 +26,11 @@ class Timekeeper:
     Wall clocks are compared by what they showed at the zero of this node's monotonic clock, which never steps.
     """
 
-    def __init__(self, ctx: NodeContext, detector: Detector) -> None:
+    def __init__(self, ctx: NodeContext, detector: FailureDetector) -> None:
         self._ctx = ctx
         self._detector = detector
-        self._stamps = Steady()
-        self._deletions: Steady | None = None
+        self._stamps = SteadyClock()
+        self._deletions: SteadyClock | None = None
         self._followed = True
 
     def now_ms(self) -> int:
@@ -49,7 +49,7 @@ class Timekeeper:
             groups = [group.machine for group in self._ctx.groups]
             if not any(machine.log_time_ms for machine in groups):
                 return self.now_ms()  # there is nothing yet that could be old
-            self._deletions = Steady(max(machine.timeline.held_ms() for machine in groups) - now_ms)
+            self._deletions = SteadyClock(max(machine.timeline.held_ms() for machine in groups) - now_ms)
         settled_ms = now_ms + self._deletions.judge(self._bounded(now_ms), now_ms)
         if self._deletions.waited_from_ms:
             self._catch_up(self._deletions.waited_from_ms, settled_ms)
@@ -60,7 +60,7 @@ class Timekeeper:
         """What time it may be already, if a step ahead that has yet to hold is right."""
         return max(self.now_ms(), self._monotonic_ms() + self._bounded(self._monotonic_ms()))
 
-    def look(self) -> None:
+    def check(self) -> None:
         """Time has passed: see whether a step holds, and tell when this node's clock is no longer followed."""
         ahead_ms = self._ctx.clock.wall_ms() - self.now_ms()
         self.settled_ms()
@@ -87,7 +87,7 @@ class Timekeeper:
         return int(self._ctx.clock.now() * 1000)
 
 
-class Steady:
+class SteadyClock:
     """A clock whose steps ahead count once they have held. Clocks are told as in ``Timekeeper``.
 
     ``waited_from_ms``: what time it was when the last step ahead that came to count was first seen, until somebody has

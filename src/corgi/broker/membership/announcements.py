@@ -12,14 +12,14 @@ from msgspec.structs import replace
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.replica_sets import ReplicaSet
 from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import Detector
-from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.membership.replica_sets import ReplicaSets
 from corgi.broker.replication.group import Group
-from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.disk_space import DiskSpace
 from corgi.paxos.messages import Announce, Announcement
 
-LOOK_S = 0.1
+CHECK_S = 0.1
 REPEAT_MAX_S = 3.2
 
 
@@ -27,34 +27,39 @@ class Announcements:
     """Of the groups that this node leads, and of the others. ``spread``: there is something to announce."""
 
     def __init__(
-        self, ctx: NodeContext, detector: Detector, room: Room, holdings: Holdings, replica_sets: ReplicaSets
+        self,
+        ctx: NodeContext,
+        detector: FailureDetector,
+        disk_space: DiskSpace,
+        local_groups: LocalGroups,
+        replica_sets: ReplicaSets,
     ) -> None:
         self._ctx = ctx
         self._detector = detector
-        self._room = room
-        self._holdings = holdings
+        self._disk_space = disk_space
+        self._local_groups = local_groups
         self._replica_sets = replica_sets
         self._own: dict[GroupId, Announcement] = {}
-        self._look_at = self._repeat_at = 0.0
-        self._repeat_s = LOOK_S
+        self._check_at = self._repeat_at = 0.0
+        self._repeat_s = CHECK_S
 
     def advance(self, now: float) -> None:
-        if now >= self._look_at:
-            self.look()
+        if now >= self._check_at:
+            self.refresh()
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Tell what has changed, or is to be repeated."""
         if not self._ctx.spread:
             return
         ctx, now = self._ctx, self._ctx.clock.now()
-        self._look_at = now + LOOK_S
-        own = {group.id: self._lead(group) for group in self._holdings.here if self._has_begun(group)}
+        self._check_at = now + CHECK_S
+        own = {group.id: self._lead(group) for group in self._local_groups.here if self._has_begun(group)}
         for number, last in self._own.items():
             known = ctx.groups[number].announced
             if number not in own and known is not None and known.ballot == last.ballot:
                 own[number] = replace(last, lives=False)  # until somebody else leads
         if own != self._own:
-            self._own, self._repeat_s = own, LOOK_S
+            self._own, self._repeat_s = own, CHECK_S
         elif now >= self._repeat_at:
             self._repeat_s = min(2 * self._repeat_s, REPEAT_MAX_S)
         else:
@@ -62,9 +67,9 @@ class Announcements:
         self._repeat_at = now + self._repeat_s
         if own:
             for peer in self._detector.peers:
-                self.tell(peer)
+                self.send_to(peer)
 
-    def tell(self, peer: NodeId) -> None:
+    def send_to(self, peer: NodeId) -> None:
         if self._ctx.spread:
             self._ctx.network.send(peer, Announce(tuple(self._own.values()), self._ctx.meta.end))
 
@@ -86,7 +91,7 @@ class Announcements:
             learners,
             lives=self._detector.fresh(self._detector.leader_age_of(group.replica)),
             whole=self._replica_sets.is_whole(group),
-            restricted=group.id in self._room.restricted,
+            restricted=group.id in self._disk_space.restricted,
             level=group.machine.level,
         )
         return group.announced

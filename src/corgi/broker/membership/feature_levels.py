@@ -25,9 +25,9 @@ from corgi.broker.replication.submitter import Submitter
 from corgi.paxos.messages import FeatureLevel
 from corgi.state.commands import encode_feature_level
 
-LOOK_S = 1.0
+CHECK_S = 1.0
 SUBMIT_TIMEOUT_S = 5.0
-TELL_AGAIN_S = 4.0
+RESEND_S = 4.0
 
 
 class FeatureLevels:
@@ -42,15 +42,15 @@ class FeatureLevels:
         self._wanted = self.noted = ctx.options.level
         self._wanted_gone = self.gone = frozenset(ctx.options.gone)
         self._complete_since = ctx.clock.now()  # all members know the newest level
-        self._look_at = 0.0
-        self._tell_at = 0.0
+        self._check_at = 0.0
+        self._resend_at = 0.0
         self._proposed: set[GroupId] = set()
         self.note: Callable[[Level, frozenset[NodeId]], None] = lambda level, gone: None  # durable when it returns
 
     def peer_connected(self, peer: NodeId, version: int) -> None:
         self._knows[peer] = levels.of_peer(version)
         self._noted.pop(peer, None)  # its disk may be another one
-        self._tell(peer)
+        self._send(peer)
 
     def peer_lost(self, peer: NodeId) -> None:
         self._knows.pop(peer, None)
@@ -60,16 +60,16 @@ class FeatureLevels:
         if not levels.FIRST <= message.level <= levels.NEWEST:
             raise CorgiError("malformed-frame", f"feature level {message.level} is not known here")
         if message.founders:
-            self._roster.began_with(message.founders)
+            self._roster.set_founders(message.founders)
         self._noted[sender] = Level(message.level)
-        self._look_at = 0.0  # perhaps all have
+        self._check_at = 0.0  # perhaps all have
         self._want(Level(message.level), message.gone)
 
-    def look(self, now: float) -> None:
+    def advance(self, now: float) -> None:
         """Do what is due; about once a second."""
-        if now < self._look_at:
+        if now < self._check_at:
             return
-        self._look_at = now + LOOK_S
+        self._check_at = now + CHECK_S
         if (self._wanted, self._wanted_gone) != (self.noted, self.gone):
             self._rise()
         elif self.noted < levels.NEWEST:
@@ -79,13 +79,13 @@ class FeatureLevels:
                 self._want(levels.NEWEST, ())
         if self._all_have_noted():
             self._propose()
-        if now >= self._tell_at and any(group.level < self.noted for group in self._ctx.groups):
-            self._tell_all()  # somebody may not have heard it
+        if now >= self._resend_at and any(group.level < self.noted for group in self._ctx.groups):
+            self._broadcast()  # somebody may not have heard it
 
     def _all_have_noted(self) -> bool:
         """As each has told, or as the record in the first group proves: who joins later has the level."""
-        told = (self._noted.get(peer, levels.FIRST) for peer in self._peers(self.gone))
-        return self._ctx.meta.level >= self.noted or all(level >= self.noted for level in told)
+        reported = (self._noted.get(peer, levels.FIRST) for peer in self._peers(self.gone))
+        return self._ctx.meta.level >= self.noted or all(level >= self.noted for level in reported)
 
     def awaited(self, gone: Iterable[NodeId]) -> list[NodeId]:
         """Members that are not seen to know the newest level, without those that are ``gone``."""
@@ -140,14 +140,14 @@ class FeatureLevels:
             return
         self.noted, self.gone = self._wanted, self._wanted_gone
         self._ctx.note("feature-level-noted", GroupId(0), str(self.noted))
-        self._tell_all()
+        self._broadcast()
 
-    def _tell_all(self) -> None:
-        self._tell_at = self._ctx.clock.now() + TELL_AGAIN_S
+    def _broadcast(self) -> None:
+        self._resend_at = self._ctx.clock.now() + RESEND_S
         for peer in self._knows:
-            self._tell(peer)
+            self._send(peer)
 
-    def _tell(self, peer: NodeId) -> None:
+    def _send(self, peer: NodeId) -> None:
         options = self._ctx.options
         if self._knows[peer] > levels.FIRST and self._knows[peer] >= self.noted:  # else it would reject the message
             self._ctx.network.send(peer, FeatureLevel(self.noted, tuple(sorted(self.gone)), options.first_replicas))

@@ -7,28 +7,28 @@ from collections.abc import Callable
 from corgi.base.ids import Ballot, GroupId, NodeId
 from corgi.broker.context import NodeContext
 from corgi.broker.recovery.known_sets import KnownSets
-from corgi.broker.recovery.peer_disks import PeerMarks
+from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.replication.group import Group
-from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.snapshots import Snapshotter
 
 
-class Holdings:
+class LocalGroups:
     """``here``: the groups that lie on this node; ``absent``: the numbers of the others; ``neighbours``: the other
     nodes of the groups that lie here, or are about to."""
 
     def __init__(
         self,
         ctx: NodeContext,
-        snapshots: Snapshotting,
+        snapshots: Snapshotter,
         known_sets: KnownSets,
-        peer_marks: PeerMarks,
-        beat_soon: Callable[[], None],
+        peer_disks: PeerDisks,
+        heartbeat_soon: Callable[[], None],
     ) -> None:
         self._ctx = ctx
         self._snapshots = snapshots
         self._known_sets = known_sets
-        self._peer_marks = peer_marks
-        self._beat_soon = beat_soon
+        self._peer_disks = peer_disks
+        self._heartbeat_soon = heartbeat_soon
         self.here = list(ctx.groups)
         self.absent: set[GroupId] = set()
         self.neighbours = frozenset(ctx.options.members) - {ctx.options.node}
@@ -46,22 +46,22 @@ class Holdings:
         """A group of which the disk knows nothing lies here if this node is one of its founders."""
         replica = group.replica
         unknown = not replica.prefix and not replica.acceptor.votes
-        foreign = unknown and bool(group.founders) and not replica.votes and self._snapshots.possible
-        self.set_absent(group, absent=group.absent or foreign)
+        elsewhere = unknown and bool(group.founders) and not replica.votes and self._snapshots.possible
+        self.set_absent(group, absent=group.absent or elsewhere)
 
     def set_absent(self, group: Group, *, absent: bool) -> None:
         group.absent = absent
-        group.look_at_held()
+        group.update_held()
         (self.absent.add if absent else self.absent.discard)(group.id)
         self.here = [one for one in self._ctx.groups if not one.absent]
         if absent:
             self._ctx.spread = True
             group.replica.acceptor.voting, group.replica.acceptor.lossy = False, 0
 
-    def look_at_neighbours(self) -> None:
+    def update_neighbours(self) -> None:
         before, self.neighbours = self.neighbours, self._neighbours()
         for peer in self.neighbours - before:
-            self._peer_marks.forget_length(peer)
+            self._peer_disks.forget_length(peer)
 
     def _neighbours(self) -> frozenset[NodeId]:
         ctx, found = self._ctx, set[NodeId]()
@@ -91,4 +91,4 @@ class Holdings:
         self.set_absent(group, absent=False)
         self._ctx.note("group-comes", group.id)
         self._ctx.count("groups_taken_on")
-        self._beat_soon()
+        self._heartbeat_soon()

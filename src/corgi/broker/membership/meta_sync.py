@@ -16,7 +16,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Offset, Position, Slot
 from corgi.base.ports import LogRecord, RecordKind
 from corgi.broker.context import META_GROUP, NodeContext
-from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.membership.roster import Roster
 from corgi.broker.replication.applier import Applier
 from corgi.paxos.messages import AskMeta, MetaUpdate
@@ -32,7 +32,7 @@ _encode = msgspec.msgpack.Encoder().encode
 class MetaSync:
     """Keeps ``Node.meta`` up to date, and that of others."""
 
-    def __init__(self, ctx: NodeContext, detector: Detector, applier: Applier, roster: Roster) -> None:
+    def __init__(self, ctx: NodeContext, detector: FailureDetector, applier: Applier, roster: Roster) -> None:
         self._ctx = ctx
         self._detector = detector
         self._applier = applier
@@ -87,7 +87,7 @@ class MetaSync:
         view = self._ctx.meta.nodes.view
         if view is not self._written and view.nodes:
             self.write_down()
-            self._roster.look_at_groups()
+            self._roster.add_recorded_groups()
 
     # -- the log ----------------------------------------------------------------------------------------------------
 
@@ -117,4 +117,4 @@ class MetaSync:
         except (msgspec.DecodeError, ValueError) as error:
             raise CorgiError("log-damaged", f"the nodes, at {record.position}, make no sense: {error}") from None
         self._ctx.meta.take_nodes(view, end)
-        self._roster.look_at_groups()
+        self._roster.add_recorded_groups()

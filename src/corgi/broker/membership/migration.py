@@ -20,18 +20,18 @@ from functools import partial
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId, Position, ballot_node
 from corgi.broker.context import META_GROUP, NodeContext
-from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.membership.meta_sync import MetaSync
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.replication.applier import Applier
 from corgi.broker.replication.group import Group
 from corgi.broker.storage.repair import Repairs
-from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Values
 from corgi.paxos.messages import Announce, Announcement, Learn
 
-LOOK_S = 0.1
+CHECK_S = 0.1
 
 
 class Migration:
@@ -42,9 +42,9 @@ class Migration:
         ctx: NodeContext,
         values: Values,
         applier: Applier,
-        snapshots: Snapshotting,
+        snapshots: Snapshotter,
         repairs: Repairs,
-        holdings: Holdings,
+        local_groups: LocalGroups,
         replay: Replay,
         identity: Identity,
         meta_sync: MetaSync,
@@ -55,84 +55,92 @@ class Migration:
         self._applier = applier
         self._snapshots = snapshots
         self._repairs = repairs
-        self._holdings = holdings
+        self._local_groups = local_groups
         self._replay = replay
         self._identity = identity
         self._meta_sync = meta_sync
         self._leader_changed = leader_changed
-        self._look_at = 0.0
+        self._check_at = 0.0
 
     def on_announce(self, sender: NodeId, message: Announce) -> None:
         """Raises CorgiError "malformed-frame"."""
         ctx = self._ctx
         ctx.spread = True
         self._meta_sync.heard_of(sender, message.meta_end)
-        for told in message.groups:
-            if ballot_node(told.ballot) != sender or sender not in told.members.nodes or told.group < 0:
+        for announcement in message.groups:
+            if (
+                ballot_node(announcement.ballot) != sender
+                or sender not in announcement.members.nodes
+                or announcement.group < 0
+            ):
                 raise CorgiError("malformed-frame", "a node announces a group that it cannot lead")
-            if told.group < len(ctx.groups):
-                self._take(ctx.groups[told.group], told)
+            if announcement.group < len(ctx.groups):
+                self._take(ctx.groups[announcement.group], announcement)
 
-    def _take(self, group: Group, told: Announcement) -> None:
+    def _take(self, group: Group, announcement: Announcement) -> None:
         _ctx, before = self._ctx, group.announced
-        if before is not None and told.ballot < before.ballot:
+        if before is not None and announcement.ballot < before.ballot:
             return
-        if told != before:
-            group.announce(told)
-            self.look_at(group)
-            self._holdings.look_at_neighbours()
+        if announcement != before:
+            group.announce(announcement)
+            self.reconcile(group)
+            self._local_groups.update_neighbours()
         if group.held:
             return
         if group.id == META_GROUP:  # raising the level changes nothing in `__meta`, so no MetaUpdate reports it
-            self._ctx.meta.level = max(self._ctx.meta.level, told.level)
+            self._ctx.meta.level = max(self._ctx.meta.level, announcement.level)
         self.follow(group)
-        if before is None or told.ballot > before.ballot:
-            group.proposals.new_leader(told.ballot)
+        if before is None or announcement.ballot > before.ballot:
+            group.proposals.new_leader(announcement.ballot)
             self._leader_changed(group)
 
     def follow(self, group: Group) -> None:
         """Have commands and questions go to the node that has announced the group last."""
-        told, view = group.announced, group.replica.view
-        if told is None or told.ballot < view.ballot or ballot_node(told.ballot) == self._ctx.options.node:
+        announcement, view = group.announced, group.replica.view
+        if (
+            announcement is None
+            or announcement.ballot < view.ballot
+            or ballot_node(announcement.ballot) == self._ctx.options.node
+        ):
             return
-        if told.lives:
-            view.set(ballot_node(told.ballot), told.ballot)
+        if announcement.lives:
+            view.set(ballot_node(announcement.ballot), announcement.ballot)
             view.heard_at = self._ctx.clock.now()
         elif group.absent:
             view.leader = NodeId(0)
 
     def advance(self, now: float) -> None:
         """With the heartbeats, in a cluster whose groups do not all lie everywhere."""
-        if now < self._look_at:
+        if now < self._check_at:
             return
-        self._look_at = now + LOOK_S
+        self._check_at = now + CHECK_S
         for group in self._ctx.groups:
-            self.look_at(group)
-        self._holdings.look_at_neighbours()
+            self.reconcile(group)
+        self._local_groups.update_neighbours()
 
-    def look_at(self, group: Group) -> None:
+    def reconcile(self, group: Group) -> None:
         """Do what the last announcement asks for."""
         if not group.absent:
-            if not group.held and self._goes(group):
+            if not group.held and self._should_drop(group):
                 self._give_up(group)
         elif group.wanted and not self._snapshots.is_leaving(group.id):
             self._identity.arrive(group.id)
             self._ask_for_snapshot(group)
 
-    def _goes(self, group: Group) -> bool:
-        told, snapshots = group.announced, self._snapshots
-        if told is None or not group.left_out or not snapshots.possible or snapshots.busy:
+    def _should_drop(self, group: Group) -> bool:
+        announcement, snapshots = group.announced, self._snapshots
+        if announcement is None or not group.left_out or not snapshots.possible or snapshots.busy:
             return False
         if not group.wanted:
-            return told.whole or not group.replica.prefix
-        return not group.replica.prefix or self._holdings.may_differ(group, told.ballot)
+            return announcement.whole or not group.replica.prefix
+        return not group.replica.prefix or self._local_groups.may_differ(group, announcement.ballot)
 
     def _give_up(self, group: Group) -> None:
         ctx = self._ctx
         ctx.note("group-goes", group.id)
         ctx.count("groups_given_up")
         group.replica.give_up()
-        self._holdings.set_absent(group, absent=True)
+        self._local_groups.set_absent(group, absent=True)
         self._snapshots.unmarked.add(group.id)
         group.machine.leave()
         self._values.drop(group.id)

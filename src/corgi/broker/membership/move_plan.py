@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from corgi.base.ids import GroupId, NodeId
-from corgi.broker.membership.placement import Places, Wish, alike, placing
+from corgi.broker.membership.placement import Placement, Requirement, alike, placing
 from corgi.state.nodes import Place
 from corgi.wire.node_messages import ReplicaMove
 
@@ -56,7 +56,7 @@ class Plan:
         self._closed = facts.full | facts.away
         self._staying = len(facts.labels.keys() - facts.leaving)
         self._able = {node: label for node, label in facts.labels.items() if node not in facts.leaving | facts.lost}
-        self.goals: Places = {}
+        self.goals: Placement = {}
         self.moves: list[ReplicaMove] = []
 
     def making(self) -> Iterator[None]:
@@ -95,22 +95,24 @@ class Plan:
 
     # -- goals --------------------------------------------------------------------------------------------------------
 
-    def _recorded_goals(self) -> Generator[None, None, Places | None]:
+    def _recorded_goals(self) -> Generator[None, None, Placement | None]:
         """If all of them can be reached, and nothing would move from there."""
         groups = self.facts.groups
         goals = {number: group.place.goal or group.place.nodes for number, group in groups.items()}
         if any(self._closed & {*goal} and {*goal} != {*groups[number].present} for number, goal in goals.items()):
             return None
-        wishes = {number: Wish(goals[number], group.replicas, group.memory) for number, group in groups.items()}
-        places: Places = {}
-        yield from placing(places, wishes, self._able, self._closed)
+        requirements = {
+            number: Requirement(goals[number], group.replicas, group.memory) for number, group in groups.items()
+        }
+        places: Placement = {}
+        yield from placing(places, requirements, self._able, self._closed)
         return goals if places == goals else None
 
-    def _new_goals(self) -> Generator[None, None, Places]:
+    def _new_goals(self) -> Generator[None, None, Placement]:
         groups = self.facts.groups
-        wishes = {n: Wish(self._start(g), g.replicas, g.memory, g.present) for n, g in groups.items()}
-        places: Places = {}
-        yield from placing(places, wishes, self._able, self._closed)
+        requirements = {n: Requirement(self._start(g), g.replicas, g.memory, g.present) for n, g in groups.items()}
+        places: Placement = {}
+        yield from placing(places, requirements, self._able, self._closed)
         return {n: self._padded(groups[n], nodes) for n, nodes in places.items()}
 
     def _start(self, group: GroupFacts) -> tuple[NodeId, ...]:

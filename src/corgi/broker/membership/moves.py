@@ -33,8 +33,8 @@ from corgi.state.nodes import (
 
 META_GROUP = GroupId(0)
 REPLICAS = 3
-LOOK_S = 0.5
-MOVING_LOOK_S = 0.05  # while something moves
+CHECK_S = 0.5
+MOVING_CHECK_S = 0.05  # while something moves
 SUBMIT_S = 5.0
 AWAY_S = 5.0  # without a sign of a node, and what was on its way there goes elsewhere
 STILL_S = 2.0  # without a leader, and a group is not waited for
@@ -46,7 +46,7 @@ ChangeSet = Callable[[GroupId, Sequence[NodeId]], None]
 OfNode = Callable[[NodeId], bool]
 
 
-class Movers(Service):
+class ReplicaMover(Service):
     """``change_set``: as ``ReplicaSets.change``. ``linked``: whether a node is in touch; ``full``: its disk.
     ``spooling``: whether messages wait in the spool of this one."""
 
@@ -58,8 +58,8 @@ class Movers(Service):
         self._linked = linked
         self._full = full
         self._spooling = spooling
-        self._look_at = 0.0
-        self._looked = self._view
+        self._check_at = 0.0
+        self._checked_view = self._view
         self._deciding = False
         self._plan = Plan(Facts({}, {}))
         self._watching_since = math.inf
@@ -76,8 +76,8 @@ class Movers(Service):
     def replicas(self) -> int:
         """How many a group is to have that has no number of its own."""
         founders = len(self._host.options.first_replicas)
-        most = REPLICAS_MAX - 1 if self._view.nodes else founders  # a move takes one more
-        return self._view.policy.replicas or max(REPLICAS, min(founders, most))
+        limit = REPLICAS_MAX - 1 if self._view.nodes else founders  # a move takes one more
+        return self._view.policy.replicas or max(REPLICAS, min(founders, limit))
 
     def replicas_of(self, group: GroupId) -> int:
         """How many this group is to have."""
@@ -123,9 +123,9 @@ class Movers(Service):
 
     def advance(self, now: float) -> None:
         """With the heartbeats: that is often enough."""
-        if now < self._look_at and self._view is self._looked:
+        if now < self._check_at and self._view is self._checked_view:
             return
-        self._look_at, self._looked = now + LOOK_S, self._view
+        self._check_at, self._checked_view = now + CHECK_S, self._view
         if not self._view.nodes:
             return
         self._notice(now)
@@ -137,7 +137,7 @@ class Movers(Service):
         for group in self._host.groups:
             place = self._view.places.get(group.id)
             if place is not None and {*place.nodes} != {*replicas_of(group)}:
-                self._look_at = now + MOVING_LOOK_S
+                self._check_at = now + MOVING_CHECK_S
                 if group.replica.leading:
                     self._step(group, place.nodes)
 

@@ -19,11 +19,11 @@ from corgi.base.ids import GroupId, NodeId
 CHOICES = 200  # of so many moves the best is taken
 STEP = 200  # nodes that are looked at for groups between two pauses
 
-Places = dict[GroupId, tuple[NodeId, ...]]  # who prefers to lead comes first
+Placement = dict[GroupId, tuple[NodeId, ...]]  # who prefers to lead comes first
 _Move = tuple[GroupId, NodeId, NodeId]  # from, to
 
 
-class Wish(NamedTuple):
+class Requirement(NamedTuple):
     """A group that lies on ``nodes`` and is to have so many ``replicas``. ``also``: who has its data besides."""
 
     nodes: tuple[NodeId, ...]
@@ -32,22 +32,29 @@ class Wish(NamedTuple):
     also: tuple[NodeId, ...] = ()
 
 
-def place(wishes: Mapping[GroupId, Wish], labels: Mapping[NodeId, str], closed: Collection[NodeId] = ()) -> Places:
+def place(
+    requirements: Mapping[GroupId, Requirement], labels: Mapping[NodeId, str], closed: Collection[NodeId] = ()
+) -> Placement:
     """``labels`` are those of the nodes that may hold something, by node; the ``closed`` ones get nothing that they do
     not have. A group has fewer replicas than it wishes where there are too few nodes."""
-    places: Places = {}
-    for _ in placing(places, wishes, labels, closed):
+    places: Placement = {}
+    for _ in placing(places, requirements, labels, closed):
         pass
     return places
 
 
 def placing(
-    places: Places, wishes: Mapping[GroupId, Wish], labels: Mapping[NodeId, str], closed: Collection[NodeId]
+    places: Placement,
+    requirements: Mapping[GroupId, Requirement],
+    labels: Mapping[NodeId, str],
+    closed: Collection[NodeId],
 ) -> Iterator[None]:
     """Fill ``places`` with what ``place`` returns, in short steps."""
     pairs: dict[NodeId, Counter[NodeId]] = {node: Counter() for node in labels}
     for memory in (False, True):
-        kind = {group: wish for group, wish in sorted(wishes.items()) if wish.memory == memory}
+        kind = {
+            group: requirement for group, requirement in sorted(requirements.items()) if requirement.memory == memory
+        }
         sets = yield from _Layout(kind, labels, closed, pairs).make()
         yield from _choose_leaders(places, sets, kind)
 
@@ -64,23 +71,23 @@ class _Layout:
 
     def __init__(
         self,
-        wishes: Mapping[GroupId, Wish],
+        requirements: Mapping[GroupId, Requirement],
         labels: Mapping[NodeId, str],
         closed: Collection[NodeId],
         pairs: Mapping[NodeId, Counter[NodeId]],
     ) -> None:
-        self._wishes = wishes
+        self._requirements = requirements
         self._labels = labels
         self._open = {node for node in labels if node not in closed}
         self._pairs = pairs
-        self._has = {group: {*wish.nodes, *wish.also} for group, wish in wishes.items()}
-        self._sets: dict[GroupId, list[NodeId]] = {group: [] for group in wishes}
+        self._has = {group: {*requirement.nodes, *requirement.also} for group, requirement in requirements.items()}
+        self._sets: dict[GroupId, list[NodeId]] = {group: [] for group in requirements}
         self._on: dict[NodeId, dict[GroupId, None]] = {node: {} for node in sorted(labels)}
 
     def make(self) -> Generator[None, None, dict[GroupId, list[NodeId]]]:
-        for group in self._wishes:
+        for group in self._requirements:
             self._keep(group)
-        for done, group in enumerate(self._wishes, start=1):
+        for done, group in enumerate(self._requirements, start=1):
             self._fill(group)
             if done * len(self._on) % STEP < len(self._on):
                 yield
@@ -93,26 +100,28 @@ class _Layout:
 
     def _keep(self, group: GroupId) -> None:
         """What stays without question."""
-        wish = self._wishes[group]
-        stays = [node for node in wish.nodes if node in self._labels]
-        if len(stays) <= wish.replicas:
+        requirement = self._requirements[group]
+        stays = [node for node in requirement.nodes if node in self._labels]
+        if len(stays) <= requirement.replicas:
             for node in stays:
                 if not alike(node, stays, self._labels):
                     self._put(group, node)
 
     def _fill(self, group: GroupId) -> None:
         """Groups that lie everywhere begin on the same nodes: spreading them copies nothing, and makes fewer pairs."""
-        wish, nodes = self._wishes[group], self._sets[group]
+        requirement, nodes = self._requirements[group], self._sets[group]
         everywhere = self._has[group] >= self._open
 
         def cost(node: NodeId) -> tuple[int, ...]:
-            moved = (node not in wish.nodes, node not in self._has[group], node not in self._open)
+            moved = (node not in requirement.nodes, node not in self._has[group], node not in self._open)
             strangers = sum(not self._pairs[node][other] for other in nodes)
             even = () if everywhere else (len(self._on[node]), strangers, self._pairs[node][node])
             return alike(node, nodes, self._labels), *moved, *even, node
 
-        while len(nodes) < wish.replicas:
-            able = [node for node in self._on if node not in nodes and (node in self._open or node in wish.nodes)]
+        while len(nodes) < requirement.replicas:
+            able = [
+                node for node in self._on if node not in nodes and (node in self._open or node in requirement.nodes)
+            ]
             if not able:
                 return
             self._put(group, min(able, key=cost))
@@ -164,12 +173,12 @@ class _Layout:
 
 
 def _choose_leaders(
-    places: Places, sets: Mapping[GroupId, list[NodeId]], wishes: Mapping[GroupId, Wish]
+    places: Placement, sets: Mapping[GroupId, list[NodeId]], requirements: Mapping[GroupId, Requirement]
 ) -> Iterator[None]:
     """Each node prefers to lead as many groups as others, as far as can be; who does now goes on where it may."""
     leads: dict[NodeId, list[GroupId]] = {node: [] for nodes in sets.values() for node in nodes}
     for group, nodes in sets.items():
-        before = [node for node in wishes[group].nodes if node in nodes]
+        before = [node for node in requirements[group].nodes if node in nodes]
         places[group] = tuple(dict.fromkeys((*before, *nodes)))
         if nodes:
             leads[places[group][0]].append(group)
@@ -181,7 +190,7 @@ def _choose_leaders(
         yield
 
 
-def _pass_on(first: NodeId, leads: Mapping[NodeId, list[GroupId]], places: Places) -> bool:
+def _pass_on(first: NodeId, leads: Mapping[NodeId, list[GroupId]], places: Placement) -> bool:
     """Hand leaderships along the shortest chain of nodes from ``first`` to one that has two less, if there is one."""
     chains: dict[NodeId, list[_Move]] = {first: []}
     reached = [first]

@@ -18,7 +18,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.replica_sets import REPLICAS_MAX, encode_change
 from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.replication.group import Group
 
@@ -28,7 +28,7 @@ LAG_SLOTS = 256  # so far behind may be who is taken in: heartbeats tell what wa
 class ReplicaSets:
     """Proposes changes in the groups that this node leads."""
 
-    def __init__(self, ctx: NodeContext, detector: Detector, backfill: Backfill) -> None:
+    def __init__(self, ctx: NodeContext, detector: FailureDetector, backfill: Backfill) -> None:
         self._ctx = ctx
         self._detector = detector
         self._backfill = backfill
@@ -47,7 +47,7 @@ class ReplicaSets:
         self._check(group, nodes)
         body = encode_change(state.replica_set, replica.members.nodes, nodes)
         proposals = group.proposals
-        counter, settled = proposals.foreign_id(), proposals.settled_mark()
+        counter, settled = proposals.internal_id(), proposals.settled_mark()
         command = encode_command(CommandKind.RECONFIGURE, ctx.origin, counter, settled, body)
         if not replica.change_set(encode_value(ctx.wall_ms(), [command])):
             raise CorgiError("overloaded", f"group {number} is about to have another leader or replica set")
@@ -75,7 +75,7 @@ class ReplicaSets:
     def _abstains(self, node: NodeId) -> bool:
         """It recovers, is stopping, or has yet to tell."""
         view = self._detector.peers.get(node)
-        return view is not None and (not view.beaten or (view.barred and not view.full))
+        return view is not None and (not view.has_heartbeat or (view.barred and not view.full))
 
     def is_whole(self, group: Group) -> bool:
         """A majority of the members knows the present replica set and holds all values: nobody else is needed."""

@@ -23,8 +23,8 @@ from corgi.base.levels import Level
 from corgi.base.limits import GROUPS_MAX
 from corgi.base.ports import ClientSession
 from corgi.broker.membership.move_plan import Plan
-from corgi.broker.membership.moves import REPLICAS, SUBMIT_S, Movers
-from corgi.broker.membership.placement import Wish, place
+from corgi.broker.membership.moves import REPLICAS, SUBMIT_S, ReplicaMover
+from corgi.broker.membership.placement import Requirement, place
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
@@ -60,24 +60,24 @@ from corgi.wire.node_messages import (
 )
 
 META_GROUP = GroupId(0)
-RISING_LOOK_S = 0.05
+RISING_CHECK_S = 0.05
 ROUNDS_MAX = 8  # how often a change is tried again because nodes changed meanwhile
 
 Then = Callable[[int, str], None]  # error number (0 ok), message
 Make = Callable[[View], list[Change]]  # from what is so now; raises CorgiError
 
 
-class Membership(Service):
+class MembershipRequests(Service):
     """``incarnations``: of the disks of peers, as far as they have connected. ``rising_to``: the feature level that the
     cluster is about to have."""
 
-    __slots__ = ("_barriers", "_host", "_incarnations", "_look_at", "_movers", "_own", "_rising", "_rising_to")
+    __slots__ = ("_barriers", "_check_at", "_host", "_incarnations", "_movers", "_own", "_rising", "_rising_to")
 
     def __init__(
         self,
         host: ServiceHost,
         barriers: Barriers,
-        movers: Movers,
+        movers: ReplicaMover,
         incarnations: Mapping[NodeId, bytes],
         rising_to: Callable[[], Level],
     ) -> None:
@@ -86,7 +86,7 @@ class Membership(Service):
         self._incarnations = incarnations
         self._rising_to = rising_to
         self._rising: list[tuple[float, Callable[[], None]]] = []  # until when they wait for it
-        self._look_at = 0.0
+        self._check_at = 0.0
         self._movers = movers
         own = host.options.node
         self._own = self._configured(own) if own in host.options.reached else None  # until it is known to be recorded
@@ -227,7 +227,7 @@ class Membership(Service):
         there = {node: label for node, label in staying.items() if self._movers.is_there(node)}
         if replicas > len(there):
             raise CorgiError("no-quorum", f"{replicas} replicas need as many nodes, and {len(there)} can be reached")
-        sets = place({GroupId(first + i): Wish((), replicas) for i in range(options.groups)}, there)
+        sets = place({GroupId(first + i): Requirement((), replicas) for i in range(options.groups)}, there)
         made = [further_change(group - options.first_groups, Place(nodes)) for group, nodes in sets.items()]
         return first, encode_changes([unchanged_since(view), *self._founders(view), *made], self._host.wall_ms())
 
@@ -240,7 +240,7 @@ class Membership(Service):
             if self._rising_to() < levels.REPLICA_SETS:
                 raise _too_early()
             if not self._rising:
-                self._look_at = self._host.clock.now() + RISING_LOOK_S
+                self._check_at = self._host.clock.now() + RISING_CHECK_S
             self._rising.append((until, partial(self._decide, client, until, make, then)))
             return
         self._decide(client, until, make, then)
@@ -252,11 +252,11 @@ class Membership(Service):
     def advance(self, now: float) -> None:
         """A cluster that was just made rises in its first second: who asks before waits for that. This is called with
         the heartbeats, which is often enough."""
-        if self._own is not None and now >= self._look_at and self._host.options.node in self._view.nodes:
+        if self._own is not None and now >= self._check_at and self._host.options.node in self._view.nodes:
             self._register(self._own)
-        if not self._rising or now < self._look_at:
+        if not self._rising or now < self._check_at:
             return
-        self._look_at = now + RISING_LOOK_S
+        self._check_at = now + RISING_CHECK_S
         rising, self._rising = self._rising, []
         for until, decide in rising:
             if self._has_risen or now >= until:
@@ -271,7 +271,7 @@ class Membership(Service):
             if outcome.error == errors.UNSETTLED and self._view is not view and node in self._view.nodes:
                 self._register(own)  # somebody else was first
             elif outcome.error:
-                self._own, self._look_at = own, self._host.clock.now() + RISING_LOOK_S
+                self._own, self._check_at = own, self._host.clock.now() + RISING_CHECK_S
 
         self._own = None
         node, view = self._host.options.node, self._view

@@ -15,10 +15,10 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.limits import NODES_MAX
 from corgi.broker.context import META_GROUP, NodeContext
-from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.membership.announcements import Announcements
-from corgi.broker.membership.local_groups import Holdings
-from corgi.broker.recovery.peer_disks import PeerMarks
+from corgi.broker.membership.local_groups import LocalGroups
+from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.replication.group import Group
 from corgi.broker.storage.repair import Repairs
 from corgi.state.nodes import NodeRecord, Place, View
@@ -30,19 +30,19 @@ class Roster:
     def __init__(
         self,
         ctx: NodeContext,
-        detector: Detector,
-        peer_marks: PeerMarks,
+        detector: FailureDetector,
+        peer_disks: PeerDisks,
         repairs: Repairs,
-        holdings: Holdings,
+        local_groups: LocalGroups,
         announcements: Announcements,
         add_groups: Callable[[int], None],
         peer_lost: Callable[[NodeId], None],
     ) -> None:
         self._ctx = ctx
         self._detector = detector
-        self._peer_marks = peer_marks
+        self._peer_disks = peer_disks
         self._repairs = repairs
-        self._holdings = holdings
+        self._local_groups = local_groups
         self._announcements = announcements
         self._add_groups = add_groups
         self._peer_lost = peer_lost
@@ -61,14 +61,14 @@ class Roster:
         """Of all nodes; empty as long as the configuration tells them."""
         return self._seen.nodes
 
-    def home(self, group: Group) -> NodeId:
+    def preferred(self, group: Group) -> NodeId:
         """Who should lead the group: the first of those on whom it is wanted, or else of those who vote."""
         place = self._seen.places.get(group.id)
         members = group.replica.members
         wanted = NodeId(place.nodes[0]) if place is not None else NodeId(0)
         return wanted if wanted in members.bit else members.preferred(group.id)
 
-    def began_with(self, founders: tuple[NodeId, ...]) -> None:
+    def set_founders(self, founders: tuple[NodeId, ...]) -> None:
         """A peer tells on whom the groups lay at first. A node that replaces a lost disk has only its configuration,
         where others may stand by now."""
         options = self._ctx.options
@@ -79,9 +79,9 @@ class Roster:
         if founders != options.members:
             for group in self._ctx.groups[: options.first_groups]:
                 group.founders = founders
-                group.look_at_set()
+                group.update_replica_set()
 
-    def look_at_groups(self) -> None:
+    def add_recorded_groups(self) -> None:
         """Further groups are there as soon as `__meta` tells of them, before any topic lies in them."""
         ctx = self._ctx
         further = ctx.meta.nodes.view.further
@@ -89,9 +89,9 @@ class Roster:
         for group, founders in zip(ctx.groups[ctx.options.first_groups :], further, strict=False):
             if not group.founders:
                 group.founders = tuple(map(NodeId, founders.nodes))
-                group.look_at_set()
+                group.update_replica_set()
                 if ctx.started:
-                    self._holdings.added(group)
+                    self._local_groups.added(group)
 
     def knocked(self, peer: NodeId, address: tuple[str, int]) -> None:
         """A node asks to be dialled. One that joined after all that `__meta` tells here becomes a peer, to learn the
@@ -104,7 +104,7 @@ class Roster:
             raise CorgiError("invalid-configuration", what)
         self._meet(peer, address)
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """Something was applied in the group that holds `__meta`."""
         view = self._ctx.meta.nodes.view
         if view is self._seen:
@@ -116,8 +116,8 @@ class Roster:
         if view.nodes:
             self._ctx.spread = True
         if self._ctx.started:
-            self._announcements.look()
-            self._holdings.look_at_neighbours()
+            self._announcements.refresh()
+            self._local_groups.update_neighbours()
 
     def _compare(self, view: View) -> None:
         options = self._ctx.options
@@ -139,7 +139,7 @@ class Roster:
     def _meet(self, peer: NodeId, address: tuple[str, int]) -> None:
         ctx = self._ctx
         self._detector.meet(peer)
-        self._peer_marks.meet(peer)
+        self._peer_disks.meet(peer)
         self._repairs.meet(peer)
         ctx.note("node-joined", META_GROUP, f"node {peer} at {address[0]}:{address[1]}")
         self.met(peer, address)
@@ -150,6 +150,6 @@ class Roster:
         if self._detector.peers[peer].connected:
             self._peer_lost(peer)
         self._detector.forget(peer)
-        self._peer_marks.forget(peer)
+        self._peer_disks.forget(peer)
         self._repairs.forget(peer)
         ctx.note("node-removed", META_GROUP, f"node {peer}")

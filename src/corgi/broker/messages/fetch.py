@@ -53,9 +53,9 @@ class Fetches(Service):
         parts = [self.part(*entry, committed=message.committed) for entry in message.partitions]
 
         def answer(answers: list[PartAnswer], buffers: list[Buffer]) -> None:
-            told = tuple((part.error, part.end, part.start, part.lengths) for part in answers)
+            results = tuple((part.error, part.end, part.start, part.lengths) for part in answers)
             onward, stable = tuple(part.onward for part in answers), tuple(part.stable for part in answers)
-            client.reply(correlation, FetchReply(told, onward, stable), buffers)
+            client.reply(correlation, FetchReply(results, onward, stable), buffers)
 
         self.begin(client, parts, message.wait_ms, message.bytes_min, message.bytes_max, answer)
 

@@ -22,7 +22,7 @@ GAPS_MAX = 10_000  # remembered; the oldest is forgotten first
 _Key = tuple[ClientSession, TopicId, int, int]
 
 
-class Gaps:
+class SequenceGaps:
     """The lowest sequence number refused for a while, by client, partition and producer. ``first``: those of first
     batches that are on their way, by partition and producer."""
 

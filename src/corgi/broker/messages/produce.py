@@ -22,7 +22,7 @@ from corgi.base.command import CommandKind, encode_append, encode_data
 from corgi.base.errors import BY_NUMBER, OK, OVERLOADED, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
-from corgi.broker.messages.gaps import Gaps
+from corgi.broker.messages.gaps import SequenceGaps
 from corgi.broker.service.bounds import (
     COMMAND_FILL_MAX,
     GATHERED_BYTES_MAX,
@@ -120,11 +120,11 @@ class _Request:
 class _Part:
     """What one command carries of a request: the places of its batches."""
 
-    __slots__ = ("acknowledged", "places", "request")
+    __slots__ = ("acknowledged", "indexes", "request")
 
-    def __init__(self, request: _Request, places: list[int]) -> None:
+    def __init__(self, request: _Request, indexes: list[int]) -> None:
         self.request = request
-        self.places = places
+        self.indexes = indexes
         self.acknowledged = False
 
     def on_leader_disk(self) -> None:
@@ -136,9 +136,9 @@ class _Part:
     def applied(self, outcome: Outcome) -> None:
         request = self.request
         if request.produces.gaps.first:
-            request.produces.first_ended(request, self.places, outcome)
+            request.produces.first_ended(request, self.indexes, outcome)
         if not request.answered:
-            request.produces.take_outcome(request, self.places, outcome)
+            request.produces.take_outcome(request, self.indexes, outcome)
         if not self.acknowledged:
             self.acknowledged = True
             request.produces.part_done(request)
@@ -164,7 +164,7 @@ class Produces(Service):
         self._host = host
         self._router = router
         self._silent: dict[ClientSession, int] = {}  # bytes in flight without an answer
-        self.gaps = Gaps()
+        self.gaps = SequenceGaps()
         # Producers that a partition has stored something of, and cannot have forgotten since.
         self._known: Recent[tuple[TopicId, int, int], bool] = Recent(host.clock, host.options.producer_idle_s / 2)
         self.bytes_in_flight = 0
@@ -186,7 +186,7 @@ class Produces(Service):
         counters.batches += len(message.batches)
         counters.bytes += size
         request = _Request(self, client, correlation, message, size)
-        if self._no_room(request):
+        if self._over_limit(request):
             self._refuse_all(request, payload)
             return
         self.bytes_in_flight += size
@@ -199,24 +199,24 @@ class Produces(Service):
         self.gaps.client_closed(client)
         self._silent.pop(client, None)
 
-    def take_outcome(self, request: _Request, places: list[int], outcome: Outcome, first: int = 0) -> None:
+    def take_outcome(self, request: _Request, indexes: list[int], outcome: Outcome, first: int = 0) -> None:
         """Note what became of the batches at ``places``; the outcome has them from ``first`` on."""
         appends = outcome.appends
         results = request.results
         with_offset = request.message.acks == ACKS_QUORUM
-        for k, i in enumerate(places, first):
+        for k, i in enumerate(indexes, first):
             error, offset = appends[k] if appends else (outcome.error, NO_OFFSET)
             if error:
                 self._refuse(request, i, error, outcome.detail)
                 continue
             if self.gaps:
-                self._tell_gaps(request, i, OK)
+                self._gap_error(request, i, OK)
             if with_offset:
                 results[i] = (OK, offset, outcome.timestamp_ms)
 
-    def first_ended(self, request: _Request, places: list[int], outcome: Outcome, first: int = 0) -> None:
+    def first_ended(self, request: _Request, indexes: list[int], outcome: Outcome, first: int = 0) -> None:
         """What was the first batch of a producer may be followed by others, whatever became of it."""
-        for k, i in enumerate(places, first):
+        for k, i in enumerate(indexes, first):
             topic, partition, _ = request.message.batches[i]
             header = request.headers[i]
             if header is not None:
@@ -254,7 +254,7 @@ class Produces(Service):
 
     # -- on the way in ------------------------------------------------------------------------------------------------
 
-    def _no_room(self, request: _Request) -> bool:
+    def _over_limit(self, request: _Request) -> bool:
         """Has the node, or a client that waits for no answers, too much unfinished? One request is always taken."""
         size = request.size
         if self.bytes_in_flight and self.bytes_in_flight + size > NODE_PRODUCE_BYTES_MAX:
@@ -273,11 +273,11 @@ class Produces(Service):
         """Check each batch and give those that hold to their groups."""
         commands = self._split(request, payload)
         request.waiting = len(commands) + 1
-        for group, places, appends in commands:
-            if request.divided and places[0] in request.divided:
-                self._give_divided(request, places[0], group, patience_s)
+        for group, indexes, appends in commands:
+            if request.divided and indexes[0] in request.divided:
+                self._submit_divided(request, indexes[0], group, patience_s)
             else:
-                self._give(_Part(request, places), group, encode_data(appends), patience_s)
+                self._submit_part(_Part(request, indexes), group, encode_data(appends), patience_s)
         self.part_done(request)  # a request of which nothing was worth submitting is answered here
 
     def _submit_one(self, request: _Request, batch: memoryview, patience_s: float) -> None:
@@ -288,17 +288,17 @@ class Produces(Service):
         if group is None:
             self.part_done(request)
         elif request.divided:
-            self._give_divided(request, 0, group, patience_s)
+            self._submit_divided(request, 0, group, patience_s)
         elif request.size <= GATHERED_BYTES_MAX and request.message.acks == ACKS_QUORUM:
             self._host.append(group, topic, partition, batch, request, timeout_s=patience_s)
         else:
-            self._give(_Part(request, _FIRST), group, encode_append(topic, partition, batch), patience_s)
+            self._submit_part(_Part(request, _FIRST), group, encode_append(topic, partition, batch), patience_s)
 
-    def _give_divided(self, request: _Request, i: int, group: GroupId, patience_s: float) -> None:
+    def _submit_divided(self, request: _Request, i: int, group: GroupId, patience_s: float) -> None:
         assert request.divided is not None
-        self._give(_DividedPart(request, [i]), group, encode_data(request.divided[i], WHOLE), patience_s)
+        self._submit_part(_DividedPart(request, [i]), group, encode_data(request.divided[i], WHOLE), patience_s)
 
-    def _give(self, part: _Part, group: GroupId, body: bytes, patience_s: float) -> None:
+    def _submit_part(self, part: _Part, group: GroupId, body: bytes, patience_s: float) -> None:
         leader_ack = part.on_leader_disk if part.request.message.acks == ACKS_LEADER else None
         self._host.submit(group, CommandKind.DATA, body, part.applied, timeout_s=patience_s, leader_ack=leader_ack)
 
@@ -378,9 +378,9 @@ class Produces(Service):
             self.counters.silent_dropped += 1
         if not request.detail:
             request.detail = detail or BY_NUMBER[error].meaning
-        request.results[i] = (self._tell_gaps(request, i, error), NO_OFFSET, NO_TIME)
+        request.results[i] = (self._gap_error(request, i, error), NO_OFFSET, NO_TIME)
 
-    def _tell_gaps(self, request: _Request, i: int, error: int) -> int:
+    def _gap_error(self, request: _Request, i: int, error: int) -> int:
         header = request.headers[i]
         if header is None or header.producer_id < 0:
             return error

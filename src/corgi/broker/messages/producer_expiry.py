@@ -28,32 +28,32 @@ from corgi.state.index import PartitionLog
 from corgi.state.outcomes import Outcome
 
 LEVEL = Level(2)
-LOOKS_PER_IDLE = 1_000  # how much finer than the time of idling is looked: every 86 seconds
+SCANS_PER_IDLE = 1_000  # how much finer than the time of idling is looked: every 86 seconds
 EVEN_PART = 0.01  # of the time of idling for which the clock has to go evenly: a quarter of an hour
 FORGOTTEN_MAX = 1_000  # by one command
 MORE_S = 1.0  # until the next one
 SUBMIT_TIMEOUT_S = 5.0
-PRODUCERS_PER_THING = 16  # that are only looked at
+PRODUCERS_PER_ITEM = 16  # that are only looked at
 
 assert EVEN_PART * PRODUCER_IDLE_S > 600  # the longest that a node or a client tries again
 
 
-class Forgetting(Service):
+class ProducerExpiry(Service):
     """Drives the groups that this node leads."""
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
         self._busy: set[GroupId] = set()
-        self._look_at = 0.0
+        self._check_at = 0.0
         self._even_since = host.clock.now()
         self._ahead_ms = self._ahead()
 
     def advance(self, now: float) -> None:
         """Look for producers that are idle for too long, in steps."""
-        if now < self._look_at:
+        if now < self._check_at:
             return
         idle_s = self._host.options.producer_idle_s
-        self._look_at = now + idle_s / LOOKS_PER_IDLE
+        self._check_at = now + idle_s / SCANS_PER_IDLE
         ahead_ms = self._ahead()
         if abs(ahead_ms - self._ahead_ms) > CLOCK_SKEW_MS_MAX:
             self._even_since = now
@@ -63,23 +63,23 @@ class Forgetting(Service):
         for group in self._host.groups:
             if group.id not in self._busy and group.replica.leading and group.machine.level >= LEVEL:
                 self._busy.add(group.id)
-                self._host.steps.run(self._look(group))
+                self._host.steps.run(self._scan(group))
 
     def _ahead(self) -> float:
         """What time it is against the monotonic clock; an even clock never changes that."""
         return self._host.wall_ms() - self._host.clock.now() * 1000
 
-    def _look(self, group: PaxosGroup) -> Iterator[None]:
+    def _scan(self, group: PaxosGroup) -> Iterator[None]:
         """Propose to forget those with the lowest ids, FORGOTTEN_MAX at most, each partition of theirs counted."""
         now_ms, machine = self._host.wall_ms(), group.machine
         idle_since_ms = now_ms - int(self._host.options.producer_idle_s * 1000)
         silent: list[int] = []
 
-        def look(log: PartitionLog) -> int:
+        def collect(log: PartitionLog) -> int:
             silent.extend([one for one, known in log.producers.items() if known.log_time_ms < idle_since_ms])
-            return len(log.producers) // PRODUCERS_PER_THING
+            return len(log.producers) // PRODUCERS_PER_ITEM
 
-        yield from in_steps(list(machine.partitions.values()), look)
+        yield from in_steps(list(machine.partitions.values()), collect)
         unfenced_since_ms = now_ms - int(max(TRANSACTION_IDLE_S, self._host.options.producer_idle_s) * 1000)
         fences = machine.transactions.fences.items()
         silent += [one for one, fence in fences if not fence.open and fence.log_time_ms < unfenced_since_ms]
@@ -93,7 +93,7 @@ class Forgetting(Service):
         def done(outcome: Outcome) -> None:
             self._busy.discard(group.id)
             if more or outcome.error:
-                self._look_at = min(self._look_at, self._host.clock.now() + MORE_S)
+                self._check_at = min(self._check_at, self._host.clock.now() + MORE_S)
 
         self._host.count("producers_forgotten", len({one for one in silent if one < below}))
         body = encode_producers_expired(below, max(idle_since_ms, 0), max(unfenced_since_ms, 0))

@@ -14,11 +14,11 @@ from collections.abc import Iterator, Sequence
 from corgi.base.ids import GroupId, Slot
 from corgi.base.limits import MOVED_VALUE_BYTES, UNWRITTEN_BYTES_MAX
 from corgi.broker.context import NodeContext
-from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.replication.group import Group
-from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.repair import Repairs
-from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Values
 
 VALUES_MAX = 1024  # on their way from peers
@@ -32,18 +32,18 @@ class Backfill:
     def __init__(
         self,
         ctx: NodeContext,
-        room: Room,
+        disk_space: DiskSpace,
         values: Values,
-        snapshots: Snapshotting,
+        snapshots: Snapshotter,
         repairs: Repairs,
-        holdings: Holdings,
+        local_groups: LocalGroups,
     ) -> None:
         self._ctx = ctx
-        self._room = room
+        self._disk_space = disk_space
         self._values = values
         self._snapshots = snapshots
         self._repairs = repairs
-        self._holdings = holdings
+        self._local_groups = local_groups
         self.unasked: set[GroupId] = set()
         self.due = math.inf
         self._searches: dict[GroupId, Iterator[Slot]] = {}
@@ -65,17 +65,17 @@ class Backfill:
         ctx = self._ctx
         if self._snapshots.possible and self._values.counting:
             return [group.id for group in ctx.groups]
-        unfit = self._holdings.unfit() if ctx.spread else ()
+        unfit = self._local_groups.unfit() if ctx.spread else ()
         if not self.unasked and not self._repairs.wanted:
             return unfit
-        return sorted(self.unasked.union(self._repairs.hopeful_groups, unfit))
+        return sorted(self.unasked.union(self._repairs.recoverable_groups, unfit))
 
     def advance(self, now: float) -> None:
         """Ask for the next values: from time to time, and when it is ``due``."""
         per_s = self._ctx.options.move_bytes_per_s
         self._credit_bytes = min(self._credit_bytes + (now - self._credit_at) * per_s, per_s * BURST_S)
         self._credit_at, self.due = now, math.inf
-        for group in self._holdings.here:
+        for group in self._local_groups.here:
             if not group.slots.missing or self._ask(group):
                 self.forget(group.id)
                 continue
@@ -86,9 +86,9 @@ class Backfill:
     def _ask(self, group: Group) -> bool:
         """Have some of the missing values fetched; True if that is all of them."""
         ctx, values = self._ctx, self._values
-        if values.unwritten_bytes > UNWRITTEN_BYTES_MAX or not self._room.for_copies():
+        if values.unwritten_bytes > UNWRITTEN_BYTES_MAX or not self._disk_space.for_copies():
             return False
-        for _ in range(VALUES_MAX - self._repairs.hopeful):
+        for _ in range(VALUES_MAX - self._repairs.recoverable):
             if self._credit_bytes <= 0 and not group.held:
                 break
             slot = self._next(group)

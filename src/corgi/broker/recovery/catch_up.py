@@ -48,7 +48,7 @@ class CatchUp:
         size = 0
         while len(slots) <= last - first and size < self._answer_bytes:
             slot = Slot(first + len(slots))
-            if not self._values.tellable(group, slot):
+            if not self._values.is_local(group, slot):
                 break
             slots.append(slot)
             size += self._values.length(group, slot)
@@ -56,7 +56,7 @@ class CatchUp:
             self.absent(sender, group, first)
             return
         self._reading.add(key)
-        self._values.tell(group, slots, lambda found: self._answer(key, first, prefix, found))
+        self._values.read_many(group, slots, lambda found: self._answer(key, first, prefix, found))
 
     def _answer(self, key: tuple[NodeId, GroupId], first: Slot, prefix: Slot, found: list[Buffer | CorgiError]) -> None:
         """What is readable up to the first that is not; the asker tries another peer for that."""

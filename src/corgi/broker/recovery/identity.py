@@ -29,15 +29,15 @@ from corgi.base.errors import CorgiError, check
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import Hole, LogRecord, RecordKind
 from corgi.broker.context import META_GROUP, NodeContext
-from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.recovery.known_sets import KnownSets
 from corgi.broker.recovery.node_records import NodeRecord, log_record
-from corgi.broker.recovery.peer_disks import PeerMarks
+from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.recovery.unsynced_votes import MemoryDoubt
 from corgi.broker.replication.applier import Applier
 from corgi.broker.replication.submitter import Submitter
-from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Values
 from corgi.paxos.messages import Recall, Rejoin, Rejoined, Remembered
 from corgi.state.outcomes import Outcome
@@ -72,10 +72,10 @@ class Identity:
         self,
         ctx: NodeContext,
         submitter: Submitter,
-        snapshots: Snapshotting,
+        snapshots: Snapshotter,
         known_sets: KnownSets,
-        holdings: Holdings,
-        peer_marks: PeerMarks,
+        local_groups: LocalGroups,
+        peer_disks: PeerDisks,
         values: Values,
         replay: Replay,
         applier: Applier,
@@ -84,19 +84,19 @@ class Identity:
         self._submitter = submitter
         self._snapshots = snapshots
         self._known_sets = known_sets
-        self._holdings = holdings
+        self._local_groups = local_groups
         options = ctx.options
         self.state = Standing.ASKING
         self.recovered: Callable[[], None] | None = None  # called once when a recovery is complete and durable
-        self.unsynced_votes = MemoryDoubt(self, ctx, values, applier, snapshots, known_sets, holdings, replay)
-        self.peer_marks = peer_marks
+        self.unsynced_votes = MemoryDoubt(self, ctx, values, applier, snapshots, known_sets, local_groups, replay)
+        self.peer_disks = peer_disks
         self._trusted_by: set[NodeId] = set()
         self._latest_by: set[NodeId] = set()  # those of them that know of no later vote
         self._unsure: set[NodeId] = set()  # peers that know another disk of this node, or have an old one themselves
         self._patience_until = self._standoff_until = float("inf")
         self._holds: dict[NodeId, set[int]] = {}  # the groups of those who were asked
         self._confirming = self._confirmed = False  # that this node knows of all groups in which it may have voted
-        self._told: dict[NodeId, tuple[Ballot, ...]] = {}  # what peers had promised since this process began
+        self._peer_promises: dict[NodeId, tuple[Ballot, ...]] = {}  # what peers had promised since this process began
         self._nonces: dict[GroupId, int] = {}  # of the groups that recover
         self._beginnings = 0  # of recoveries, on their way to the disk
         self._targets: dict[GroupId, tuple[Ballot, Slot]] = {}
@@ -154,7 +154,7 @@ class Identity:
             elif not self._hole_behind:
                 self._doubted = ""
         else:
-            self.peer_marks.recover(found)
+            self.peer_disks.recover(found)
 
     def recover_hole(self, hole: Hole) -> None:
         """Promises or votes may be lost here in the log. A recovery that began behind it has made up for them."""
@@ -188,7 +188,7 @@ class Identity:
                 group.replica.acceptor.promised_durable,
                 max(group.replica.acceptor.highest, group.replica.prefix),
             )
-            for group in self._holdings.here
+            for group in self._local_groups.here
             if group.id not in self._nonces  # of those in doubt nothing is claimed
         )
         voted = tuple([group.replica.acceptor.highest_ballot for group in self._ctx.groups])
@@ -196,7 +196,7 @@ class Identity:
 
     def on_remembered(self, sender: NodeId, message: Remembered) -> None:
         if len(message.promised) >= self._ctx.options.first_groups:
-            self._told.setdefault(sender, message.promised)
+            self._peer_promises.setdefault(sender, message.promised)
         self._holds[sender] = set(range(max(len(message.sets), self._ctx.options.first_groups))) - set(message.absent)
         self._known_sets.learn(message.sets)
         self._heard_all()
@@ -221,7 +221,7 @@ class Identity:
         self._trusted_by.add(sender)
         if message.latest:
             self._latest_by.add(sender)
-        if len(self._trusted_by) == len(self.peer_marks.of):
+        if len(self._trusted_by) == len(self.peer_disks.of):
             self._trust()
         elif self._patience_until == float("inf"):
             self._patience_until = self._ctx.clock.now() + RECALL_PATIENCE_S
@@ -231,18 +231,18 @@ class Identity:
         options = self._ctx.options
         members = [self._known_sets.members(group) for group in options.memory if group in self._nonces]
         needed = {peer for one in members if options.node in one.bit for peer in one.others(options.node)}
-        if self.state != Standing.ASKING and needed <= self._told.keys():
-            self.unsynced_votes.asked(self._nonces, self._told.values())
+        if self.state != Standing.ASKING and needed <= self._peer_promises.keys():
+            self.unsynced_votes.asked(self._nonces, self._peer_promises.values())
 
     def _own_groups(self) -> list[int]:
         """Those in which this node may vote when its disk is trusted, also if it has yet to hear of them."""
         ctx = self._ctx
         unknown = [
             g
-            for g, told in self._known_sets.reported.items()
-            if g >= len(ctx.groups) and ctx.options.node in told.nodes
+            for g, reported in self._known_sets.reported.items()
+            if g >= len(ctx.groups) and ctx.options.node in reported.nodes
         ]
-        return [*(group.id for group in self._holdings.here), *unknown]
+        return [*(group.id for group in self._local_groups.here), *unknown]
 
     def _are_enough(self, peers: set[NodeId]) -> bool:
         """With this node they are a majority in each of its groups; only who holds a group counts there."""
@@ -278,12 +278,12 @@ class Identity:
         self.begin(self._ctx.options.durable, NodeRecord(0, self._ctx.options.incarnation, recovering=True))
         self._heard_all()
 
-    def begin(self, groups: Iterable[int], told: NodeRecord) -> None:
+    def begin(self, groups: Iterable[int], record: NodeRecord) -> None:
         """These groups recover; that is durable before anybody is asked: the peers forget when they are."""
         for number in groups:
             self._nonces[GroupId(number)] = self._nonce()
             self._ctx.groups[number].replica.acceptor.voting = False
-        self._begins(told)
+        self._begins(record)
 
     def added(self, number: GroupId) -> None:
         """A further group is known: a disk in doubt may have voted in it."""
@@ -309,11 +309,11 @@ class Identity:
         self._targets.pop(number, None)
         if number in self._nonces:
             self._nonces[number] = self._nonce()
-        self.peer_marks.forget_group(number)
+        self.peer_disks.forget_group(number)
 
-    def _begins(self, told: NodeRecord) -> None:
+    def _begins(self, record: NodeRecord) -> None:
         self._beginnings += 1
-        self.persist(told)
+        self.persist(record)
 
     def reaffirm(self) -> None:
         """Records in the log were lost while this node runs, which knows all that they told. It writes its promises and
@@ -377,7 +377,7 @@ class Identity:
                 self._trust()
         if self.state == Standing.ASKING and now >= self._ask_at:
             self._ask_at = now + REJOIN_RETRY_S
-            for peer in self.peer_marks.of:
+            for peer in self.peer_disks.of:
                 self._recall(peer)
         self._finish_groups()
         if self._nonces and self.state != Standing.ASKING and not self._beginnings and now >= self._rejoin_at:
@@ -390,19 +390,21 @@ class Identity:
         return self._ctx.random.getrandbits(48) or 1
 
     def _ask_rejoins(self) -> None:
-        for peer in self.peer_marks.of:
-            if peer not in self._told:
+        for peer in self.peer_disks.of:
+            if peer not in self._peer_promises:
                 self._recall(peer)
         for group, nonce in self._nonces.items():
             found = self._ctx.groups[group]
             if group not in self._targets and (found.wanted or not found.absent):
                 above = max(self._promised(group), found.replica.acceptor.promised if found.absent else Ballot(0))
-                for peer in self.peer_marks.of:
+                for peer in self.peer_disks.of:
                     self._ctx.network.send(peer, Rejoin(group, nonce, above, found.absent and self.voting))
 
     def _promised(self, group: GroupId) -> Ballot:
         """The highest ballot that a peer had promised when this process asked."""
-        return max((told[group] for told in self._told.values() if group < len(told)), default=Ballot(0))
+        return max(
+            (reported[group] for reported in self._peer_promises.values() if group < len(reported)), default=Ballot(0)
+        )
 
     def on_rejoined(self, sender: NodeId, message: Rejoined) -> None:
         if self.state == Standing.ASKING or message.nonce != self._nonces.get(message.group):
@@ -432,7 +434,7 @@ class Identity:
         others = members.others(self._ctx.options.node)
         if len(others) in (members.majority, len(members.nodes)):
             return True
-        if any(peer not in self._told for peer in others):
+        if any(peer not in self._peer_promises for peer in others):
             return False
         if ballot < self._promised(group):
             del self._targets[group]
@@ -443,13 +445,13 @@ class Identity:
     def _finish_groups(self) -> None:
         if (not self._nonces and self.state == Standing.VOTING) or self.state == Standing.ASKING:
             return
-        self._look_at_own_ballots()
+        self._check_own_ballots()
         for group_id, (ballot, slot) in list(self._targets.items()):
             replica = self._ctx.groups[group_id].replica
             acceptor = replica.acceptor
             if not self._above_old_promises(group_id, ballot):
                 continue
-            if group_id in self._holdings.absent:
+            if group_id in self._local_groups.absent:
                 if acceptor.promised < ballot:
                     acceptor.promise(ballot, replica.prefix)
                 continue
@@ -500,7 +502,7 @@ class Identity:
     def _confirm(self, outcome: Outcome) -> None:
         self._confirming, self._confirmed = False, not outcome.error
 
-    def _look_at_own_ballots(self) -> None:
+    def _check_own_ballots(self) -> None:
         """A ballot of this node, promised by all or by a majority besides it, leaves it nothing to learn from others:
         they follow it, and lead in no ballot of which they could tell."""
         for group, nonce in self._nonces.items():
@@ -529,13 +531,13 @@ class Identity:
         A doubt is told from before it is durable until its end is. That there is none is not told: behind a hole in the
         log that nobody has noticed yet, it would be taken for the end of the doubt that comes of it.
         """
-        known = self.peer_marks.records()
+        known = self.peer_disks.records()
         own = self._ctx.options.incarnation
         known += [NodeRecord(0, own, repeated=True, accepted=what) for what in self.given_up]
         if self._doubted:
             known.append(NodeRecord(0, own, recovering=True, repeated=True))
         known += self.unsynced_votes.records()
-        return [log_record(told) for told in known]
+        return [log_record(record) for record in known]
 
     def persist(self, record: NodeRecord) -> None:
         self._ctx.wal.append(log_record(record))

@@ -16,17 +16,17 @@ class KnownSets:
         self._ctx = ctx
         self.reported: dict[int, ReplicaSet] = {}
 
-    def learn(self, told: Sequence[ReplicaSet]) -> None:
+    def learn(self, reported: Sequence[ReplicaSet]) -> None:
         """An old disk names a replica set of old; so does who has heard of no later one."""
-        for group, one in enumerate(told):
+        for group, one in enumerate(reported):
             self.reported[group] = max(self.reported.get(group, one), one)
 
     def members(self, number: int) -> Members:
         """Who votes in the group, as far as anybody knows who was asked or has announced it."""
-        told = self.reported.get(number, ReplicaSet())
+        reported = self.reported.get(number, ReplicaSet())
         if number >= len(self._ctx.groups):
-            return Members(told.nodes or (NOBODY,))
+            return Members(reported.nodes or (NOBODY,))
         group = self._ctx.groups[number]
-        newest = max(told, group.newest_set)
+        newest = max(reported, group.newest_set)
         known = newest.slot == group.machine.replica_set.slot and group.founders
         return group.replica.members if known or not newest.nodes else Members(newest.nodes)

@@ -32,7 +32,7 @@ class NodeRecord(msgspec.Struct, array_like=True, frozen=True):
     another: bool = False  # a peer knows another disk of this node; what this one holds is to be given up
 
 
-def log_record(told: NodeRecord) -> LogRecord:
+def log_record(record: NodeRecord) -> LogRecord:
     """It as a record of the log."""
-    body = msgspec.msgpack.encode(told)
+    body = msgspec.msgpack.encode(record)
     return LogRecord(RecordKind.NODE, NO_GROUP, Ballot(0), Slot(0), Slot(0), body)

@@ -16,7 +16,7 @@ from corgi.paxos.messages import Accepted, Promise, Recall
 MARK_S = 1.0  # how often at most the length of a peer's log is written down
 
 
-class Memory:
+class PeerDisk:
     """What this node remembers of one peer."""
 
     __slots__ = ("ballots", "durable_to", "incarnation", "mark_at", "marked_to", "slots")
@@ -29,63 +29,63 @@ class Memory:
         self.marked_to = 0  # the same, as written down
         self.mark_at = 0.0  # not again before
 
-    def forgotten(self, told: Recall) -> str:
+    def forgotten(self, recall: Recall) -> str:
         """What its disk, which is the one that is known, should hold and does not."""
         reason = ""
-        for group, ballot, slot in told.marks:
+        for group, ballot, slot in recall.marks:
             if not 0 <= group < len(self.ballots):
                 continue
             if self.ballots[group] > ballot:
                 reason = f"group {group}: the disk has forgotten a promise"
             elif self.slots[group] > slot:
                 reason = f"group {group}: the disk has forgotten a vote"
-        if self.durable_to > told.durable_to:
+        if self.durable_to > recall.durable_to:
             reason = reason or "the disk has forgotten what was synced"
         return reason
 
 
-class PeerMarks:
+class PeerDisks:
     """Of all peers. ``of``: by peer."""
 
     def __init__(self, ctx: NodeContext) -> None:
         self._ctx = ctx
         options = ctx.options
-        self.of = {peer: Memory(options.all_groups) for peer in options.members if peer != options.node}
-        self._found: dict[NodeId, Memory] = {}  # in the log, of nodes that are not known yet
+        self.of = {peer: PeerDisk(options.all_groups) for peer in options.members if peer != options.node}
+        self._found: dict[NodeId, PeerDisk] = {}  # in the log, of nodes that are not known yet
 
     def meet(self, peer: NodeId) -> None:
         """It is a node of the cluster."""
         if peer not in self.of:
-            self.of[peer] = self._found.pop(peer, Memory(self._ctx.options.all_groups))
+            self.of[peer] = self._found.pop(peer, PeerDisk(self._ctx.options.all_groups))
 
     def forget(self, peer: NodeId) -> None:
         """It was removed from the cluster."""
         self.of.pop(peer, None)
 
     def add_group(self) -> None:
-        for memory in (*self.of.values(), *self._found.values()):
-            memory.ballots.append(Ballot(0))
-            memory.slots.append(Slot(0))
+        for disk in (*self.of.values(), *self._found.values()):
+            disk.ballots.append(Ballot(0))
+            disk.slots.append(Slot(0))
 
     def forget_group(self, group: int) -> None:
         """It lies here no more, so nothing is heard of who recovers in it."""
-        for memory in self.of.values():
-            memory.ballots[group], memory.slots[group] = Ballot(0), Slot(0)
+        for disk in self.of.values():
+            disk.ballots[group], disk.slots[group] = Ballot(0), Slot(0)
 
     def forget_length(self, peer: NodeId) -> None:
         """Its log is another one, or a shorter one; or may have become so while it sent no heartbeats here."""
-        memory = self.of[peer]
-        memory.durable_to = 0
-        if memory.marked_to:
-            self.mark(peer, memory)
+        disk = self.of[peer]
+        disk.durable_to = 0
+        if disk.marked_to:
+            self.mark(peer, disk)
 
-    def recover(self, told: NodeRecord) -> None:
+    def recover(self, record: NodeRecord) -> None:
         """A record on a peer, of the disk scan."""
-        peer = NodeId(told.peer)
-        memory = self.of.get(peer) or self._found.setdefault(peer, Memory(self._ctx.options.all_groups))
-        memory.incarnation = told.incarnation
-        if told.durable_to >= 0:
-            memory.durable_to = memory.marked_to = told.durable_to
+        peer = NodeId(record.peer)
+        disk = self.of.get(peer) or self._found.setdefault(peer, PeerDisk(self._ctx.options.all_groups))
+        disk.incarnation = record.incarnation
+        if record.durable_to >= 0:
+            disk.durable_to = disk.marked_to = record.durable_to
 
     def remember(self, peer: NodeId, incarnation: bytes) -> None:
         """This is its disk."""
@@ -94,50 +94,50 @@ class PeerMarks:
 
     def take_disk(self, peer: NodeId, incarnation: bytes) -> None:
         """It is another one than this node knew, and the right one."""
-        memory = self.of[peer]
-        memory.ballots = [Ballot(0)] * len(memory.ballots)
-        memory.slots = [Slot(0)] * len(memory.slots)
-        memory.durable_to = memory.marked_to = 0
+        disk = self.of[peer]
+        disk.ballots = [Ballot(0)] * len(disk.ballots)
+        disk.slots = [Slot(0)] * len(disk.slots)
+        disk.durable_to = disk.marked_to = 0
         self.remember(peer, incarnation)
 
-    def beaten(self, peer: NodeId, durable_to: int) -> bool:
+    def on_heartbeat(self, peer: NodeId, durable_to: int) -> bool:
         """A heartbeat tells how far the log of a peer that votes is durable. Whether something is written down."""
-        memory = self.of[peer]
+        disk = self.of[peer]
         present = self._ctx.incarnations.get(peer, b"")
         taken = False
-        if durable_to > 0 and memory.incarnation and present and present != memory.incarnation:
+        if durable_to > 0 and disk.incarnation and present and present != disk.incarnation:
             self.take_disk(peer, present)  # this node was away, or had an old disk, when the peer's was replaced
             taken = True
-        memory.durable_to = max(memory.durable_to, durable_to)
-        if memory.durable_to > memory.marked_to and memory.incarnation and self._ctx.clock.now() >= memory.mark_at:
-            self.mark(peer, memory)
+        disk.durable_to = max(disk.durable_to, durable_to)
+        if disk.durable_to > disk.marked_to and disk.incarnation and self._ctx.clock.now() >= disk.mark_at:
+            self.mark(peer, disk)
             return True
         return taken
 
-    def mark(self, peer: NodeId, memory: Memory) -> None:
+    def mark(self, peer: NodeId, disk: PeerDisk) -> None:
         """Write down how far its log is durable."""
-        memory.marked_to = memory.durable_to
-        memory.mark_at = self._ctx.clock.now() + MARK_S
-        self._persist(NodeRecord(peer, memory.incarnation, durable_to=memory.marked_to))
+        disk.marked_to = disk.durable_to
+        disk.mark_at = self._ctx.clock.now() + MARK_S
+        self._persist(NodeRecord(peer, disk.incarnation, durable_to=disk.marked_to))
 
     def promised(self, sender: NodeId, message: Promise) -> None:
-        memory = self.of[sender]
-        memory.ballots[message.group] = max(memory.ballots[message.group], message.ballot)
+        disk = self.of[sender]
+        disk.ballots[message.group] = max(disk.ballots[message.group], message.ballot)
 
     def accepted(self, sender: NodeId, message: Accepted) -> None:
-        memory = self.of[sender]
-        if message.slot > memory.slots[message.group]:
-            memory.slots[message.group] = message.slot
-        if message.ballot > memory.ballots[message.group]:
-            memory.ballots[message.group] = message.ballot
+        disk = self.of[sender]
+        if message.slot > disk.slots[message.group]:
+            disk.slots[message.group] = message.slot
+        if message.ballot > disk.ballots[message.group]:
+            disk.ballots[message.group] = message.ballot
 
     def records(self) -> list[NodeRecord]:
         """What the start of a segment has to tell."""
         return [
-            NodeRecord(peer, memory.incarnation, durable_to=memory.marked_to or -1)
-            for peer, memory in self.of.items()
-            if memory.incarnation
+            NodeRecord(peer, disk.incarnation, durable_to=disk.marked_to or -1)
+            for peer, disk in self.of.items()
+            if disk.incarnation
         ]
 
-    def _persist(self, told: NodeRecord) -> None:
-        self._ctx.wal.append(log_record(told))
+    def _persist(self, record: NodeRecord) -> None:
+        self._ctx.wal.append(log_record(record))

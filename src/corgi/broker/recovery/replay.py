@@ -39,7 +39,7 @@ class Replay:
                 waits = f"slot {group.machine.applied + 1} of {group.replica.prefix}"
                 self._ctx.note("apply-waits", group.id, waits)
                 self._behind[group.id] = {}
-                self._go_on(group)
+                self._continue(group)
 
     def behind(self, group: GroupId) -> bool:
         return group in self._behind
@@ -48,15 +48,15 @@ class Replay:
         """The group has another state, from a snapshot."""
         if group.id in self._behind:
             self._behind[group.id] = {}
-            self._go_on(group)
+            self._continue(group)
 
     def tick(self, now: float) -> None:
         """Try again what failed."""
         for group_id in list(self._behind):
             if now >= self._retry_at.get(group_id, 0.0):
-                self._go_on(self._ctx.groups[group_id])
+                self._continue(self._ctx.groups[group_id])
 
-    def _go_on(self, group: Group) -> None:
+    def _continue(self, group: Group) -> None:
         """Apply what is here, ask for what is not."""
         ahead = self._behind[group.id]
         machine = group.machine
@@ -77,11 +77,11 @@ class Replay:
 
     def _read_ahead(self, group: Group, ahead: dict[Slot, Buffer | None]) -> None:
         applied = group.machine.applied
-        room = AHEAD_BYTES
+        budget = AHEAD_BYTES
         for number in range(applied + 1, min(group.replica.prefix, applied + AHEAD_VALUES) + 1):
             slot = Slot(number)
-            room -= group.slots.length(slot)
-            if room < 0 and number > applied + 1:
+            budget -= group.slots.length(slot)
+            if budget < 0 and number > applied + 1:
                 return
             if slot not in ahead:
                 ahead[slot] = None
@@ -100,7 +100,7 @@ class Replay:
             return
         ahead[slot] = found
         if slot == group.machine.applied + 1:
-            self._go_on(group)
+            self._continue(group)
 
     def _failed(self, group: Group, ahead: dict[Slot, Buffer | None], slot: Slot) -> None:
         """Not now; another try may do."""

@@ -21,8 +21,8 @@ from corgi.base.ids import Ballot, GroupId, NodeId, Position, Slot
 from corgi.base.limits import KIB
 from corgi.base.ports import Snapshots
 from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import Detector
-from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.membership.meta_sync import MetaSync
 from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.recovery.catch_up import CatchUp
@@ -32,7 +32,7 @@ from corgi.broker.replication.applier import Applier
 from corgi.broker.replication.group import Group
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.storage.repair import Repairs
-from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Faulty, Values
 from corgi.log.slots import Run
 from corgi.log.snapshot import HEADER_BYTES, HOLDING, SLOTS, SectionReader, decode_header, decode_run
@@ -104,19 +104,19 @@ class _Fetch:
         return self.whole
 
 
-class Installs:
+class SnapshotInstaller:
     """Serves snapshots to peers and takes them from peers, one at a time."""
 
     def __init__(
         self,
         ctx: NodeContext,
-        detector: Detector,
+        detector: FailureDetector,
         submitter: Submitter,
         values: Values,
         applier: Applier,
-        snapshots: Snapshotting,
+        snapshots: Snapshotter,
         repairs: Repairs,
-        holdings: Holdings,
+        local_groups: LocalGroups,
         replay: Replay,
         identity: Identity,
         backfill: Backfill,
@@ -131,7 +131,7 @@ class Installs:
         self._applier = applier
         self._snapshots = snapshots
         self._repairs = repairs
-        self._holdings = holdings
+        self._local_groups = local_groups
         self._replay = replay
         self._identity = identity
         self._backfill = backfill
@@ -156,9 +156,9 @@ class Installs:
         """
         name = self._snapshots.durable[group]
         values = self._values
-        if name is None or slot > name.slot or (values.tellable(group, slot) and not lean):
+        if name is None or slot > name.slot or (values.is_local(group, slot) and not lean):
             return False
-        if values.counting or group in self._backfill.unasked or self._repairs.hopes_for(peer, group, name.slot):
+        if values.counting or group in self._backfill.unasked or self._repairs.may_get_from(peer, group, name.slot):
             return False
         self._ctx.network.send(peer, SnapshotOffer(group, name.slot, self._snapshots.sizes[group]))
         return True
@@ -322,10 +322,10 @@ class Installs:
             machine = Machine(group.id, self._ctx.options.first_groups)
             fetch.restorer.adopt_into(machine)
             machine.take_appended()
-            runs = self._places(fetch)
+            runs = self._local_runs(fetch)
             self._snapshots.keep(group, machine, runs, partial(self._install, fetch))
 
-    def _places(self, fetch: _Fetch) -> Iterator[Run]:
+    def _local_runs(self, fetch: _Fetch) -> Iterator[Run]:
         """The peer's table with this node's places: of slots that it had applied; the others are not here.
 
         What was learned and is not on disk yet has no place: another value, voted for before, lies where it seems to.
@@ -335,9 +335,9 @@ class Installs:
             mine = Run(run.first, array("q", (-1,)) * len(run.positions), run.lengths[:])
             for i in range(min(len(mine.positions), group.machine.applied + 1 - run.first)):
                 slot = Slot(run.first + i)
-                place = table.position(slot)
-                if values.space.holds(place) and not values.on_its_way(group.id, slot):
-                    mine.positions[i] = place
+                position = table.position(slot)
+                if values.space.holds(position) and not values.on_its_way(group.id, slot):
+                    mine.positions[i] = position
             yield mine
 
     def _votes(self, fetch: _Fetch) -> dict[Slot, Faulty]:
@@ -357,7 +357,7 @@ class Installs:
         if slot <= group.machine.applied:
             return  # the log got there first, and the snapshot is as good as one of its own
         replica, votes = group.replica, self._votes(fetch)
-        for run in self._places(fetch):
+        for run in self._local_runs(fetch):
             group.slots.load(run)
         fetch.restorer.adopt_into(group.machine)
         index = [part for log in group.machine.partitions.values() for part in log.held()]
@@ -365,8 +365,8 @@ class Installs:
         lost = Ballot(0) if replica.proposer.tenure is None else replica.proposer.tenure.ballot
         replica.learner.begin_from(slot)
         if group.absent:
-            self._holdings.arrived(group)
-        group.look_at_set()
+            self._local_groups.arrived(group)
+        group.update_replica_set()
         self._replay.overtaken(group)
         self._meta_sync.applied()
         self._submitter.settle_from_snapshot(group)

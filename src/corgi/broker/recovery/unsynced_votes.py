@@ -24,12 +24,12 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, Slot
 from corgi.base.ports import Hole
 from corgi.broker.context import NodeContext
-from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.recovery.known_sets import KnownSets
 from corgi.broker.recovery.node_records import NodeRecord
 from corgi.broker.recovery.replay import Replay
 from corgi.broker.replication.applier import Applier
-from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Values
 
 A_HOLE = "-"  # the name of a loss that the log tells; one of power has the name that the folder gave it
@@ -41,7 +41,7 @@ class Recovery(Protocol):
     @property
     def state(self) -> str: ...
 
-    def begin(self, groups: Iterable[int], told: NodeRecord, /) -> None: ...
+    def begin(self, groups: Iterable[int], record: NodeRecord, /) -> None: ...
 
     def persist(self, record: NodeRecord) -> None: ...
 
@@ -57,9 +57,9 @@ class MemoryDoubt:
         ctx: NodeContext,
         values: Values,
         applier: Applier,
-        snapshots: Snapshotting,
+        snapshots: Snapshotter,
         known_sets: KnownSets,
-        holdings: Holdings,
+        local_groups: LocalGroups,
         replay: Replay,
     ) -> None:
         options = ctx.options
@@ -69,7 +69,7 @@ class MemoryDoubt:
         self._applier = applier
         self._snapshots = snapshots
         self._known_sets = known_sets
-        self._holdings = holdings
+        self._local_groups = local_groups
         self._replay = replay
         self._groups = options.memory
         self._lost = options.memory_lost
@@ -83,27 +83,27 @@ class MemoryDoubt:
 
     # -- the scan -------------------------------------------------------------------------------------------------
 
-    def recover(self, told: NodeRecord, position: int) -> None:
+    def recover(self, record: NodeRecord, position: int) -> None:
         """A record on the memory groups, of the disk scan. Raises CorgiError "log-damaged"."""
         void_before = self._snapshots.void_before
-        if told.cut:
-            for group, slot in told.cut:
+        if record.cut:
+            for group, slot in record.cut:
                 if position >= void_before[group]:
                     self._cut(group, slot)
-        elif told.emptied:
-            for group in dict.fromkeys(group for group, _ in told.emptied):
+        elif record.emptied:
+            for group in dict.fromkeys(group for group, _ in record.emptied):
                 self.suspects.discard(group)
                 if position >= void_before[group]:
-                    self._empty_again(group, [slot for other, slot in told.emptied if other == group])
-        elif told.recovering:
+                    self._empty_again(group, [slot for other, slot in record.emptied if other == group])
+        elif record.recovering:
             self.reason = self.reason or "a recovery was interrupted"
-            self._hole_behind &= told.repeated
-            if told.another:
+            self._hole_behind &= record.repeated
+            if record.another:
                 self.suspects.update(self._groups)
         elif not self._hole_behind:
             self.reason = ""
             self.suspects.clear()
-            self._settled = self._settled or told.memory == self._lost
+            self._settled = self._settled or record.memory == self._lost
 
     def recover_hole(self, hole: Hole) -> None:
         """Votes may be lost here in the log."""
@@ -134,11 +134,11 @@ class MemoryDoubt:
         """There may be groups for which ``tells`` is False."""
         return self._identity.state == "asking" or bool(self.suspects)
 
-    def tells(self, group: GroupId) -> bool:
+    def may_share(self, group: GroupId) -> bool:
         """What is known here of the group may be told to others: in a memory group, a disk that comes back may know
         what was given up without it."""
         fit = self._identity.state != "asking" and group not in self.suspects
-        return fit or group not in self._groups or group in self._holdings.absent
+        return fit or group not in self._groups or group in self._local_groups.absent
 
     # -- recovering -----------------------------------------------------------------------------------------------
 
@@ -161,7 +161,7 @@ class MemoryDoubt:
         self._active = True
         self.reason = reason
         if self._ctx.options.accept_lost_memory and not self._accepted:
-            self._tell_accepted()
+            self._record_accepted()
         self._ctx.note("memory-in-doubt", self._groups[0], reason)
         self._ctx.count("memory_recoveries")
         self._identity.begin(self._groups, self._begun())
@@ -194,7 +194,7 @@ class MemoryDoubt:
         another = bool(self.suspects)
         return NodeRecord(0, own, recovering=True, repeated=repeated, memory=name, another=another)
 
-    def asked(self, nonces: Mapping[GroupId, int], told: Collection[Sequence[Ballot]] = ()) -> None:
+    def asked(self, nonces: Mapping[GroupId, int], promises: Collection[Sequence[Ballot]] = ()) -> None:
         """If the operator has accepted the loss, the groups in doubt take part from now on as those that may have
         forgotten votes.
 
@@ -208,26 +208,26 @@ class MemoryDoubt:
         for group in self._groups:
             replica = self._ctx.groups[group].replica
             if group in nonces and not replica.acceptor.lossy and replica.me in self._known_sets.members(group).bit:
-                if group in self._holdings.absent:  # a member whose disk was lost: there is no leader to ask
-                    if not told or self._snapshots.is_leaving(group):
+                if group in self._local_groups.absent:  # a member whose disk was lost: there is no leader to ask
+                    if not promises or self._snapshots.is_leaving(group):
                         continue
-                    self._holdings.set_absent(self._ctx.groups[group], absent=False)
+                    self._local_groups.set_absent(self._ctx.groups[group], absent=False)
                     self.suspects.add(group)
                 self.give_up(group)
                 replica.acceptor.lossy = nonces[group]
-                replica.acceptor.floor = max((promised[group] for promised in told), default=Ballot(0))
+                replica.acceptor.floor = max((promised[group] for promised in promises), default=Ballot(0))
                 replica.proposer.saw(replica.acceptor.floor)
 
     def _accept(self) -> None:
         """Before anything else is done: what was not applied in the scan is given up, so that later scans can tell."""
-        self._tell_accepted()
+        self._record_accepted()
         cut = tuple([(group, self._ctx.groups[group].machine.applied) for group in self._groups])
         for group, slot in cut:
             self._cut(group, slot)
         own = self._ctx.options.incarnation
         self._identity.persist(NodeRecord(0, own, memory=self._lost or A_HOLE, cut=cut))
 
-    def _tell_accepted(self) -> None:
+    def _record_accepted(self) -> None:
         """The operator's word is told from now on."""
         self._accepted = True
         loss = f"votes of the memory groups: {self.reason} ({self._lost or A_HOLE})"
@@ -248,7 +248,7 @@ class MemoryDoubt:
             own = self._ctx.options.incarnation
             self._identity.persist(NodeRecord(0, own, memory=self._lost or A_HOLE))
 
-    def durable(self, told: NodeRecord) -> None:
+    def durable(self, record: NodeRecord) -> None:
         """The end of a recovery is on disk."""
         self.reason = ""
         self._lost = ""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.broker.context import NodeContext
-from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.recovery.identity import Identity, Standing
 from corgi.paxos.leader import Tenure
 from corgi.paxos.messages import Recall, Rejoin, Rejoined, Remembered
@@ -18,51 +18,51 @@ from corgi.paxos.messages import Recall, Rejoin, Rejoined, Remembered
 class Witness:
     """Answers Recall and Rejoin."""
 
-    def __init__(self, ctx: NodeContext, holdings: Holdings, identity: Identity) -> None:
+    def __init__(self, ctx: NodeContext, local_groups: LocalGroups, identity: Identity) -> None:
         self._ctx = ctx
-        self._holdings = holdings
+        self._local_groups = local_groups
         self._identity = identity
         self._wanted: dict[tuple[GroupId, NodeId], tuple[int, Ballot]] = {}  # the nonce, and the highest ballot by then
 
     def on_recall(self, sender: NodeId, message: Recall) -> None:
         """Which of two disks of the asker is the newer one only a node can tell whose own disk is not an old one."""
-        memory = self._identity.peer_marks.of[sender]
-        another = bool(memory.incarnation) and memory.incarnation != message.incarnation
-        reason = "the node had another disk before" if another else memory.forgotten(message)
-        if not reason and not memory.incarnation:
-            self._identity.peer_marks.remember(sender, message.incarnation)
+        disk = self._identity.peer_disks.of[sender]
+        another = bool(disk.incarnation) and disk.incarnation != message.incarnation
+        reason = "the node had another disk before" if another else disk.forgotten(message)
+        if not reason and not disk.incarnation:
+            self._identity.peer_disks.remember(sender, message.incarnation)
         promised = tuple([group.replica.acceptor.promised for group in self._ctx.groups])
-        told = "" if another and self._identity.state == Standing.RECOVERING else reason
+        reported = "" if another and self._identity.state == Standing.RECOVERING else reason
         sure = not another or self._identity.state != Standing.ASKING
         latest = not reason and self._identity.voting and self._knows_no_later_vote(sender, message)
         sets = tuple([group.newest_set for group in self._ctx.groups])
-        absent = tuple(sorted(self._holdings.absent))
-        self._ctx.network.send(sender, Remembered(not reason, told, promised, sure, another, latest, sets, absent))
+        absent = tuple(sorted(self._local_groups.absent))
+        self._ctx.network.send(sender, Remembered(not reason, reported, promised, sure, another, latest, sets, absent))
 
-    def _knows_no_later_vote(self, sender: NodeId, told: Recall) -> bool:
+    def _knows_no_later_vote(self, sender: NodeId, reported: Recall) -> bool:
         return all(
-            group.id < len(told.voted)
-            and max(group.replica.acceptor.highest_ballot, group.machine.leader_ballot) <= told.voted[group.id]
-            for group in self._holdings.here
+            group.id < len(reported.voted)
+            and max(group.replica.acceptor.highest_ballot, group.machine.leader_ballot) <= reported.voted[group.id]
+            for group in self._local_groups.here
             if sender in group.replica.members.bit and not group.replica.acceptor.lazy
         )
 
     def on_rejoin(self, sender: NodeId, message: Rejoin, incarnation: bytes) -> None:
         """The asker's nonce makes a fresh ballot necessary once; asking again repeats the answer."""
-        memory = self._identity.peer_marks.of[sender]
-        if incarnation != memory.incarnation:
-            self._identity.peer_marks.take_disk(sender, incarnation)
+        disk = self._identity.peer_disks.of[sender]
+        if incarnation != disk.incarnation:
+            self._identity.peer_disks.take_disk(sender, incarnation)
         if not message.arrives and not self._ctx.options.is_memory(message.group):
-            self._identity.peer_marks.forget_length(sender)
-        if message.group in self._holdings.absent:
+            self._identity.peer_disks.forget_length(sender)
+        if message.group in self._local_groups.absent:
             return
         replica = self._ctx.groups[message.group].replica
         key = (message.group, sender)
         if replica.tenure is not None and replica.tenure.lossy.get(sender) == message.nonce:
-            self._tell_lossy(sender, message, replica.tenure)
+            self._answer_lossy(sender, message, replica.tenure)
             return
         if self._wanted.get(key, (0, Ballot(0)))[0] != message.nonce:
-            memory.ballots[message.group], memory.slots[message.group] = Ballot(0), Slot(0)  # it says so itself
+            disk.ballots[message.group], disk.slots[message.group] = Ballot(0), Slot(0)  # it says so itself
             replica.proposer.saw(message.above)
             self._wanted[key] = (message.nonce, replica.proposer.highest_seen)
             if replica.tenure is not None:
@@ -71,12 +71,12 @@ class Witness:
                 replica.want_leader()
         self.epoch_applied(message.group)
 
-    def _tell_lossy(self, peer: NodeId, message: Rejoin, tenure: Tenure) -> None:
+    def _answer_lossy(self, peer: NodeId, message: Rejoin, tenure: Tenure) -> None:
         """Its own promise, given since it began to recover, was needed for this ballot: no fresher one is possible, and
         there is nothing older that somebody could still complete."""
         if tenure.epoch_slot:
-            told = Rejoined(message.group, message.nonce, tenure.ballot, tenure.epoch_slot)
-            self._ctx.network.send(peer, told)
+            reported = Rejoined(message.group, message.nonce, tenure.ballot, tenure.epoch_slot)
+            self._ctx.network.send(peer, reported)
 
     def epoch_applied(self, group_id: GroupId) -> None:
         """This node may have become leader in a fresh ballot: tell those who wait for one."""

@@ -48,7 +48,7 @@ class Applier:
         self._values.applied(group, slot, machine.stored, machine.take_dropped())
         self._work.applied(group, len(outcomes))
         if may_change_set(value):
-            found.look_at_set()
+            found.update_replica_set()
             self._ctx.spread = True
         if machine.level > levels.NEWEST:
             what = f"group {group} is at feature level {machine.level}, this release knows {levels.NEWEST}"
@@ -68,8 +68,8 @@ class Applier:
         for outcome in outcomes:
             if outcome.origin == origin:
                 settle(outcome)
-            elif found.foreign:
-                found.foreign.applied(outcome.origin, outcome.counter)
+            elif found.forwarded:
+                found.forwarded.applied(outcome.origin, outcome.counter)
         if machine.epoch != epoch:
             self._epoch_applied(found, value)
 

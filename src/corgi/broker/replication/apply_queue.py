@@ -18,33 +18,30 @@ from corgi.broker.context import NodeContext
 from corgi.broker.replication.applier import Applier
 
 
-class Applying:
+class ApplyQueue:
     """What of all groups is chosen here and not applied yet."""
 
     def __init__(self, ctx: NodeContext, applier: Applier) -> None:
         self._ctx = ctx
         self._applier = applier
-        self._waiting: dict[GroupId, deque[tuple[Slot, Buffer]]] = {}
+        self.waiting: dict[GroupId, deque[tuple[Slot, Buffer]]] = {}
         self._bytes = 0
-        self._room = float("inf")  # as long as the log is read
-
-    def __bool__(self) -> bool:
-        return bool(self._waiting)
+        self._budget = float("inf")  # as long as the log is read
 
     def behind(self, group: GroupId) -> bool:
-        return group in self._waiting
+        return group in self.waiting
 
     def chosen(self, group: GroupId, slot: Slot, value: Buffer) -> None:
         """Apply the next value of a group, now or soon. What is behind a value that cannot be read is left to
         ``Replay``."""
-        waiting = self._waiting.get(group)
+        waiting = self.waiting.get(group)
         if waiting is None:
             if self._ctx.groups[group].machine.applied + 1 != slot:
                 return
-            if self._room > 0:
+            if self._budget > 0:
                 self._apply(group, slot, value)
                 return
-            waiting = self._waiting[group] = deque()
+            waiting = self.waiting[group] = deque()
         waiting.append((slot, value))
         self._bytes += len(value)
         while self._bytes > APPLY_WAITING_BYTES:
@@ -52,25 +49,25 @@ class Applying:
 
     def flush(self) -> None:
         """The end of a turn, or of the scan: go on with what waits."""
-        self._room = self._ctx.options.apply_per_turn
-        while self._waiting and self._room > 0:
+        self._budget = self._ctx.options.apply_per_turn
+        while self.waiting and self._budget > 0:
             self._next()
 
     def forget(self, group: GroupId) -> None:
         """Nothing of this group counts as chosen any more."""
-        self._bytes -= sum(len(value) for _, value in self._waiting.pop(group, ()))
+        self._bytes -= sum(len(value) for _, value in self.waiting.pop(group, ()))
 
     def _next(self) -> None:
         """One value of the group whose turn it is."""
-        group = next(iter(self._waiting))
-        waiting = self._waiting.pop(group)
+        group = next(iter(self.waiting))
+        waiting = self.waiting.pop(group)
         slot, value = waiting.popleft()
         self._bytes -= len(value)
         if waiting:
-            self._waiting[group] = waiting
+            self.waiting[group] = waiting
         if self._ctx.groups[group].machine.applied + 1 == slot:  # else a snapshot has overtaken it
             self._apply(group, slot, value)
 
     def _apply(self, group: GroupId, slot: Slot, value: Buffer) -> None:
         self._applier.apply(group, slot, value)
-        self._room -= self._ctx.groups[group].machine.work
+        self._budget -= self._ctx.groups[group].machine.work

@@ -18,7 +18,7 @@ COMMAND_BYTES = 64 * KIB
 BATCHES_MAX = 128
 
 
-class Gathering:
+class SharedCommand:
     """The batches of one command, as long as it is open. All are waited for equally long."""
 
     __slots__ = ("_appends", "_size", "_takers", "deadline", "timeout_s")

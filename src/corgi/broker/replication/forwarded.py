@@ -11,21 +11,21 @@ from collections.abc import Callable
 from corgi.base.command import Buffer, peek_command
 from corgi.base.ids import Ballot, Origin
 from corgi.base.limits import PENDING_BYTES_MAX
-from corgi.broker.replication.command_queue import Line
+from corgi.broker.replication.command_queue import CommandQueue
 
 COMMANDS_MAX = 100_000
 
 
-class Foreign:
+class ForwardedCommands:
     """The commands in line, and the ids of those that the leader of ``ballot`` has taken and not applied."""
 
-    __slots__ = ("_ballot", "_bytes", "_held", "line")
+    __slots__ = ("_ballot", "_bytes", "_held", "queue")
 
     def __init__(self, large_bytes: int) -> None:
         self._ballot = Ballot(0)
         self._bytes = 0
         self._held: set[tuple[Origin, int]] = set()
-        self.line: Line[Buffer] = Line(_itself, large_bytes)
+        self.queue: CommandQueue[Buffer] = CommandQueue(_itself, large_bytes)
 
     def __bool__(self) -> bool:
         """There are any that are not applied."""
@@ -34,7 +34,7 @@ class Foreign:
     @property
     def waiting(self) -> bool:
         """There are any to be proposed."""
-        return self.line.waiting > 0
+        return self.queue.waiting > 0
 
     def put(self, command: Buffer, ballot: Ballot) -> bool:
         """Take a command that names ``ballot``, which is led here. False: it is here already, or there is no room; its
@@ -47,12 +47,12 @@ class Foreign:
             return False
         self._held.add((origin, counter))
         self._bytes += len(command)
-        self.line.put(command)
+        self.queue.put(command)
         return True
 
     def take(self, bytes_max: int, count_max: int, *, large: bool) -> list[Buffer]:
         """The next ones for a value, as ``Line.take``."""
-        taken = self.line.take(bytes_max, count_max, large=large)
+        taken = self.queue.take(bytes_max, count_max, large=large)
         self._bytes -= sum(map(len, taken))
         return taken
 
@@ -62,24 +62,24 @@ class Foreign:
 
     def clear(self) -> None:
         """Only the ballot that they named could propose them; their origins submit them again."""
-        if not self._held and not self.line.waiting:
+        if not self._held and not self.queue.waiting:
             return
         self._held.clear()
         self._bytes = 0
-        self.line = Line(_itself, self.line.large_bytes)
+        self.queue = CommandQueue(_itself, self.queue.large_bytes)
 
     def refuse(self, which: Callable[[Buffer], bool]) -> None:
         """Give up those in line that ``which`` names."""
         if not self.waiting:
             return
         kept = []
-        for command in self.line:
+        for command in self.queue:
             if which(command):
                 self._held.discard(peek_command(command)[1:])
                 self._bytes -= len(command)
             else:
                 kept.append(command)
-        self.line = Line(_itself, self.line.large_bytes, kept)
+        self.queue = CommandQueue(_itself, self.queue.large_bytes, kept)
 
 
 def _itself(command: Buffer) -> Buffer:

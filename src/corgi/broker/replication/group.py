@@ -6,7 +6,7 @@ from corgi.base import levels
 from corgi.base.ids import GroupId, LeaderEpoch, NodeId, Slot
 from corgi.base.levels import Level
 from corgi.base.replica_sets import ReplicaSet
-from corgi.broker.replication.forwarded import Foreign
+from corgi.broker.replication.forwarded import ForwardedCommands
 from corgi.broker.replication.proposals import Proposals
 from corgi.broker.replication.remote_outcomes import RemoteOutcomes
 from corgi.broker.storage.values import Values
@@ -26,8 +26,19 @@ class Group:
     """
 
     __slots__ = (
-        "absent", "announced", "foreign", "founders", "held", "id", "machine", "proposals", "remote", "replica",
-        "slots", "told_to", "values",
+        "absent",
+        "announced",
+        "awaited_to",
+        "forwarded",
+        "founders",
+        "held",
+        "id",
+        "machine",
+        "proposals",
+        "remote",
+        "replica",
+        "slots",
+        "values",
     )  # fmt: skip
 
     def __init__(
@@ -43,9 +54,9 @@ class Group:
         self.proposals = proposals
         self.values = values
         self.slots: SlotTable = values.tables[group]
-        self.foreign = Foreign(proposals.large_bytes)
+        self.forwarded = ForwardedCommands(proposals.large_bytes)
         self.remote = RemoteOutcomes()
-        self.told_to = Slot(0)  # up to this slot other nodes wait for outcomes
+        self.awaited_to = Slot(0)  # up to this slot other nodes wait for outcomes
 
     @property
     def level(self) -> Level:
@@ -55,41 +66,45 @@ class Group:
 
     @property
     def epoch(self) -> LeaderEpoch:
-        told = self.announced
-        return self.machine.epoch if self.held or told is None else max(told.epoch, self.machine.epoch)
+        announced = self.announced
+        return self.machine.epoch if self.held or announced is None else max(announced.epoch, self.machine.epoch)
 
     @property
     def newest_set(self) -> ReplicaSet:
         """The last replica set that this node has applied or heard of."""
-        own, told = self.machine.replica_set, self.announced
-        return told.members if told is not None and told.members.slot >= own.slot else own
+        own, announced = self.machine.replica_set, self.announced
+        return announced.members if announced is not None and announced.members.slot >= own.slot else own
 
     @property
     def left_out(self) -> bool:
         """This node is none of the last replica set, by the word of a leader."""
-        told = self.announced
-        return told is not None and self.newest_set is told.members and self.replica.me not in told.members.nodes
+        announced = self.announced
+        return (
+            announced is not None
+            and self.newest_set is announced.members
+            and self.replica.me not in announced.members.nodes
+        )
 
     @property
     def wanted(self) -> bool:
         """Its leader names this node as a member or a learner."""
-        told, me = self.announced, self.replica.me
-        return told is not None and (me in told.members.nodes or me in told.learners)
+        announced, me = self.announced, self.replica.me
+        return announced is not None and (me in announced.members.nodes or me in announced.learners)
 
-    def announce(self, told: Announcement) -> None:
-        self.announced = told
+    def announce(self, announced: Announcement) -> None:
+        self.announced = announced
         if self.absent:
-            self.look_at_set()
-        self.look_at_held()
+            self.update_replica_set()
+        self.update_held()
 
-    def look_at_set(self) -> None:
+    def update_replica_set(self) -> None:
         """The state was changed, or replaced, in a way that may tell of another replica set."""
         nodes = (self.newest_set if self.absent else self.machine.replica_set).nodes
         members = Members(nodes, nodes[0]) if nodes else Members(self.founders or (NOBODY,))
         self.replica.set_decided(members, self.machine.applied)
-        self.look_at_held()
+        self.update_held()
 
-    def look_at_held(self) -> None:
+    def update_held(self) -> None:
         self.held = not self.absent and self.replica.votes and not self.left_out
 
     @property

@@ -14,11 +14,11 @@ from corgi.base.errors import DISK_FULL
 from corgi.base.ids import Slot
 from corgi.base.limits import SLOT_APART_S, SLOTS_MAX, VALUE_COMMANDS_MAX
 from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import Detector
-from corgi.broker.replication.apply_queue import Applying
+from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.replication.apply_queue import ApplyQueue
 from corgi.broker.replication.group import Group
 from corgi.broker.replication.proposals import Pending
-from corgi.broker.storage.disk_space import Room, is_message
+from corgi.broker.storage.disk_space import DiskSpace, is_message
 from corgi.paxos.leader import Tenure
 from corgi.paxos.messages import Forward, WantLeader
 
@@ -26,19 +26,21 @@ from corgi.paxos.messages import Forward, WantLeader
 class Outgoing:
     """Moves commands out of one node's groups: proposes, forwards, or asks for a leader."""
 
-    def __init__(self, ctx: NodeContext, detector: Detector, room: Room, applying: Applying) -> None:
+    def __init__(
+        self, ctx: NodeContext, detector: FailureDetector, disk_space: DiskSpace, apply_queue: ApplyQueue
+    ) -> None:
         self._ctx = ctx
         self._detector = detector
-        self._room = room
-        self._applying = applying
+        self._disk_space = disk_space
+        self._apply_queue = apply_queue
         self.due = float("inf")  # when a slot may be opened that was refused in this turn
         self._first = -1  # the group for which there was no room, if any
 
     def move(self, group: Group) -> None:
         """The end of a turn in which the group has commands waiting."""
         tenure = group.replica.proposer.tenure
-        room = self._room
-        if group.id in room.restricted or (tenure is not None and not room.for_messages):
+        disk_space = self._disk_space
+        if group.id in disk_space.restricted or (tenure is not None and not disk_space.for_messages):
             self._refuse_messages(group)
         if tenure is None:
             self._forward(group)
@@ -47,16 +49,16 @@ class Outgoing:
 
     def _refuse_messages(self, group: Group) -> None:
         """Too few disks have room: what would fill them goes no further. Origins elsewhere learn it by heartbeats."""
-        group.foreign.refuse(is_message)
+        group.forwarded.refuse(is_message)
         for pending, outcome in group.proposals.refuse(is_message, DISK_FULL):
             self._ctx.later(partial(pending.done, outcome))
 
-    def tell_outcomes(self, group: Group) -> None:
+    def notify_origins(self, group: Group) -> None:
         """Other nodes wait for commands in the slots up to ``told_to``: tell them at once what is chosen. Otherwise the
         commit index rides on the next Accept or heartbeat, which spares every node a wake-up per round."""
         replica = group.replica
-        if replica.proposer.tenure is None or replica.prefix >= group.told_to:
-            group.told_to = Slot(0)
+        if replica.proposer.tenure is None or replica.prefix >= group.awaited_to:
+            group.awaited_to = Slot(0)
         replica.proposer.send_commit()
 
     def retry_forwards(self, now: float) -> None:
@@ -75,7 +77,7 @@ class Outgoing:
     def _forward(self, group: Group) -> None:
         ctx = self._ctx
         replica = group.replica
-        group.foreign.clear()
+        group.forwarded.clear()
         route = replica.route()
         if route == 0:
             if group.held:
@@ -86,7 +88,7 @@ class Outgoing:
         proposals, bytes_max = group.proposals, ctx.options.value_bytes_max
         while proposals.queued and proposals.bytes_given < 2 * ctx.options.flight_bytes_max:
             taken = proposals.take(bytes_max, VALUE_COMMANDS_MAX, replica.ballot, now, large=False)
-            if not taken and self._large_may_leave(group, self._forwarded()):
+            if not taken and self._large_may_leave(group, self._forwarded_bytes()):
                 taken = proposals.take(bytes_max, VALUE_COMMANDS_MAX, replica.ballot, now, large=True)
             if not taken:
                 return
@@ -96,11 +98,11 @@ class Outgoing:
 
     def _propose(self, group: Group, tenure: Tenure) -> None:
         ctx = self._ctx
-        if self._applying.behind(group.id):
+        if self._apply_queue.behind(group.id):
             return  # it would only wait there
-        while (group.foreign.waiting or group.proposals.queued) and self._may_open(group, tenure):
+        while (group.forwarded.waiting or group.proposals.queued) and self._may_open(group, tenure):
             commands, own = self._merge(group, tenure, large=False)
-            waiting = not commands and (group.foreign.waiting or group.proposals.queued)
+            waiting = not commands and (group.forwarded.waiting or group.proposals.queued)
             if waiting and self._large_may_leave(group, self._in_flight()):
                 commands, own = self._merge(group, tenure, large=True)
             if not commands:
@@ -109,7 +111,7 @@ class Outgoing:
             value = encode_value(ctx.wall_ms(), commands)
             slot = group.replica.proposer.propose(value, _all(acks) if acks else None)
             if len(commands) > len(own):
-                group.told_to = slot  # other nodes wait for its outcome
+                group.awaited_to = slot  # other nodes wait for its outcome
 
     def _may_open(self, group: Group, tenure: Tenure) -> bool:
         """Whether the group may have another slot in flight now. Over a long way more of them are, some time apart."""
@@ -127,12 +129,12 @@ class Outgoing:
     def _merge(self, group: Group, tenure: Tenure, *, large: bool) -> tuple[list[Buffer], list[Pending]]:
         """The commands of one value: forwarded ones first, they have come a longer way."""
         bytes_max = self._ctx.options.value_bytes_max
-        commands = group.foreign.take(bytes_max, VALUE_COMMANDS_MAX, large=large)
+        commands = group.forwarded.take(bytes_max, VALUE_COMMANDS_MAX, large=large)
         size = sum(map(len, commands))
         own: list[Pending] = []
         if size < bytes_max and len(commands) < VALUE_COMMANDS_MAX:
-            room = VALUE_COMMANDS_MAX - len(commands)
-            own = group.proposals.take(bytes_max - size, room, tenure.ballot, self._ctx.clock.now(), large=large)
+            count_max = VALUE_COMMANDS_MAX - len(commands)
+            own = group.proposals.take(bytes_max - size, count_max, tenure.ballot, self._ctx.clock.now(), large=large)
             commands.extend([pending.encoded for pending in own])
         return commands, own
 
@@ -152,7 +154,7 @@ class Outgoing:
             self._first = group.id
         return False
 
-    def _forwarded(self) -> int:
+    def _forwarded_bytes(self) -> int:
         return sum(
             group.proposals.large_bytes_given for group in self._ctx.groups if group.replica.proposer.tenure is None
         )

@@ -11,12 +11,12 @@ from corgi.base.ports import (
     LogRecord,
 )
 from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.election.leadership import Leadership
 from corgi.broker.recovery.identity import Identity
 from corgi.broker.recovery.replay import Replay
-from corgi.broker.replication.apply_queue import Applying
-from corgi.broker.storage.disk_space import Room
+from corgi.broker.replication.apply_queue import ApplyQueue
+from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.values import Values
 from corgi.paxos.messages import PeerMessage
 
@@ -27,19 +27,19 @@ class PaxosHost:
     def __init__(
         self,
         ctx: NodeContext,
-        detector: Detector,
-        room: Room,
+        detector: FailureDetector,
+        disk_space: DiskSpace,
         values: Values,
-        applying: Applying,
+        apply_queue: ApplyQueue,
         replay: Replay,
         identity: Identity,
         leadership: Leadership,
     ) -> None:
         self._ctx = ctx
         self._detector = detector
-        self._room = room
+        self._disk_space = disk_space
         self._values = values
-        self._applying = applying
+        self._apply_queue = apply_queue
         self._replay = replay
         self._identity = identity
         self._leadership = leadership
@@ -67,7 +67,7 @@ class PaxosHost:
 
     def chosen(self, group: GroupId, slot: Slot, value: Buffer) -> None:
         self._values.chosen(group, slot, value)
-        self._applying.chosen(group, slot, value)
+        self._apply_queue.chosen(group, slot, value)
 
     def chosen_unread(self, group: GroupId, slot: Slot) -> None:
         self._values.chosen_unread(group, slot)
@@ -79,7 +79,7 @@ class PaxosHost:
         proposals = self._ctx.groups[group].proposals
         body = msgspec.msgpack.encode((self._ctx.options.node, ballot))
         command = encode_command(
-            CommandKind.EPOCH, self._ctx.origin, proposals.foreign_id(), proposals.settled_mark(), body
+            CommandKind.EPOCH, self._ctx.origin, proposals.internal_id(), proposals.settled_mark(), body
         )
         return encode_value(self._ctx.wall_ms(), [command])
 
@@ -111,17 +111,17 @@ class PaxosHost:
     def may_lead(self, group: GroupId) -> bool:
         return self._leadership.fit_for(group) and not self._replay.behind(group)
 
-    def heirs(self, group: GroupId) -> list[NodeId]:
-        return self._leadership.heirs_of(self._ctx.groups[group])
+    def successors(self, group: GroupId) -> list[NodeId]:
+        return self._leadership.successors_of(self._ctx.groups[group])
 
     def loss_accepted(self, group: GroupId, first: Slot) -> None:
         self._identity.unsynced_votes.used(group, first)
 
     def may_copy(self) -> bool:
-        return self._room.for_copies()
+        return self._disk_space.for_copies()
 
     def writes_copies(self) -> bool:
         return self._values.unwritten_bytes > UNWRITTEN_BYTES_MAX
 
     def may_learn(self, value: Buffer) -> bool:
-        return self._room.takes(value)
+        return self._disk_space.takes(value)

@@ -10,23 +10,23 @@ from corgi.base.command import peek_command, split_commands
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import Detector
-from corgi.broker.election.gossip import Gossiping
+from corgi.broker.election.failure_detector import FailureDetector
+from corgi.broker.election.gossip import GossipDriver
 from corgi.broker.membership.feature_levels import FeatureLevels
-from corgi.broker.membership.local_groups import Holdings
+from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.membership.meta_sync import MetaSync
 from corgi.broker.membership.migration import Migration
 from corgi.broker.recovery.catch_up import CatchUp
 from corgi.broker.recovery.identity import Identity
-from corgi.broker.recovery.peer_disks import PeerMarks
-from corgi.broker.recovery.snapshot_install import Installs
+from corgi.broker.recovery.peer_disks import PeerDisks
+from corgi.broker.recovery.snapshot_install import SnapshotInstaller
 from corgi.broker.recovery.witness import Witness
 from corgi.broker.replication.group import Group
 from corgi.broker.replication.remote_outcomes import outcomes_of
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.answers import Answers
 from corgi.broker.service.questions import Questions
-from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.repair import Repairs
 from corgi.paxos.messages import (
     Accept,
@@ -78,31 +78,31 @@ class PeerDispatch:
     def __init__(
         self,
         ctx: NodeContext,
-        detector: Detector,
-        room: Room,
+        detector: FailureDetector,
+        disk_space: DiskSpace,
         submitter: Submitter,
-        peer_marks: PeerMarks,
+        peer_disks: PeerDisks,
         catch_up: CatchUp,
         repairs: Repairs,
-        holdings: Holdings,
+        local_groups: LocalGroups,
         identity: Identity,
         witness: Witness,
         meta_sync: MetaSync,
         migration: Migration,
-        installs: Installs,
+        installs: SnapshotInstaller,
         levels: FeatureLevels,
-        gossip: Gossiping,
+        gossip: GossipDriver,
         answers: Answers,
         questions: Questions,
     ) -> None:
         self._ctx = ctx
         self._detector = detector
-        self._room = room
+        self._disk_space = disk_space
         self._submitter = submitter
-        self._peer_marks = peer_marks
+        self._peer_disks = peer_disks
         self._catch_up = catch_up
         self._repairs = repairs
-        self._holdings = holdings
+        self._local_groups = local_groups
         self._identity = identity
         self._witness = witness
         self._meta_sync = meta_sync
@@ -153,7 +153,7 @@ class PeerDispatch:
         handler = self._handlers.get(type(message))
         if handler is None:
             raise CorgiError("malformed-frame", f"{type(message).__name__} does not belong on a data connection")
-        if self._identity.unsynced_votes.reserved and not self._may_tell(message):
+        if self._identity.unsynced_votes.reserved and not self._may_handle(message):
             return
         if self._ctx.spread and not self._concerns(message):
             return
@@ -163,7 +163,7 @@ class PeerDispatch:
         """Of an absent group only commands and questions do, and what brings it here; who asks for what was here before
         is told that it is gone. A further group may not be known here yet."""
         group: int = getattr(message, "group", -1)
-        return type(message) in _WHERE_ABSENT if group in self._holdings.absent else group < len(self._ctx.groups)
+        return type(message) in _WHERE_ABSENT if group in self._local_groups.absent else group < len(self._ctx.groups)
 
     def _learn(self, sender: NodeId, message: Learn, _: memoryview) -> None:
         group = self._group(message.group)
@@ -172,10 +172,10 @@ class PeerDispatch:
         else:
             self._catch_up.on_learn(sender, message, group.replica.prefix)
 
-    def _may_tell(self, message: PeerMessage) -> bool:
+    def _may_handle(self, message: PeerMessage) -> bool:
         """Or it is of a group of which this node tells and takes nothing yet."""
-        told = type(message) in (Rejoin, Rejoined)
-        return told or self._identity.unsynced_votes.tells(getattr(message, "group", GroupId(0)))
+        always = type(message) in (Rejoin, Rejoined)
+        return always or self._identity.unsynced_votes.may_share(getattr(message, "group", GroupId(0)))
 
     def _snapshot_part(self, sender: NodeId, message: SnapshotPart, payload: memoryview) -> None:
         self._installs.on_part(sender, message, payload)
@@ -188,7 +188,7 @@ class PeerDispatch:
 
     def _accept(self, sender: NodeId, message: Accept, payload: memoryview) -> None:
         group = self._group(message.group)
-        if not self._room.takes(payload):
+        if not self._disk_space.takes(payload):
             self._ctx.count("votes_withheld")
             return
         value = bytes(payload) if len(payload) < SMALL_VALUE_BYTES else payload
@@ -196,18 +196,18 @@ class PeerDispatch:
 
     def _accepted(self, sender: NodeId, message: Accepted, _: memoryview) -> None:
         group = self._group(message.group)
-        self._peer_marks.accepted(sender, message)
+        self._peer_disks.accepted(sender, message)
         self._detector.acknowledged(sender)
         group.replica.proposer.on_accepted(sender, message)
 
     def _prepare(self, sender: NodeId, message: Prepare) -> None:
         group = self._group(message.group)
-        if self._room.any:
+        if self._disk_space.any:
             group.replica.on_prepare(sender, message)
 
     def _promise(self, sender: NodeId, message: Promise, payload: memoryview) -> None:
         group = self._group(message.group)
-        self._peer_marks.promised(sender, message)
+        self._peer_disks.promised(sender, message)
         self._detector.acknowledged(sender)
         group.replica.on_promise(sender, message, payload)
 
@@ -218,7 +218,7 @@ class PeerDispatch:
             for command in split_commands(payload):
                 if message.tell:
                     group.remote.expect(group.machine, *peek_command(command)[1:])
-                if group.machine.knows(*peek_command(command)[1:]) or not group.foreign.put(
+                if group.machine.knows(*peek_command(command)[1:]) or not group.forwarded.put(
                     bytes(command), message.ballot
                 ):
                     self._ctx.count("copies_dropped")

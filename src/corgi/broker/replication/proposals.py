@@ -27,8 +27,8 @@ from corgi.base.command import (
 )
 from corgi.base.ids import Ballot, GroupId, NodeId, Origin, ballot_node
 from corgi.base.limits import FORWARD_RETRY_S, PENDING_BYTES_MAX, RETRANSMIT_MAX_S, SLOW_BYTES_S, VALUE_BYTES_MAX
-from corgi.broker.replication.batching import Gathering
-from corgi.broker.replication.command_queue import Line
+from corgi.broker.replication.batching import SharedCommand
+from corgi.broker.replication.command_queue import CommandQueue
 from corgi.state.outcomes import AppendResult, Outcome
 
 GAP_RETRIES_MAX = 20
@@ -91,18 +91,18 @@ class Proposals:
         self._counter = 0
         self._settled = 1  # every counter below it has its outcome
         self._unsettled: dict[int, Pending] = {}  # by counter, ascending
-        self.line = self._lined_up(())
+        self.queue = self._make_queue(())
         self._soonest = float("inf")
         self._turn = 0
-        self._told_early_to = 0  # commands up to this counter were unsettled when one was settled out of its turn
-        self.gathering: Gathering | None = None  # small batches of this turn, behind all that is in line
+        self._settled_early_to = 0  # commands up to this counter were unsettled when one was settled out of its turn
+        self.shared: SharedCommand | None = None  # small batches of this turn, behind all that is in line
 
     def __len__(self) -> int:
         return len(self._unsettled)
 
     @property
     def queued(self) -> bool:
-        return self.line.waiting > 0
+        return self.queue.waiting > 0
 
     @property
     def full(self) -> bool:
@@ -112,25 +112,25 @@ class Proposals:
         self, kind: CommandKind, body: Buffer, done: Done, deadline: float, leader_ack: Callable[[], None] | None = None
     ) -> None:
         """Queue a command; ``done`` is called exactly once."""
-        if self.gathering is not None:
+        if self.shared is not None:
             self.close()
         pending = Pending(kind, self._next(), b"", done, deadline, leader_ack)
         self._add(pending, body)
-        self.line.put(pending)
+        self.queue.put(pending)
 
-    def gather(self, timeout_s: float, deadline: float) -> Gathering:
+    def open_shared(self, timeout_s: float, deadline: float) -> SharedCommand:
         """Begin a command for small batches; ``close`` has to be called before the turn ends."""
         self.close()
-        self.gathering = Gathering(timeout_s, deadline)
-        return self.gathering
+        self.shared = SharedCommand(timeout_s, deadline)
+        return self.shared
 
     def close(self) -> None:
         """Put the command in line that batches were gathered for, if there is one."""
-        gathering, self.gathering = self.gathering, None
-        if gathering is not None:
-            self.submit(CommandKind.DATA, gathering.body(), gathering.applied, gathering.deadline)
+        shared, self.shared = self.shared, None
+        if shared is not None:
+            self.submit(CommandKind.DATA, shared.body(), shared.applied, shared.deadline)
 
-    def foreign_id(self) -> int:
+    def internal_id(self) -> int:
         """A command id for what the node proposes on its own behalf, outside this queue; nobody waits for it."""
         return self._next()
 
@@ -167,7 +167,7 @@ class Proposals:
     ) -> list[Pending]:
         """The next commands for the leader of ``ballot``: at least one if any is queued that is not ``large``, or may
         be."""
-        while taken := self.line.take(bytes_max, commands_max, large=large):
+        while taken := self.queue.take(bytes_max, commands_max, large=large):
             waiting = [pending for pending in taken if not pending.settled]
             if waiting:
                 for pending in waiting:
@@ -196,8 +196,8 @@ class Proposals:
         if pending is None:
             return
         if late:
-            self._told_early_to = self._counter
-        late = pending.counter <= self._told_early_to and pending.attempts < LATE_RETRIES_MAX
+            self._settled_early_to = self._counter
+        late = pending.counter <= self._settled_early_to and pending.attempts < LATE_RETRIES_MAX
         gaps = self._own_gaps(pending, outcome, late=late) if outcome.appends else ()
         if gaps and pending.attempts < GAP_RETRIES_MAX:
             self._keep_gaps(pending, outcome, gaps)
@@ -249,7 +249,7 @@ class Proposals:
         again.repeats = pending.repeats
         if all(other.ballot == 0 or other.turn > pending.turn for other in self._earlier(pending)):
             # Those before it have gone out again meanwhile, or are about to: it may follow.
-            self.line = self._lined_up((*self.line, again))
+            self.queue = self._make_queue((*self.queue, again))
         else:
             again.ballot = pending.ballot
             again.given_at = pending.given_at
@@ -294,23 +294,23 @@ class Proposals:
         for pending in doubtful:
             pending.ballot = Ballot(0)
             self._count_given(pending, -1)
-        self.line = self._lined_up((*doubtful, *self.line))
+        self.queue = self._make_queue((*doubtful, *self.queue))
 
-    def _lined_up(self, queued: Iterable[Pending]) -> Line[Pending]:
+    def _make_queue(self, queued: Iterable[Pending]) -> CommandQueue[Pending]:
         """Those that still wait, in the order in which they were submitted first."""
         waiting = sorted((pending for pending in queued if not pending.settled), key=lambda pending: pending.order)
-        return Line(_encoded, self.large_bytes, waiting)
+        return CommandQueue(_encoded, self.large_bytes, waiting)
 
     def refuse(self, which: Callable[[Buffer], bool], reason: int) -> list[tuple[Pending, Outcome]]:
         """Give up those that wait here for a leader and that ``which`` names; what their callers must be told."""
-        refused = [pending for pending in self.line if not pending.settled and which(pending.encoded)]
-        told: list[tuple[Pending, Outcome]] = []
+        refused = [pending for pending in self.queue if not pending.settled and which(pending.encoded)]
+        outcomes: list[tuple[Pending, Outcome]] = []
         for pending in refused:
             self._drop(pending)
             error = reason if not pending.given_at and pending.partial is None else errors.TIMEOUT
-            told.append((pending, Outcome(self.origin, pending.counter, error, (), -1)))
-        self.line = self._lined_up(self.line)
-        return told
+            outcomes.append((pending, Outcome(self.origin, pending.counter, error, (), -1)))
+        self.queue = self._make_queue(self.queue)
+        return outcomes
 
     def expire(self, now: float, reason: int) -> None:
         """Answer what is past its deadline: the outcome is unknown, and the command is never submitted again."""
@@ -353,18 +353,18 @@ def _has_claim(encoded: bytes) -> bool:
 def _compose(pending: Pending, gaps: Sequence[int]) -> tuple[int, ...]:
     """Places in the first command of appends that are tried yet another time."""
     assert pending.partial is not None
-    places = pending.partial[1]
-    return tuple(places[i] for i in gaps)
+    indexes = pending.partial[1]
+    return tuple(indexes[i] for i in gaps)
 
 
 def _merged(pending: Pending, outcome: Outcome) -> Outcome:
     """The outcome of the whole command, when only some of its appends were tried again."""
     if pending.partial is None:
         return outcome
-    first, places = pending.partial
+    first, indexes = pending.partial
     appends: list[AppendResult] = list(first.appends)
-    for place, result in zip(places, outcome.appends, strict=False):
-        appends[place] = result
+    for index, result in zip(indexes, outcome.appends, strict=False):
+        appends[index] = result
     stored = any(result.error == errors.OK for result in appends)
     error = errors.OK if stored else outcome.error
     return Outcome(first.origin, first.counter, error, tuple(appends), outcome.timestamp_ms, outcome.detail)

@@ -13,17 +13,17 @@ from corgi.broker.context import NodeContext
 from corgi.broker.replication.group import Group
 from corgi.broker.replication.proposals import Proposals
 from corgi.broker.service.host import Taker
-from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.disk_space import DiskSpace
 from corgi.state.outcomes import Outcome
 
 
 class Submitter:
     """Queues commands, or refuses them when a disk or a queue is full."""
 
-    def __init__(self, ctx: NodeContext, room: Room) -> None:
+    def __init__(self, ctx: NodeContext, disk_space: DiskSpace) -> None:
         self._ctx = ctx
-        self._room = room
-        self.gathering: list[Proposals] = []  # groups with a shared command that is open in this iteration
+        self._disk_space = disk_space
+        self.shared: list[Proposals] = []  # groups with a shared command that is open in this iteration
 
     def submit(
         self,
@@ -45,7 +45,7 @@ class Submitter:
         proposals = self._ctx.groups[group].proposals
         self._ctx.flush_again = True
         error = errors.OK
-        if group in self._room.restricted and not (makes_room and self._room.any):
+        if group in self._disk_space.restricted and not (makes_room and self._disk_space.any):
             error = errors.DISK_FULL
         elif proposals.full:
             error = errors.OVERLOADED
@@ -59,21 +59,21 @@ class Submitter:
     ) -> None:
         """As ``submit`` for a small batch, which shares a command with others of this turn."""
         proposals = self._ctx.groups[group].proposals
-        gathering = proposals.gathering
-        if gathering is None or not gathering.takes(timeout_s):
-            if group in self._room.restricted or proposals.full:  # refused there
+        shared = proposals.shared
+        if shared is None or not shared.takes(timeout_s):
+            if group in self._disk_space.restricted or proposals.full:  # refused there
                 self.submit(group, CommandKind.DATA, b"", partial(taker.appended, at=0), timeout_s=timeout_s)
                 return
             self._ctx.flush_again = True
-            gathering = proposals.gather(timeout_s, self._ctx.clock.now() + timeout_s)
-            self.gathering.append(proposals)
-        gathering.add(topic, partition, bytes(batch), taker)
+            shared = proposals.open_shared(timeout_s, self._ctx.clock.now() + timeout_s)
+            self.shared.append(proposals)
+        shared.add(topic, partition, bytes(batch), taker)
 
     def close(self) -> None:
         """Queue the shared commands that are still open."""
-        for proposals in self.gathering:
+        for proposals in self.shared:
             proposals.close()
-        self.gathering.clear()
+        self.shared.clear()
 
     def renew_origin(self, seen: Origin) -> None:
         """The log knows commands of an earlier life of this node with as high a boot: the disk was replaced, and the

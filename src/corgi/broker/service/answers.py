@@ -26,7 +26,7 @@ from corgi.broker.service.steps import STEP
 from corgi.paxos.messages import Answer, PeerMessage, Question
 from corgi.state.outcomes import Outcome
 
-TOLD_MAX = 1_000  # questions of one other node that are being answered
+ANSWERING_MAX = 1_000  # questions of one other node that are being answered
 LATE_S = 0.1  # a question shares a barrier that fails at most so much later than its own would
 PART_BYTES = 64 * KIB  # of an answer, after which another part begins: decoding one takes half a millisecond
 ANSWER_BYTES_MAX = 64 * MIB  # of all its parts
@@ -99,17 +99,17 @@ class _Barrier:
 class Answers:
     """Reads the groups of this node."""
 
-    __slots__ = ("_barriers", "_host", "_kinds", "_send", "_telling")
+    __slots__ = ("_answering", "_barriers", "_host", "_kinds", "_send")
 
     def __init__(self, host: ServiceHost, send: Send, kinds: Iterable[Kind[Any, Any]]) -> None:
         """``send``: to another node, with a payload. ``kinds``: all that other nodes may ask."""
         self._host = host
         self._send = send
         self._kinds = {kind.number: kind for kind in kinds}
-        self._telling: Counter[NodeId] = Counter()
+        self._answering: Counter[NodeId] = Counter()
         self._barriers: dict[GroupId, _Barrier] = {}  # the last one of each group
 
-    def tell(
+    def read(
         self,
         kind: Kind[Q, R],
         group: GroupId,
@@ -145,15 +145,15 @@ class Answers:
     def _read(
         self, kind: Kind[Q, R], group: GroupId, question: Q, take: Callable[[R], bool], done: Callable[[int], None]
     ) -> Iterator[None]:
-        read = self._host.groups[group]
-        for work, row in enumerate(kind.rows(read, question) if read.held else (), start=1):
+        source = self._host.groups[group]
+        for work, row in enumerate(kind.rows(source, question) if source.held else (), start=1):
             if row is not None and not take(row):
                 break
             if not work % STEP:
                 yield
-                if not read.held:
+                if not source.held:
                     break
-        done(OK if read.held else NOT_LEADER)
+        done(OK if source.held else NOT_LEADER)
 
     # -- other nodes --------------------------------------------------------------------------------------------------
 
@@ -169,25 +169,25 @@ class Answers:
             error = UNSUPPORTED
         elif not group.held or (not replica.leading and sender in replica.replicas):
             error = NOT_LEADER
-        elif self._telling[sender] >= TOLD_MAX:
+        elif self._answering[sender] >= ANSWERING_MAX:
             error = OVERLOADED
         if kind is None or error:
             self._send(sender, Answer(message.number, error, replica.leader), b"")
             return
         question = kind.decode(payload)
-        self._telling[sender] += 1
+        self._answering[sender] += 1
         self._host.count("questions_answered")
-        telling = _Telling(partial(self._send, sender), message.number)
+        stream = _AnswerStream(partial(self._send, sender), message.number)
 
         def done(failure: int) -> None:
-            self._telling[sender] -= 1
-            telling.done(failure)
+            self._answering[sender] -= 1
+            stream.done(failure)
 
         patience_s = min(max(message.patience_ms, 1) / 1000, TIMEOUT_S_MAX)
-        self.tell(kind, message.group, question, patience_s if message.current else None, telling.take, done)
+        self.read(kind, message.group, question, patience_s if message.current else None, stream.take, done)
 
 
-class _Telling:
+class _AnswerStream:
     """An answer on its way to another node, in parts."""
 
     __slots__ = ("_bytes", "_number", "_part", "_rows", "_send", "_sent")
@@ -205,16 +205,16 @@ class _Telling:
         self._rows.append(encoded)
         self._bytes += len(encoded)
         if self._bytes >= PART_BYTES:
-            self._leave(last=False)
+            self._send_part(last=False)
         return self._sent < ANSWER_BYTES_MAX
 
     def done(self, error: int) -> None:
         if error or self._sent >= ANSWER_BYTES_MAX:
             self._send(Answer(self._number, error or OVERLOADED), b"")
         else:
-            self._leave(last=True)
+            self._send_part(last=True)
 
-    def _leave(self, *, last: bool) -> None:
+    def _send_part(self, *, last: bool) -> None:
         rows, self._rows = self._rows, []
         self._send(Answer(self._number, part=self._part, last=last), _ARRAY + len(rows).to_bytes(4) + b"".join(rows))
         self._part += 1

@@ -40,7 +40,7 @@ SINCE_VERSION = 4  # between nodes: older ones do not know questions
 ASKED_MAX = 1_024  # by one client at a time
 SENT_MAX = 20_000  # to other nodes, without an answer
 COUNT_BITS = 16  # of a question's number; the others tell the life of its node
-LOOK_S = 0.050  # how late it is noticed that a question leads nowhere
+CHECK_S = 0.050  # how late it is noticed that a question leads nowhere
 AGAIN_S = 0.250  # until it is sent again; each time twice as long
 AGAIN_MAX_S = 4.0
 NOBODY_S = 0.5  # for which what need not be current waits for somebody to ask
@@ -159,7 +159,7 @@ class _Sent:
 class Questions(Service):
     """All questions of this node."""
 
-    __slots__ = ("_able", "_answers", "_by_client", "_host", "_look_at", "_number", "_send", "_sent")
+    __slots__ = ("_able", "_answers", "_by_client", "_check_at", "_host", "_number", "_send", "_sent")
 
     def __init__(self, host: ServiceHost, send: Send, answers: Answers) -> None:
         self._host = host
@@ -169,7 +169,7 @@ class Questions(Service):
         self._by_client: dict[ClientSession, dict[Asking, None]] = {}
         self._sent: dict[int, _Sent] = {}
         self._number = host.options.boot << COUNT_BITS  # an answer to an earlier life of this node may yet come
-        self._look_at = 0.0
+        self._check_at = 0.0
 
     # -- asking -------------------------------------------------------------------------------------------------------
 
@@ -310,7 +310,7 @@ class Questions(Service):
 
         patience_s = max(one.deadline - self._host.clock.now(), 0.001) if one.current else None
         done = partial(self._was_read, one, rows)
-        self._answers.tell(one.kind, one.group, one.question, patience_s, take, done)
+        self._answers.read(one.kind, one.group, one.question, patience_s, take, done)
 
     def _wait(self, one: _Sent) -> None:
         """Ask again in a while, or when another node leads."""
@@ -319,7 +319,7 @@ class Questions(Service):
         one.sent(NodeId(0), self._number, now)
         if not one.current:
             one.deadline = min(one.deadline, now + NOBODY_S)
-        self._look_at = min(self._look_at, now + LOOK_S) if self._sent else now + LOOK_S
+        self._check_at = min(self._check_at, now + CHECK_S) if self._sent else now + CHECK_S
         self._sent[one.number] = one
 
     def _was_read(self, one: _Sent, rows: list[object], error: int) -> None:
@@ -336,7 +336,7 @@ class Questions(Service):
         self._number += 1
         one.sent(peer, self._number, now)
         if not self._sent:
-            self._look_at = now + LOOK_S
+            self._check_at = now + CHECK_S
         self._sent[one.number] = one
         self._host.count("questions_sent")
         patience_ms = max(int((one.deadline - now) * 1000), 1)
@@ -377,9 +377,9 @@ class Questions(Service):
 
     def advance(self, now: float) -> None:
         """Give up what has had its time, and ask again where nothing comes."""
-        if not self._sent or now < self._look_at:
+        if not self._sent or now < self._check_at:
             return
-        self._look_at = now + LOOK_S
+        self._check_at = now + CHECK_S
         for one in list(self._sent.values()):
             if one.asking.over:
                 del self._sent[one.number]
@@ -391,7 +391,7 @@ class Questions(Service):
                 self._again(one)
 
     def next_deadline(self) -> float | None:
-        return self._look_at if self._sent else None
+        return self._check_at if self._sent else None
 
     def on_answer(self, sender: NodeId, message: Answer, payload: memoryview) -> None:
         """A part of an answer. Raises CorgiError "malformed-frame"."""

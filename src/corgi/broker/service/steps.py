@@ -64,9 +64,9 @@ class Steps:
     def _call(self) -> None:
         if not self._called:
             self._called = True
-            self._later(self._go_on)
+            self._later(self._continue)
 
-    def _go_on(self) -> None:
+    def _continue(self) -> None:
         """The end of a turn."""
         self._called = False
         self._left = STEPS_PER_TURN
@@ -80,29 +80,29 @@ class Steps:
             self._call()
 
 
-def in_steps(things: Iterable[T], do: Callable[[T], int | None]) -> Iterator[None]:
+def in_steps(items: Iterable[T], do: Callable[[T], int | None]) -> Iterator[None]:
     """``do`` for each of the things, STEP of them in a step. One that is larger tells for how many it counts."""
     done = 0
-    for thing in things:
-        done += do(thing) or 1
+    for item in items:
+        done += do(item) or 1
         if done >= STEP:
             done = 0
             yield
 
 
-def in_parts(things: Sequence[T], do: Callable[[int, Sequence[T]], None]) -> Iterator[None]:
+def in_parts(items: Sequence[T], do: Callable[[int, Sequence[T]], None]) -> Iterator[None]:
     """``do`` for PART of the things at a time, and the place of the first of them; once if there are none."""
-    for first in range(0, max(len(things), 1), PART):
+    for first in range(0, max(len(items), 1), PART):
         for _ in range(PART // STEP if first else 0):
             yield
-        do(first, things[first : first + PART])
+        do(first, items[first : first + PART])
 
 
 def for_client(
-    client: ClientSession, things: Iterable[T], do: Callable[[T], int | None], then: Callable[[], None]
+    client: ClientSession, items: Iterable[T], do: Callable[[T], int | None], then: Callable[[], None]
 ) -> Iterator[None]:
     """As ``in_steps``, and then ``then``; nothing more when the client is gone."""
-    for _ in in_steps(things, do):
+    for _ in in_steps(items, do):
         yield
         if client.closed:
             return

@@ -58,22 +58,22 @@ class Spools(Service):
             raise CorgiError("invalid-argument", "the batches of one Spool are of one Paxos group")
         spool = self._of(groups.pop()) if groups else None
 
-        def answer(told: list[Result] | CorgiError) -> None:
+        def answer(results: list[Result] | CorgiError) -> None:
             if client.closed:
                 return
-            if isinstance(told, CorgiError):
-                error = self._full(told.message)
+            if isinstance(results, CorgiError):
+                error = self._full(results.message)
                 client.reply(correlation, ErrorReply(error.kind.number, error.message))
                 return
             for i, error in refused.items():
-                told.insert(i, (error.kind.number, Offset(-1), -1))
+                results.insert(i, (error.kind.number, Offset(-1), -1))
             detail = next((error.message for error in refused.values()), "")
-            client.reply(correlation, SpoolReply(tuple(told), detail, spool is not None and spool.draining))
+            client.reply(correlation, SpoolReply(tuple(results), detail, spool is not None and spool.draining))
 
         if spool is None:
             answer([])
         else:
-            self._check_room(spool, len(payload))
+            self._check_capacity(spool, len(payload))
             spool.take(entries, answer)
 
     def advance(self, now: float) -> None:
@@ -115,14 +115,14 @@ class Spools(Service):
         if not may_be_spooled(check_batch(batch)):
             text = "only batches of idempotent producers are spooled, and nothing of a transaction"
             raise CorgiError("invalid-argument", text)
-        place = self._router.to_write(topic, partition)
+        route = self._router.to_write(topic, partition)
         found = self._router.topics.by_id.get(topic)
-        if found is None or not is_available(found.config) or place.group >= len(self._host.groups):
+        if found is None or not is_available(found.config) or route.group >= len(self._host.groups):
             raise CorgiError("unsettled", f"this node does not know topic {topic} as one with availability=available")
-        check_writable(place, batch, placed=placed)
-        return place.group
+        check_writable(route, batch, placed=placed)
+        return route.group
 
-    def _check_room(self, spool: GroupSpool, size: int) -> None:
+    def _check_capacity(self, spool: GroupSpool, size: int) -> None:
         """An empty spool takes one request whatever the others hold: its group may have a majority."""
         options = self._host.options
         record = self._host.meta.nodes.view.nodes.get(options.node)

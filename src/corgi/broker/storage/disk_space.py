@@ -15,7 +15,7 @@ from __future__ import annotations
 from corgi.base.command import Buffer, CommandKind, decode_data, iter_commands, iter_data, peek_command
 from corgi.base.ids import DELAY, FIRST_USER_TOPIC, GroupId, NodeId, TopicId
 from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.replication.group import Group
 
 MESSAGES_SHARE = 1 / 2  # of the last segment are not for messages, …
@@ -24,19 +24,19 @@ FLOOR_SHARE = 1 / 16  # nothing is taken below; promises of a candidate and the 
 _WITH_MESSAGES = (CommandKind.COMPACTED, CommandKind.SPOOLED)
 
 
-class Room:
+class DiskSpace:
     """``full``: no room for the node's next segment. ``restricted``: the groups in which too few members have room
     to choose messages."""
 
     __slots__ = ("_ctx", "_detector", "full", "restricted")
 
-    def __init__(self, ctx: NodeContext, detector: Detector) -> None:
+    def __init__(self, ctx: NodeContext, detector: FailureDetector) -> None:
         self._ctx = ctx
         self._detector = detector
         self.full = False
         self.restricted: set[GroupId] = set()
 
-    def look(self) -> None:
+    def refresh(self) -> None:
         """See anew in which groups a majority has room. Only full disks restrict: what is not linked is no reason."""
         ctx, detector = self._ctx, self._detector
         full = {peer for peer in detector.full if detector.linked(peer)}
@@ -48,8 +48,8 @@ class Room:
         if not group.held:
             return group.announced is not None and group.announced.restricted
         members, detector = group.replica.members, self._detector
-        roomy = sum(node not in full and (node == detector.me or detector.linked(node)) for node in members.nodes)
-        return roomy < members.majority and not full.isdisjoint(members.nodes)
+        with_space = sum(node not in full and (node == detector.me or detector.linked(node)) for node in members.nodes)
+        return with_space < members.majority and not full.isdisjoint(members.nodes)
 
     @property
     def any(self) -> bool:

@@ -12,9 +12,9 @@ from corgi.base.ids import Position
 from corgi.base.ports import LogRecord
 from corgi.broker.context import NodeContext
 from corgi.broker.recovery.backfill import Backfill
-from corgi.broker.recovery.snapshot_install import Installs
-from corgi.broker.storage.segment_rewriting import Rewriting
-from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.recovery.snapshot_install import SnapshotInstaller
+from corgi.broker.storage.segment_rewriting import SegmentRewriter
+from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Values
 
 INTERVAL_S = 0.050
@@ -37,10 +37,10 @@ class Maintenance:
         self,
         ctx: NodeContext,
         values: Values,
-        snapshots: Snapshotting,
+        snapshots: Snapshotter,
         backfill: Backfill,
-        installs: Installs,
-        rewriting: Rewriting,
+        installs: SnapshotInstaller,
+        rewriter: SegmentRewriter,
         periodic: Sequence[Periodic],
         step: Callable[[], bool],
     ) -> None:
@@ -49,7 +49,7 @@ class Maintenance:
         self._snapshots = snapshots
         self._backfill = backfill
         self._installs = installs
-        self._rewriting = rewriting
+        self._rewriter = rewriter
         self._periodic = periodic
         self._step = step
         self._check_at = 0.0
@@ -106,7 +106,7 @@ class Maintenance:
                 space.freed(segment)
             self._ctx.count("segments_freed", len(free))
             self._ctx.wal.free(free)
-        self._rewriting.advance(now, needed)
+        self._rewriter.advance(now, needed)
         if needed > self._forgotten_to:
             self._forgotten_to = needed
             for name in self._snapshots.durable:
@@ -118,4 +118,4 @@ class Maintenance:
         """A value that was moved is on disk in its new place."""
         self._values.stored(record)
         self._snapshots.moved(record.group)
-        self._rewriting.stored(record.group, record.slot)
+        self._rewriter.stored(record.group, record.slot)

@@ -21,11 +21,11 @@ from corgi.base.ids import Ballot, GroupId, NodeId, Offset, Slot, TopicId
 from corgi.base.limits import KIB, MIB, VALUE_BYTES_MAX
 from corgi.base.ports import LogRecord, RecordKind
 from corgi.broker.context import NodeContext
-from corgi.broker.election.failure_detector import Detector
+from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.recovery.catch_up import CatchUp
 from corgi.broker.recovery.known_sets import KnownSets
 from corgi.broker.replication.group import Group
-from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Done, Faulty, Values
 from corgi.paxos.acceptor import Vote
 from corgi.paxos.messages import ReadSlot, ReadSlots, SlotRead, SlotsRead
@@ -33,12 +33,12 @@ from corgi.paxos.messages import ReadSlot, ReadSlots, SlotRead, SlotsRead
 ASKS_MAX = 1024  # values asked for and not answered
 ASKED_BYTES_MAX = 8 * MIB
 UNKNOWN_BYTES = VALUE_BYTES_MAX  # what a value counts whose length is not known
-TOGETHER_MAX = 64  # values in one question, and …
-TOGETHER_BYTES = 256 * KIB  # … bytes, so that taking in the answer holds nobody up
+REQUEST_VALUES_MAX = 64  # values in one question, and …
+REQUEST_BYTES = 256 * KIB  # … bytes, so that taking in the answer holds nobody up
 READS_MAX = 64  # of other nodes, served at once; what is above is dropped and asked again
 ASK_RETRY_S = 0.5  # without an answer
 BUSY_RETRY_S = 5.0  # … while its peer answers other questions: on a slow link they come one behind the other
-TOGETHER_VERSION = 2  # who speaks it knows ReadSlots
+READ_SLOTS_VERSION = 2  # who speaks it knows ReadSlots
 LOST_RETRY_S = 5.0  # a peer that was down may have the value
 PATIENCE_S = 2.0  # those who wait are told that it takes longer
 CHOSEN = Ballot(0)  # in an answer: the value of no vote but of the slot
@@ -48,7 +48,7 @@ NOTES_MAX = 100  # values named one by one in the log of events
 _Key = tuple[GroupId, Slot]
 
 
-class _Want:
+class _MissingValue:
     """One value that is missing here."""
 
     __slots__ = ("asked", "at", "denied", "length", "lost", "since", "waiters")
@@ -69,9 +69,9 @@ class Repairs:
     def __init__(
         self,
         ctx: NodeContext,
-        detector: Detector,
+        detector: FailureDetector,
         values: Values,
-        snapshots: Snapshotting,
+        snapshots: Snapshotter,
         known_sets: KnownSets,
         catch_up: CatchUp,
     ) -> None:
@@ -82,13 +82,13 @@ class Repairs:
         self._known_sets = known_sets
         self._catch_up = catch_up
         self._peers = [peer for peer in ctx.options.members if peer != ctx.options.node]
-        self._wants: dict[_Key, _Want] = {}
+        self._wants: dict[_Key, _MissingValue] = {}
         self._queue: deque[_Key] = deque()  # to be asked as soon as there is room
-        self._asking: dict[_Key, _Want] = {}
-        self._resting: dict[_Key, _Want] = {}  # nobody to ask at the moment
+        self._asking: dict[_Key, _MissingValue] = {}
+        self._resting: dict[_Key, _MissingValue] = {}  # nobody to ask at the moment
         self._serving = 0
         self._answered = dict.fromkeys(self._peers, 0.0)  # when each peer answered last
-        self._together: set[NodeId] = set()  # peers that can be asked for several values in one question
+        self._batching: set[NodeId] = set()  # peers that can be asked for several values in one question
         self._notes = 0
 
     def meet(self, peer: NodeId) -> None:
@@ -117,16 +117,16 @@ class Repairs:
         return [key for key, want in self._wants.items() if want.lost]
 
     @property
-    def hopeful(self) -> int:
+    def recoverable(self) -> int:
         """Values that are missing here and may come from a member."""
         return sum(1 for want in self._wants.values() if not want.lost)
 
     @property
-    def hopeful_groups(self) -> set[GroupId]:
+    def recoverable_groups(self) -> set[GroupId]:
         """Groups of which values are missing here and may come from a member."""
         return {key[0] for key, want in self._wants.items() if not want.lost}
 
-    def hopes_for(self, peer: NodeId, group: GroupId, last: Slot) -> bool:
+    def may_get_from(self, peer: NodeId, group: GroupId, last: Slot) -> bool:
         """Some value up to ``last`` is missing here and may come from this peer, which has not said that it cannot."""
         return any(
             key[0] == group and key[1] <= last and not want.lost and peer not in want.denied
@@ -157,7 +157,7 @@ class Repairs:
         key = (group, slot)
         want = self._wants.get(key)
         if want is None:
-            want = self._wants[key] = _Want(self._ctx.clock.now())
+            want = self._wants[key] = _MissingValue(self._ctx.clock.now())
             if done is None:
                 self._queue.append(key)
             else:
@@ -168,15 +168,15 @@ class Repairs:
         if done is not None:
             want.waiters.append(done)
             if want.lost:
-                self._ctx.later(partial(self._tell, key, want))
+                self._ctx.later(partial(self._fail_waiters, key, want))
         self._ctx.wake_at(self._ctx.clock.now())
 
     def peer_connected(self, peer: NodeId, version: int) -> None:
         """Somebody new may have what is missing."""
-        if version >= TOGETHER_VERSION:
-            self._together.add(peer)
+        if version >= READ_SLOTS_VERSION:
+            self._batching.add(peer)
         else:
-            self._together.discard(peer)
+            self._batching.discard(peer)
         for key, want in list(self._resting.items()):
             if want.lost:
                 want.denied.clear()
@@ -191,10 +191,10 @@ class Repairs:
                 self._queue.append(key)
         for key, want in list(self._resting.items()):
             if want.waiters and now >= want.since + PATIENCE_S:
-                self._tell(key, want)
+                self._fail_waiters(key, want)
             if now >= want.at:
                 want.denied.clear()  # who had not got it may have it by now
-                self._look_again(key)
+                self._reread(key)
                 self._again(key, want)
         self._pump(now)
 
@@ -209,24 +209,24 @@ class Repairs:
     def on_read_slots(self, sender: NodeId, message: ReadSlots, group: Group) -> None:
         """The same of several: what lies on this node as it should is answered together, the rest one by one. What
         makes the answer too large is left out, and asked for again."""
-        if len(message.slots) != len(message.ballots) or len(message.slots) > TOGETHER_MAX:
+        if len(message.slots) != len(message.ballots) or len(message.slots) > REQUEST_VALUES_MAX:
             raise CorgiError("malformed-frame", "a ReadSlots names other ballots than slots, or too many slots")
         if self._serving >= READS_MAX:
             return
-        told: list[Slot] = []
+        readable: list[Slot] = []
         size = 0
         for slot, ballot in zip(message.slots, message.ballots, strict=True):
             if not 1 <= slot <= group.replica.prefix:
                 self.on_read_slot(sender, ReadSlot(group.id, slot, ballot))
-            elif group.values.tellable(group.id, slot):
-                if size < TOGETHER_BYTES:
-                    told.append(slot)
+            elif group.values.is_local(group.id, slot):
+                if size < REQUEST_BYTES:
+                    readable.append(slot)
                 size += group.values.length(group.id, slot)
             else:
                 self._read_slot(sender, group, slot)
-        if told:
+        if readable:
             self._serving += 1
-            group.values.tell(group.id, told, lambda found: self._serve_many(sender, group, told, found))
+            group.values.read_many(group.id, readable, lambda found: self._serve_many(sender, group, readable, found))
 
     def _serve_many(self, sender: NodeId, group: Group, slots: list[Slot], found: list[Buffer | CorgiError]) -> None:
         self._serving -= 1
@@ -293,7 +293,7 @@ class Repairs:
         else:
             self._deny(key, want, sender)
 
-    def _look_again(self, key: _Key) -> None:
+    def _reread(self, key: _Key) -> None:
         """Nobody had the value for a while: a disk that failed to read may read now."""
         group, slot = self._ctx.groups[key[0]], key[1]
         faulty = group.values.faulty[key[0]].get(slot)
@@ -312,7 +312,7 @@ class Repairs:
 
     # -- asking ---------------------------------------------------------------------------------------------------
 
-    def _again(self, key: _Key, want: _Want) -> None:
+    def _again(self, key: _Key, want: _MissingValue) -> None:
         self._asking.pop(key, None)
         self._resting.pop(key, None)
         if key not in self._queue:
@@ -321,7 +321,7 @@ class Repairs:
     def _pump(self, now: float) -> None:
         if not self._queue:
             return
-        together: dict[tuple[NodeId, GroupId], list[Slot]] = {}
+        requests: dict[tuple[NodeId, GroupId], list[Slot]] = {}
         size = sum(want.length for want in self._asking.values())
         while self._queue and len(self._asking) < ASKS_MAX and size < ASKED_BYTES_MAX:
             key = self._queue.popleft()
@@ -338,10 +338,10 @@ class Repairs:
                 want.length = values.faulty[key[0]][key[1]].length or UNKNOWN_BYTES
                 size += want.length
                 self._asking[key] = want
-                together.setdefault((peer, key[0]), []).append(key[1])
+                requests.setdefault((peer, key[0]), []).append(key[1])
             else:
                 self._rest(key, want, now)
-        for (peer, group), slots in together.items():
+        for (peer, group), slots in requests.items():
             self._ask(peer, group, slots)
 
     def _ask(self, peer: NodeId, group: GroupId, slots: list[Slot]) -> None:
@@ -350,8 +350,8 @@ class Repairs:
         at = 0
         while at < len(slots):
             size, first = 0, at
-            most = TOGETHER_MAX if peer in self._together else 1
-            while at < len(slots) and at - first < most and size < TOGETHER_BYTES:
+            limit = REQUEST_VALUES_MAX if peer in self._batching else 1
+            while at < len(slots) and at - first < limit and size < REQUEST_BYTES:
                 size += self._asking[group, slots[at]].length
                 at += 1
             asked = tuple(slots[first:at])
@@ -364,7 +364,7 @@ class Repairs:
         members = self._known_sets.members(group).bit
         return [peer for peer in self._peers if peer in members]
 
-    def _next_peer(self, group: GroupId, want: _Want) -> NodeId:
+    def _next_peer(self, group: GroupId, want: _MissingValue) -> NodeId:
         """The next member in the ring that is linked and did not deny, or else any node that may have the group yet; 0
         if there is none."""
         members = self._members(group)
@@ -375,7 +375,7 @@ class Repairs:
                 return peer
         return NodeId(0)
 
-    def _rest(self, key: _Key, want: _Want, now: float) -> None:
+    def _rest(self, key: _Key, want: _MissingValue, now: float) -> None:
         want.at = now + (LOST_RETRY_S if want.denied else ASK_RETRY_S)
         if want.denied.issuperset(self._members(key[0])):
             if not want.lost:
@@ -383,11 +383,11 @@ class Repairs:
                 self._values.give_up_vote(*key)
                 self._ctx.count("lost_values")
                 self._note("value-lost", key)
-            self._ctx.later(partial(self._tell, key, want))
+            self._ctx.later(partial(self._fail_waiters, key, want))
         self._resting[key] = want
         self._ctx.wake_at(want.at)
 
-    def _tell(self, key: _Key, want: _Want) -> None:
+    def _fail_waiters(self, key: _Key, want: _MissingValue) -> None:
         """Those who wait do not wait longer."""
         what = f"the value of slot {key[1]} of group {key[0]} is damaged"
         if want.lost:
@@ -398,7 +398,7 @@ class Repairs:
         for done in waiters:
             done(error)
 
-    def _deny(self, key: _Key, want: _Want, peer: NodeId) -> None:
+    def _deny(self, key: _Key, want: _MissingValue, peer: NodeId) -> None:
         want.denied.add(peer)
         self._again(key, want)
 
@@ -411,7 +411,7 @@ class Repairs:
             return False
         return faulty.position < 0 or len(payload) == faulty.length
 
-    def _try_in_place(self, key: _Key, want: _Want, faulty: Faulty, value: bytes, peer: NodeId) -> None:
+    def _try_in_place(self, key: _Key, want: _MissingValue, faulty: Faulty, value: bytes, peer: NodeId) -> None:
         """A peer has voted for this value and does not know whether it was chosen. It was, if it is what the header of
         the damaged record names by length and checksum."""
         group = self._ctx.groups[key[0]]
@@ -435,7 +435,7 @@ class Repairs:
         else:
             written(CorgiError("record-damaged"))
 
-    def _restored(self, key: _Key, want: _Want, value: bytes) -> None:
+    def _restored(self, key: _Key, want: _MissingValue, value: bytes) -> None:
         self._snapshots.moved(key[0])  # the last snapshot may have told it as missing
         self._finish(key)
         self._ctx.count("repaired_values")
@@ -446,7 +446,7 @@ class Repairs:
         for done in want.waiters:
             done(value)
 
-    def _restore(self, key: _Key, want: _Want, faulty: Faulty, value: bytes) -> None:
+    def _restore(self, key: _Key, want: _MissingValue, faulty: Faulty, value: bytes) -> None:
         """Serve it from memory at once, and write it down."""
         group = self._ctx.groups[key[0]]
         group.values.fetched(*key, value)
@@ -464,7 +464,7 @@ class Repairs:
 
         self._in_place(faulty, value, written)
 
-    def _settle(self, key: _Key, want: _Want) -> None:
+    def _settle(self, key: _Key, want: _MissingValue) -> None:
         """The value came another way, or is no longer wanted."""
         self._finish(key)
         if want.lost:
@@ -481,9 +481,9 @@ class Repairs:
 
     def _serve_vote(self, peer: NodeId, message: ReadSlot, vote: Vote | None) -> None:
         """The vote in the ballot that is asked for, else the highest that can be read."""
-        told = {} if vote is None else {ballot: value for ballot, value in vote.told() if value is not None}
-        ballot = message.ballot if message.ballot in told else max(told, default=Ballot(0))
-        self._serve(peer, message.group, message.slot, told.get(ballot), ballot)
+        readable = {} if vote is None else {ballot: value for ballot, value in vote.told() if value is not None}
+        ballot = message.ballot if message.ballot in readable else max(readable, default=Ballot(0))
+        self._serve(peer, message.group, message.slot, readable.get(ballot), ballot)
 
     def _serve(self, peer: NodeId, group: GroupId, slot: Slot, value: Buffer | None, ballot: Ballot = CHOSEN) -> None:
         if value is None:

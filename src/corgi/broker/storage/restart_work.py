@@ -18,8 +18,8 @@ READ_SHARE = 4  # what a snapshot holds is only read: a quarter of the work
 class RestartWork:
     """Of all groups. Work is counted in commands; ``most`` of it may be left to a start."""
 
-    def __init__(self, groups: int, most: int) -> None:
-        self._most = most
+    def __init__(self, groups: int, limit: int) -> None:
+        self._limit = limit
         self._done = [0] * groups
         self._held = [0] * groups  # of this, by the durable snapshot
         self._begun = {0: 0}  # what was done in all groups when the log was found in a segment
@@ -42,7 +42,7 @@ class RestartWork:
 
     def much(self, group: GroupId) -> bool:
         """Whether a new snapshot is worth it, also if the scan begins where it did."""
-        return 2 * len(self._done) * (self._done[group] - self._held[group]) > self._most
+        return 2 * len(self._done) * (self._done[group] - self._held[group]) > self._limit
 
     def due(self, segment: int, first_segments: Sequence[int]) -> list[GroupId]:
         """The groups whose snapshots would spare a start the most, the first one before the others; none while little
@@ -52,7 +52,7 @@ class RestartWork:
         self._begun = {number: done for number, done in self._begun.items() if number >= oldest}
         read = [(here - self._begun[self._before(first)]) // READ_SHARE for first in first_segments]
         apply = [done - held for done, held in zip(self._done, self._held, strict=True)]
-        if sum(apply) + max(read) <= self._most:
+        if sum(apply) + max(read) <= self._limit:
             return []
         return sorted(map(GroupId, range(len(apply))), key=lambda group: -apply[group] - read[group])
 

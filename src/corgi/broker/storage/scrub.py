@@ -43,7 +43,7 @@ class Scrubber:
     def advance(self, now: float) -> None:
         if now < self.next_at or self._reading:
             return
-        if self._repairs.hopeful > REPAIRS_MAX:
+        if self._repairs.recoverable > REPAIRS_MAX:
             self.next_at = now + PAUSE_S
             return
         if self._scrub is None and not self._begin(now):

@@ -17,23 +17,25 @@ from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.limits import MIB
 from corgi.base.ports import LogRecord, RecordKind
 from corgi.broker.context import NodeContext
-from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.repair import Repairs
-from corgi.broker.storage.snapshots import Snapshotting
+from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Values
 
 IN_FLIGHT_BYTES = 4 * MIB
-BLOCKS_PER_LOOK = 64  # of slot tables searched in one go
+BLOCKS_PER_STEP = 64  # of slot tables searched in one go
 THINNED_BELOW = 0.8  # a segment that held a group which has gone is emptied if a smaller part of it lives
 REST_S = 5.0  # before a segment that could not be emptied is tried again
 
 
-class Rewriting:
+class SegmentRewriter:
     """Chooses segments and moves values out of them."""
 
-    def __init__(self, ctx: NodeContext, room: Room, values: Values, snapshots: Snapshotting, repairs: Repairs) -> None:
+    def __init__(
+        self, ctx: NodeContext, disk_space: DiskSpace, values: Values, snapshots: Snapshotter, repairs: Repairs
+    ) -> None:
         self._ctx = ctx
-        self._room = room
+        self._disk_space = disk_space
         self._values = values
         self._snapshots = snapshots
         self._repairs = repairs
@@ -53,7 +55,7 @@ class Rewriting:
         if not self._segment:
             self._choose(now, needed)
         blocks = 0
-        while self._segment and self._budget > 0 and self._has_room():
+        while self._segment and self._budget > 0 and self._may_write():
             found = next(self._found, None)
             if found is None:
                 self._tried[self._segment] = now
@@ -62,12 +64,12 @@ class Rewriting:
                 self._move(*found)
             else:
                 blocks += 1
-                if blocks == BLOCKS_PER_LOOK:
+                if blocks == BLOCKS_PER_STEP:
                     return
 
-    def _has_room(self) -> bool:
+    def _may_write(self) -> bool:
         in_flight = sum(self._in_flight.values())
-        return in_flight < IN_FLIGHT_BYTES and self._room.for_copies(in_flight)
+        return in_flight < IN_FLIGHT_BYTES and self._disk_space.for_copies(in_flight)
 
     def stored(self, group: GroupId, slot: Slot) -> None:
         """A value has its new place."""
@@ -80,8 +82,8 @@ class Rewriting:
         thinned_to = max(self._snapshots.void_before) // space.segment_bytes
         self._tried = {s: at for s, at in self._tried.items() if space.has(s) and now < at + REST_S}
         for segment in range(max(1, space.oldest), needed):
-            most = space.segment_bytes * (THINNED_BELOW if segment <= thinned_to else self._ctx.options.rewrite_below)
-            if segment not in self._tried and space.values_in(segment) and space.bytes_in(segment) < most:
+            limit = space.segment_bytes * (THINNED_BELOW if segment <= thinned_to else self._ctx.options.rewrite_below)
+            if segment not in self._tried and space.values_in(segment) and space.bytes_in(segment) < limit:
                 self._segment = segment
                 self._found = self._search(segment)
                 self._ctx.count("segments_rewritten")

@@ -21,9 +21,9 @@ from corgi.base.ids import Ballot, GroupId, Position, Slot
 from corgi.base.limits import GROUPS_MAX, KIB, MIB
 from corgi.base.ports import LogRecord, RecordKind, SnapshotName, Snapshots
 from corgi.broker.context import NodeContext
-from corgi.broker.replication.apply_queue import Applying
+from corgi.broker.replication.apply_queue import ApplyQueue
 from corgi.broker.replication.group import Group
-from corgi.broker.storage.disk_space import Room
+from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.restart_work import RestartWork
 from corgi.broker.storage.values import Values
 from corgi.log.slots import Run
@@ -49,7 +49,7 @@ BYTES_S = 8 * MIB  # of snapshots that are taken for the sake of a short start, 
 RETRY_S = 5.0  # after a snapshot could not be written
 
 
-class _Taking:
+class _SnapshotWrite:
     """A snapshot on its way to the disk; ``done`` is called when it is durable."""
 
     __slots__ = ("capture", "done", "name", "pieces", "size", "waiting", "work")
@@ -71,23 +71,23 @@ class _Taking:
         self.waiting = False
 
 
-class Snapshotting:
+class Snapshotter:
     """Takes snapshots of all groups, one at a time, and frees segments. Without a port it does nothing."""
 
     def __init__(
         self,
         ctx: NodeContext,
-        room: Room,
+        disk_space: DiskSpace,
         values: Values,
-        applying: Applying,
+        apply_queue: ApplyQueue,
         add_groups: Callable[[int], None],
         port: Snapshots | None,
         work: RestartWork,
     ) -> None:
         self._ctx = ctx
-        self._room = room
+        self._disk_space = disk_space
         self._values = values
-        self._applying = applying
+        self._apply_queue = apply_queue
         self._add_groups = add_groups
         self._port = port
         groups = ctx.options.all_groups
@@ -103,7 +103,7 @@ class Snapshotting:
         self._spares_until = 0.0  # what was written for a short start is enough until then
         self._moved = [False] * groups  # values were moved since the durable snapshot was begun
         self._moved_now = [False] * groups  # ... since the one under way was
-        self.taking: _Taking | None = None
+        self.taking: _SnapshotWrite | None = None
         self._anchoring = False
         self._copied: dict[tuple[GroupId, Slot], tuple[Ballot, int]] = {}  # votes written again, in which segment
         self.due: list[Group] = []  # whose scan would begin too early, the earliest first
@@ -185,7 +185,7 @@ class Snapshotting:
         self.sizes[group.id] = 0
         self._moved[group.id] = self._moved_now[group.id] = False
         self.on_reset(group)
-        self._applying.forget(group.id)
+        self._apply_queue.forget(group.id)
         values = self._values
         values.covered[group.id] = Slot(0)
         values.cut(group.id, Slot(0))
@@ -199,7 +199,7 @@ class Snapshotting:
         restorer.adopt_into(group.machine)
         group.replica.learner.cut(Slot(0))
         group.replica.acceptor.forget_votes()
-        group.look_at_set()
+        group.update_replica_set()
         return void
 
     def _restore(self, name: SnapshotName, content: memoryview) -> None:
@@ -228,7 +228,7 @@ class Snapshotting:
         self._values.begin_from(group.id, name.slot, index)
         group.replica.learner.prefix = name.slot
         group.absent, self.void_before[group.id] = absent, void_before
-        group.look_at_set()
+        group.update_replica_set()
         self.durable[group.id] = name
         self.sizes[group.id] = len(content)
         self._values.covered[group.id] = name.slot
@@ -330,7 +330,7 @@ class Snapshotting:
     def _distance(self) -> int:
         """Segments of log between two snapshots of a group: more when snapshots are large, so that they cost little.
         With a full disk the one that is written does not move on, and everything before it should become free."""
-        if self._room.full:
+        if self._disk_space.full:
             return 1
         options = self._ctx.options
         return max(options.snapshot_segments, 4 * sum(self.sizes) // self._values.space.segment_bytes)
@@ -397,7 +397,7 @@ class Snapshotting:
         name = SnapshotName(group.id, machine.applied, first)
         capture = Capture(machine)
         self._moved_now[group.id] = False
-        self.taking = _Taking(name, capture, self._pieces(group, capture, runs), self.work.done(group.id), done)
+        self.taking = _SnapshotWrite(name, capture, self._pieces(group, capture, runs), self.work.done(group.id), done)
         self._write(self.taking)
 
     def _pieces(self, group: Group, capture: Capture, runs: Iterator[Run] | None) -> Iterator[list[Buffer] | None]:
@@ -424,7 +424,7 @@ class Snapshotting:
             count += 1
         yield encode_end(count)
 
-    def _write(self, taking: _Taking, error: CorgiError | None = None) -> None:
+    def _write(self, taking: _SnapshotWrite, error: CorgiError | None = None) -> None:
         """Write the next piece, or make the whole durable."""
         if taking is not self.taking or self._port is None:
             return
@@ -448,7 +448,7 @@ class Snapshotting:
         elif not taking.waiting:
             self._port.commit(taking.name, lambda error: self._committed(taking, error))
 
-    def _committed(self, taking: _Taking, error: CorgiError | None) -> None:
+    def _committed(self, taking: _SnapshotWrite, error: CorgiError | None) -> None:
         if taking is not self.taking:
             return
         self.taking = None
@@ -470,7 +470,7 @@ class Snapshotting:
         self._moved[name.group] = self._moved_now[name.group]
         taking.done()
 
-    def _give_up(self, taking: _Taking) -> None:
+    def _give_up(self, taking: _SnapshotWrite) -> None:
         assert self._port is not None
         self.taking = None
         taking.capture.end()

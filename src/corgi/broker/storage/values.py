@@ -263,7 +263,7 @@ class Values:
         """Values that indexes name and that are neither on disk nor on their way there."""
         return max(0, sum(table.missing for table in self.tables) - len(self._unplaced))
 
-    def tellable(self, group: GroupId, slot: Slot) -> bool:
+    def is_local(self, group: GroupId, slot: Slot) -> bool:
         """Whether the value of a chosen slot is on this node, as far as it knows."""
         return self.in_memory(group, slot) is not None or self.space.holds(self.tables[group].position(slot))
 
@@ -313,28 +313,30 @@ class Values:
         self._wal.read(position, length, lambda found: done(self._checked(group, slot, position, found)))
         return None
 
-    def tell(self, group: GroupId, slots: Sequence[Slot], done: Callable[[list[Buffer | CorgiError]], None]) -> None:
+    def read_many(
+        self, group: GroupId, slots: Sequence[Slot], done: Callable[[list[Buffer | CorgiError]], None]
+    ) -> None:
         """As ``read_here`` of several slots, in their order, for much less than one by one; ``done`` is called once,
         now or later."""
         found: list[Buffer | CorgiError] = []
         at: list[int] = []  # in ``slots``, of those that lie on the disk
-        places: list[tuple[Position, int]] = []
+        extents: list[tuple[Position, int]] = []
         table = self.tables[group]
         missing = CorgiError("record-damaged", f"a value of group {group} is not readable here")
         for number, slot in enumerate(slots):
             value = self.in_memory(group, slot)
             if value is None and self.space.holds(position := table.position(slot)):
                 at.append(number)
-                places.append((position, table.length(slot)))
+                extents.append((position, table.length(slot)))
             found.append(missing if value is None else value)
 
         def read(values: list[bytes | CorgiError]) -> None:
-            for number, (position, _), value in zip(at, places, values, strict=True):
+            for number, (position, _), value in zip(at, extents, values, strict=True):
                 found[number] = self._checked(group, slots[number], position, value)
             done(found)
 
         if at:
-            self._wal.read_many(places, read)
+            self._wal.read_many(extents, read)
         else:
             done(found)
 

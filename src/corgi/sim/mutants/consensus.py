@@ -8,7 +8,7 @@ from typing import Any
 
 from corgi.base.command import VALUE_HEADER_BYTES, Buffer
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, ballot_node
-from corgi.broker.replication.forwarded import Foreign
+from corgi.broker.replication.forwarded import ForwardedCommands
 from corgi.broker.replication.paxos_host import PaxosHost
 from corgi.broker.replication.peer_dispatch import PeerDispatch
 from corgi.paxos.acceptor import Acceptor
@@ -67,13 +67,13 @@ def forget_outcomes() -> tuple[object, str, Callable[..., Any]]:
 
 
 def take_every_copy() -> tuple[object, str, Callable[..., Any]]:
-    put = Foreign.put
+    put = ForwardedCommands.put
 
-    def forgetful(self: Foreign, command: Buffer, ballot: Ballot) -> bool:
+    def forgetful(self: ForwardedCommands, command: Buffer, ballot: Ballot) -> bool:
         self._held.clear()
         return put(self, command, ballot)
 
-    return Foreign, "put", forgetful
+    return ForwardedCommands, "put", forgetful
 
 
 def forget_sequences() -> tuple[object, str, Callable[..., Any]]:

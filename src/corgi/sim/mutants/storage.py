@@ -59,7 +59,7 @@ def forget_marks() -> tuple[object, str, Callable[..., Any]]:
 
     def forgetful(self: Identity, record: LogRecord) -> None:
         recover(self, record)
-        for memory in self.peer_marks.of.values():
+        for memory in self.peer_disks.of.values():
             memory.durable_to = 0
 
     return Identity, "recover", forgetful
