@@ -148,14 +148,14 @@ def test_the_overhead_of_a_record_is_bounded(key: bytes, value: bytes, timestamp
 @pytest.mark.parametrize(
     ("fields", "told"),
     [
-        (("text", b"", [], TIME), "a key is bytes, not str"),
-        ((b"", 5, [], TIME), "a value is bytes, not int"),
-        ((b"", b"", [("name", "text")], TIME), "headers are pairs"),
-        ((b"", b"", [(b"name", b"")], TIME), "headers are pairs"),
-        ((b"", b"", [("\ud800", b"")], TIME), "headers are pairs"),
-        ((b"", b"", None, TIME), "headers are pairs"),
-        ((b"", b"", [], 2**63), "a timestamp is milliseconds"),
-        ((b"", b"", [], "now"), "a timestamp is milliseconds"),
+        (("text", b"", [], TIME), "a key must be bytes, not str"),
+        ((b"", 5, [], TIME), "a value must be bytes, not int"),
+        ((b"", b"", [("name", "text")], TIME), "headers must be pairs"),
+        ((b"", b"", [(b"name", b"")], TIME), "headers must be pairs"),
+        ((b"", b"", [("\ud800", b"")], TIME), "headers must be pairs"),
+        ((b"", b"", None, TIME), "headers must be pairs"),
+        ((b"", b"", [], 2**63), "a timestamp must be in milliseconds"),
+        ((b"", b"", [], "now"), "a timestamp must be in milliseconds"),
     ],
 )
 def test_what_cannot_be_a_record_is_told(fields: Any, told: str) -> None:
@@ -232,7 +232,7 @@ def test_lz4_frames_are_such_as_kafka_reads() -> None:
 
 
 def test_an_unknown_codec_is_told() -> None:
-    with pytest.raises(CorgiError, match="compression is one of none, gzip, snappy, lz4, zstd"):
+    with pytest.raises(CorgiError, match="compression must be one of none, gzip, snappy, lz4, zstd"):
         codec_number("brotli")
     with pytest.raises(CorgiError, match="codec 7"):
         decompress(7, b"", 10)

@@ -85,7 +85,7 @@ def test_gaps(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert restart["changes"] >= restart["groups_led"]
     assert not deaf["lost"] + restart["lost"] + deaf["duplicated"] + restart["duplicated"]
     assert main(["bench", "gaps", "--faults", "fire"]) == 2
-    assert "'fire' is no fault" in capsys.readouterr().err
+    assert "unknown fault 'fire'" in capsys.readouterr().err
 
 
 def test_memory(cluster: Target) -> None:
@@ -152,7 +152,7 @@ def test_messages_that_come_twice_or_out_of_order_are_told(monkeypatch: pytest.M
 
     told = [measured(0, 1, 2, 3, 4, 5), measured(0, 3, 1, 1, 4, 2, 3, 5)]
     assert [[run[key] for key in ("lost", "duplicated", "reordered")] for run in told] == [[0, 0, 0], [0, 2, 2]]
-    with pytest.raises(CorgiError, match="not enough"):
+    with pytest.raises(CorgiError, match="not all handled"):
         measured(0, 1, 2, 3, 4, 4)
 
 

@@ -188,7 +188,7 @@ def test_every_error_code_is_explained(capsys: pytest.CaptureFixture[str]) -> No
     assert main(["errors", "11", "-o", "json"]) == 0
     assert json.loads(capsys.readouterr().out)["code"] == "no-quorum"
     assert main(["errors", "no-quorum"]) == 0
-    assert "hint: see: corgi status" in capsys.readouterr().out
+    assert "hint: check which nodes are down: corgi status" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("number", ["-1", "0", str(2**31), str(2**63)])

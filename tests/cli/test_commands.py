@@ -124,7 +124,7 @@ def test_a_topic_from_its_creation_to_its_end(corgi: Shell) -> None:
         (("create", "u", "--colocate-with", "nobody"), Exit.FAILURE, "[unknown-topic]"),
         (("alter", "u"), Exit.USAGE, "nothing is to be changed"),
         (("alter", "u", "--partitions", "2"), Exit.FAILURE, "[unknown-topic]"),
-        (("delete", "u"), Exit.FAILURE, "[unknown-topic]\nhint: see which there are: corgi topic list"),
+        (("delete", "u"), Exit.FAILURE, "[unknown-topic]\nhint: list the topics: corgi topic list"),
     ],
 )
 def test_a_topic_that_cannot_be(strict: Shell, words: tuple[str, ...], exit_code: Exit, told: str) -> None:

@@ -188,7 +188,7 @@ def test_a_folder_that_cannot_be_is_told(tmp_path: Path, capsys: pytest.CaptureF
         assert main(["dev", "--dir", str(folder), "--port", "0"]) == 2
         told = capsys.readouterr().err
         assert f"the folder {folder} cannot be used: " in told
-        assert "hint: give a folder" in told
+        assert "hint: use a writable folder" in told
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])

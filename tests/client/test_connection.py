@@ -115,7 +115,7 @@ async def test_a_port_that_speaks_something_else() -> None:
 
     error = await error_of_connecting(http)
     assert error.code == "malformed-frame"
-    assert "this is no node of Corgi" in str(error)
+    assert "this is not a Corgi node" in str(error)
     assert "native port" in error.hint
 
 
@@ -124,7 +124,7 @@ async def test_a_port_that_closes() -> None:
 
     error = await error_of_connecting(nothing)
     assert error.code == "unreachable"
-    assert "closed without a greeting" in str(error) or "reset" in str(error)
+    assert "closed before the handshake" in str(error) or "reset" in str(error)
 
 
 async def test_a_port_that_says_nothing() -> None:

@@ -90,7 +90,7 @@ async def test_what_an_error_in_the_block_loses_is_told(
     with pytest.raises(RuntimeError, match="of the user"):
         await work()
     [told] = caplog.messages
-    assert told.startswith(f"10 published to {topic!r} and never asked about: the client was closed")
+    assert told.startswith(f"10 published to {topic!r} failed, and no receipt was awaited: the client was closed")
 
 
 async def test_a_failure_that_nobody_asks_about_is_told(servers: str, caplog: pytest.LogCaptureFixture) -> None:
@@ -101,7 +101,7 @@ async def test_a_failure_that_nobody_asks_about_is_told(servers: str, caplog: py
         with pytest.raises(CorgiError, match="unknown-topic"):
             await asked
     [told] = caplog.messages
-    assert told.startswith("3 published to 'misspelt' and never asked about: the topic 'misspelt'")
+    assert told.startswith("3 published to 'misspelt' failed, and no receipt was awaited: the topic 'misspelt'")
     assert "unknown-topic" in told
 
 

@@ -34,7 +34,7 @@ async def code_of(call: Awaitable[Any]) -> str:
         async with asyncio.timeout(SOON_S):
             await call
     assert "ZeroDivisionError: a bug" in caught.value.message
-    assert "report it" in caught.value.hint
+    assert "report the bug" in caught.value.hint
     return caught.value.code
 
 

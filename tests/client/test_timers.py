@@ -85,7 +85,7 @@ async def test_queues_get_them_too(mq: corgi.Corgi, name: str) -> None:
             async with message:
                 assert message.value == b"How was your trip?"
             break
-    with pytest.raises(CorgiError, match="has no key"):
+    with pytest.raises(CorgiError, match="needs a key"):
         await mq.publish(inbox, b"for nobody", delay=1)
 
 

@@ -68,7 +68,7 @@ def test_every_block_does_what_the_tutorial_says(cluster: LocalCluster, tmp_path
         "published 1 message ",
         "something is not well: 3",
         "the configuration of node 1 can be used",
-        "No majority of the nodes can be reached.",
+        "A majority of the nodes is unreachable.",
     ):
         assert words_ in told
     assert json.loads(next(line for line in told.splitlines() if line.startswith('{"topic": "flights"')))["offset"] == 0

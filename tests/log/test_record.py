@@ -154,7 +154,7 @@ def test_a_record_of_a_newer_release_is_told_as_such(at: int) -> None:
 def test_a_record_longer_than_its_batch_is_damage(length: int) -> None:
     record = bytearray(struct.pack(">I", length) + encode_record_header(accept(1, b""), SEED)[4:])
     record[12:16] = crc32c.crc32c(bytes(record[:12] + record[16:]), SEED).to_bytes(4, "big")
-    with pytest.raises(Damage, match=f"tells {length} bytes"):
+    with pytest.raises(Damage, match=f"declares {length} bytes"):
         decode_record(record + bytes(8), 0, 48, SEED, 0)
 
 

@@ -316,14 +316,14 @@ def test_the_newest_segment_without_a_header_is_not_the_end() -> None:
 def test_exchanged_files_are_damage() -> None:
     log, batches = rolled()
     log.segments[1], log.segments[2] = log.segments[2], log.segments[1]
-    assert [hole.what for hole in damage(log)[1]] == [f"the segment says that it is segment {n}" for n in (2, 1)]
+    assert [hole.what for hole in damage(log)[1]] == [f"the header belongs to segment {n}" for n in (2, 1)]
     assert known(log) == slots(appended([batch for batch in batches if batch.segment == 3]))
 
 
 def test_a_segment_of_another_size_is_refused() -> None:
     log, _ = rolled()
     log.segments[1][:DATA_FROM] = encode_segment_header(IDENTITY, 1, 1 << 20, 1)
-    assert f"made with {1 << 20} bytes" in contradiction(log).message
+    assert f"created with a size of {1 << 20} bytes" in contradiction(log).message
 
 
 @pytest.mark.parametrize("identity", [LogIdentity(b"d" * 16, NodeId(3)), LogIdentity(b"c" * 16, NodeId(9))])
@@ -342,10 +342,10 @@ Change = Callable[[BatchHeader], BatchHeader]
     ("change", "told"),
     [
         (lambda header: header._replace(number=2), "batch 2 of segment 1 follows batch 2"),
-        (lambda header: header._replace(records=9), "tells 9 records, it has 4"),
+        (lambda header: header._replace(records=9), "declares 9 records, but has 4"),
         (lambda header: header._replace(segment=7), "batch 3 of segment 7 follows batch 2"),
-        (lambda header: header._replace(synced=Position(1 << 40)), "is synced, which lies behind it"),
-        (lambda header: header._replace(records_bytes=1 << 20), "beyond the segment"),
+        (lambda header: header._replace(synced=Position(1 << 40)), "as synced, which is after its own"),
+        (lambda header: header._replace(records_bytes=1 << 20), "exceeds the segment"),
     ],
 )
 def test_a_sound_header_that_contradicts_the_log_is_refused(change: Change, told: str) -> None:

@@ -305,7 +305,7 @@ async def test_a_graceful_stop_waits_until_the_node_has_stopped(tmp_path: Path) 
     assert not stopping.done()
     node.stopped = True
     driver._turn.wake()
-    with pytest.raises(CorgiError, match="the node stops"):
+    with pytest.raises(CorgiError, match="the node is shutting down"):
         await probe.take()
     probe.writer.close()
     await stopping
@@ -415,7 +415,7 @@ class Noted:
 
 
 def refuse() -> None:
-    raise CorgiError("disk-full", "no room for the node's files")
+    raise CorgiError("disk-full", "no disk space for the node's files")
 
 
 async def test_a_node_stops_in_order_although_the_end_cannot_be_noted(
@@ -428,7 +428,7 @@ async def test_a_node_stops_in_order_although_the_end_cannot_be_noted(
     await driver.stop()
     await driver.wait()
     assert noted.calls == ["stopped"]
-    assert "no room for the node's files" in caplog.text
+    assert "no disk space for the node's files" in caplog.text
 
 
 async def test_a_driver_ends_whatever_its_closing_meets(tmp_path: Path) -> None:
@@ -504,4 +504,4 @@ async def test_a_disk_that_failed_is_noted_when_no_link_is_left(
         await driver.stop()
     assert noted.calls == ["sync failed"]
     assert link == ["ended"]
-    assert ("restart the computer" in caplog.text) is (noting is refuse)
+    assert ("reboot the machine" in caplog.text) is (noting is refuse)

@@ -333,7 +333,7 @@ def test_behind_a_lost_log_a_node_begins_anew_and_in_doubt(tmp_path: Path, whole
     shutil.rmtree(tmp_path / "wal")
     if not whole:
         (tmp_path / "wal").mkdir()
-    with pytest.raises(CorgiError, match="no other node has its messages"):
+    with pytest.raises(CorgiError, match="no other node has their messages"):
         Folder.open(tmp_path, NODE, alone=True)
     with Folder.open(tmp_path, NODE, segment_bytes=1 << 16) as folder:
         assert folder.recovering

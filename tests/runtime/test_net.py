@@ -281,7 +281,7 @@ async def test_many_requests_of_one_client_let_others_in_between(port: Port) -> 
 async def test_the_same_correlation_twice_is_an_error(port: Port) -> None:
     probe = await Probe.connect(port.port)
     probe.writer.write(encode_frame(14, m.Ping(), 5, 0) * 2)
-    with pytest.raises(CorgiError, match="still unanswered"):
+    with pytest.raises(CorgiError, match="already in use"):
         await probe.take()
     await probe.close()
 
@@ -421,7 +421,7 @@ async def test_closing_tells_every_client_and_waits_for_none() -> None:
     polite, deaf = await Probe.connect(port.port), await Probe.connect(port.port, limit=KIB)
     deaf.writer.transport.pause_reading()  # type: ignore[attr-defined]
     closing = asyncio.create_task(port.listener.close())
-    with pytest.raises(CorgiError, match="the node stops"):
+    with pytest.raises(CorgiError, match="the node is shutting down"):
         await polite.take()
     polite.writer.close()
     async with asyncio.timeout(5):

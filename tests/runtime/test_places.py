@@ -114,7 +114,7 @@ async def test_a_client_too_many_is_told_why_and_a_node_still_comes_in() -> None
         with pytest.raises(CorgiError) as caught:
             async with corgi.connect(f"{HOST}:{port}", connect_timeout="0.5s"):
                 pass
-        assert "no more than 2 clients: it may have 1024 open files" in str(caught.value)
+        assert "at most 2 clients, because it is limited to 1024 open files" in str(caught.value)
         hello = PeerHello(1, 1, CLUSTER, NodeId(2), bytes(16), 1, "data", 8)
         _, writer = await asyncio.open_connection(HOST, port)
         writer.write(encode_frame(PeerHello.TYPE, hello, 0, 0))

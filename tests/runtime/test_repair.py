@@ -159,7 +159,7 @@ async def test_what_is_lost_everywhere_is_told_exactly_and_nothing_else(
                         break
 
         async with corgi.connect(nodes.servers) as mq:
-            with pytest.raises(CorgiError, match=r"offsets 30 to 30 of partition 0 .* go on at 31") as caught:
+            with pytest.raises(CorgiError, match=r"offsets 30 to 30 of partition 0 .* resume at 31") as caught:
                 await read("earliest", 59)
             assert caught.value.code == "record-lost"
             await read(31, 59)

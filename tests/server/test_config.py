@@ -234,11 +234,11 @@ def test_clients_of_each_kafka_listener_are_told_its_own_addresses() -> None:
     ("listen", "told", "words"),
     [
         ("what", "", "kafka_listen = 'what': expected host:port"),
-        ("a=127.0.0.1:1,a=127.0.0.1:2", "", "the listener 'a' is there twice"),
-        ("=127.0.0.1:1", "", "names no listener"),
-        ("127.0.0.1:9092", "", "node 2 does not say where clients of the Kafka listener 'default' reach it"),
-        ("in=127.0.0.1:9092", "out=127.0.0.1:1", "node 2 does not say"),
-        ("127.0.0.1:9092", "0.0.0.0:9092", "nobody can connect to 0.0.0.0:9092"),
+        ("a=127.0.0.1:1,a=127.0.0.1:2", "", "the listener 'a' is listed twice"),
+        ("=127.0.0.1:1", "", "is not a valid listener name"),
+        ("127.0.0.1:9092", "", "node 2 has no address for the Kafka listener 'default'"),
+        ("in=127.0.0.1:9092", "out=127.0.0.1:1", "node 2 has no address"),
+        ("127.0.0.1:9092", "0.0.0.0:9092", "cannot connect to 0.0.0.0:9092"),
         ("127.0.0.1:9092", "nonsense", "kafka of member 1 = 'nonsense'"),
     ],
 )

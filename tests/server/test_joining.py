@@ -77,5 +77,5 @@ def test_a_word_is_needed(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "corgi", "server", "--join", "127.0.0.1:9", "--data", str(tmp_path / "new")]
     done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
     assert done.returncode != 0
-    assert "needs a word" in done.stderr
+    assert "needs a join token" in done.stderr
     assert "corgi node invite" in done.stderr

@@ -26,7 +26,7 @@ def test_a_copied_node_is_refused_and_the_original_goes_on(tmp_path: Path) -> No
             command = [sys.executable, "-m", "corgi", "server", *flags, "--kafka-listen", ""]
             done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
             assert done.returncode != 0
-            assert f"node {node.node} runs already" in done.stderr
+            assert f"node {node.node} is already running" in done.stderr
             assert "[node-id-in-use]" in done.stderr
             assert "corgi node invite" in done.stderr
             assert "Traceback" not in done.stderr

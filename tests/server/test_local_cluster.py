@@ -33,7 +33,7 @@ def test_a_killed_node_comes_back_where_it_was(tmp_path: Path) -> None:
         cluster.kill(2)
         assert node.pid == 0
         assert [ended.node for ended, _ in cluster.ended()] == [2]
-        with pytest.raises(CorgiError, match="node 2 does not run"):
+        with pytest.raises(CorgiError, match="node 2 is not running"):
             cluster.kill(2)
         cluster.start_nodes([node])
         assert node.native == before[0]
@@ -68,7 +68,7 @@ def test_a_cluster_that_cannot_start_says_why_and_leaves_nothing(tmp_path: Path)
     cluster = LocalCluster(LocalOptions(folder=tmp_path, nodes=2))
     (tmp_path / "node-2").mkdir()
     (tmp_path / "node-2" / "photos").write_text("mine")
-    with pytest.raises(CorgiError, match=r"node 2: .* is not empty, it holds 'photos'") as caught:
+    with pytest.raises(CorgiError, match=r"node 2: .* is not empty: it contains 'photos'") as caught:
         cluster.start()
     assert caught.value.code == "invalid-configuration"
     assert str(tmp_path / "node-2.log") in caught.value.hint

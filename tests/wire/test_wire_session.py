@@ -231,7 +231,7 @@ def test_a_credit_out_of_range_ends_the_connection_because_nobody_waits_for_an_a
 def test_a_payload_where_none_belongs_and_lengths_that_do_not_add_up() -> None:
     assert "no payload" in refusal(Pair(), frame_of(m.Ping(), 7, b"x")).message
     short = frame_of(m.Produce(2, 0, ((TopicId(16), 0, 100),)), 7, BATCH)
-    assert "61 are there" in refusal(Pair(), short).message
+    assert "the payload has 61" in refusal(Pair(), short).message
 
 
 def test_a_request_that_wants_an_answer_needs_a_correlation() -> None:

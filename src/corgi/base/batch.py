@@ -61,12 +61,14 @@ def check_batch(buffer: bytes | memoryview) -> BatchHeader:
     """
     size = len(buffer)
     if size < HEADER_BYTES:
-        raise CorgiError("corrupt-batch", f"a batch has at least {HEADER_BYTES} bytes, this one {size}")
+        raise CorgiError("corrupt-batch", f"the batch has {size} bytes; the minimum is {HEADER_BYTES}")
     header = parse_header(buffer)
     if header.magic != MAGIC:
         raise CorgiError("corrupt-batch", f"magic is {header.magic}, not {MAGIC}")
     if header.length + LENGTH_OVERHEAD != size:
-        raise CorgiError("corrupt-batch", f"the header tells {header.length + LENGTH_OVERHEAD} bytes, {size} are there")
+        raise CorgiError(
+            "corrupt-batch", f"the header declares {header.length + LENGTH_OVERHEAD} bytes, but the batch has {size}"
+        )
     if header.record_count <= 0 or header.last_offset_delta != header.record_count - 1:
         raise CorgiError(
             "corrupt-batch",
@@ -75,7 +77,7 @@ def check_batch(buffer: bytes | memoryview) -> BatchHeader:
     if header.attributes & ATTRIBUTE_CONTROL:
         raise CorgiError("corrupt-batch", "a client may not send control batches")
     if header.attributes & ~(ATTRIBUTE_CODEC | ATTRIBUTE_TRANSACTIONAL):
-        raise CorgiError("corrupt-batch", f"attribute bits {header.attributes:#x} are not known here")
+        raise CorgiError("corrupt-batch", f"unknown attribute bits {header.attributes:#x}")
     if header.attributes & ATTRIBUTE_CODEC > 4:
         raise CorgiError("corrupt-batch", f"compression codec {header.attributes & ATTRIBUTE_CODEC} is not known")
     if header.producer_id >= 0 and (header.base_sequence < 0 or header.producer_epoch < 0):

@@ -156,7 +156,7 @@ def check_value(value: Buffer) -> None:
     if crc32c.crc32c(view[_VALUE_START.size + _VALUE_CRC.size :], start_crc) != crc:
         raise CorgiError("record-damaged", "a value fails its checksum")
     if version != FORMAT_VERSION:
-        raise CorgiError("unsupported-version", f"value format {version} is not known to this release")
+        raise CorgiError("unsupported-version", f"value format {version} is not supported by this release")
 
 
 def value_crc(value: Buffer) -> int:
@@ -183,14 +183,14 @@ def iter_commands(value: Buffer) -> Iterator[Command]:
             raise CorgiError("record-damaged", "a value ends inside a command header")
         version, kind, _, length, origin, counter, settled = COMMAND_HEADER.unpack_from(view, at)
         if version != FORMAT_VERSION:
-            raise CorgiError("unsupported-version", f"command format {version} is not known to this release")
+            raise CorgiError("unsupported-version", f"command format {version} is not supported by this release")
         if length < COMMAND_HEADER_BYTES or at + length > end:
             raise CorgiError("record-damaged", "a value ends inside a command")
         body_at = at + COMMAND_HEADER_BYTES
         yield Command(kind, Origin(origin), counter, settled, view[body_at : at + length], body_at)
         at += length
     if at != end:
-        raise CorgiError("record-damaged", "bytes are left behind a value's last command")
+        raise CorgiError("record-damaged", "a value has trailing bytes after its last command")
 
 
 def decode_data(body: memoryview, body_at: int) -> Data:
@@ -222,7 +222,7 @@ def decode_data(body: memoryview, body_at: int) -> Data:
         appends.append(new(Append, (topic, partition, batch_at, length)))
         batch_at += length
     if batch_at != body_at + end:
-        raise CorgiError("record-damaged", "the batches of a data command do not fill it")
+        raise CorgiError("record-damaged", "the batch lengths of a data command do not match its size")
     return Data(items[:guard_count], items[guard_count:], appends)
 
 

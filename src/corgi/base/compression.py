@@ -38,7 +38,7 @@ def codec_number(name: str) -> int:
     """Return the attribute bits for a codec name. Raises "invalid-argument" for an unknown name."""
     number = CODECS.get(name)
     if number is None:
-        raise CorgiError("invalid-argument", f"compression is one of {', '.join(CODECS)}, not {name!r}")
+        raise CorgiError("invalid-argument", f"compression must be one of {', '.join(CODECS)}, not {name!r}")
     return number
 
 

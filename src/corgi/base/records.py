@@ -142,7 +142,7 @@ def encode_batch(
 ) -> bytes:
     """Encode ``records``, each (key, value, headers, timestamp ms), as one batch. Raises "invalid-argument"."""
     if not records:
-        raise CorgiError("invalid-argument", "a batch holds at least one record")
+        raise CorgiError("invalid-argument", "a batch must contain at least one record")
     builder = BatchBuilder(_UNBOUNDED, codec)
     builder.extend(records)
     return bytes(builder.build(producer_id, producer_epoch, base_sequence))
@@ -301,7 +301,7 @@ def _uncompressed(batch: Buffer, bytes_max: int, checked: bool) -> Buffer:
     """Verify the batch and return it with its records decompressed."""
     size = len(batch)
     if size < HEADER_BYTES:
-        raise CorgiError("corrupt-batch", f"a batch has at least {HEADER_BYTES} bytes, this one {size}")
+        raise CorgiError("corrupt-batch", f"the batch has {size} bytes; the minimum is {HEADER_BYTES}")
     header = parse_header(batch)
     if header.magic != MAGIC or header.length + LENGTH_OVERHEAD != size:
         raise CorgiError("corrupt-batch", f"{size} bytes do not hold exactly one batch of format {MAGIC}")
@@ -315,7 +315,7 @@ def _uncompressed(batch: Buffer, bytes_max: int, checked: bool) -> Buffer:
     elif len(records) > bytes_max:
         raise CorgiError("corrupt-batch", f"a batch holds more than {bytes_max} bytes")
     if not 0 <= header.record_count * RECORD_BYTES_MIN <= len(records):
-        raise CorgiError("corrupt-batch", f"{header.record_count} records cannot be in {len(records)} bytes")
+        raise CorgiError("corrupt-batch", f"{header.record_count} records cannot fit in {len(records)} bytes")
     if not codec:
         return batch
     plain = header._replace(attributes=header.attributes & ~ATTRIBUTE_CODEC)
@@ -326,10 +326,10 @@ def _refusal(key: object, value: object, headers: object, timestamp: object) -> 
     """Return the error that explains why the codec rejected a record."""
     for name, field in (("key", key), ("value", value)):
         if field is not None and not isinstance(field, (bytes, bytearray, memoryview)):
-            return CorgiError("invalid-argument", f"a {name} is bytes, not {type(field).__name__}")
+            return CorgiError("invalid-argument", f"a {name} must be bytes, not {type(field).__name__}")
     if not isinstance(timestamp, int) or not 0 <= timestamp < TIMESTAMP_MAX:
-        return CorgiError("invalid-argument", f"a timestamp is milliseconds since 1970, not {timestamp!r}")
-    return CorgiError("invalid-argument", f"headers are pairs of str and bytes or None, not {headers!r}")
+        return CorgiError("invalid-argument", f"a timestamp must be in milliseconds since 1970, not {timestamp!r}")
+    return CorgiError("invalid-argument", f"headers must be pairs of str and bytes or None, not {headers!r}")
 
 
 __all__ = [

@@ -301,4 +301,4 @@ class Handled:
             waiting.cancel()
             if running in done:
                 running.result()
-            raise CorgiError("timeout", f"{PATIENCE_S:.0f} s were not enough to handle all messages")
+            raise CorgiError("timeout", f"the messages were not all handled within {PATIENCE_S:.0f} s")

@@ -125,7 +125,7 @@ async def line_of(process: asyncio.subprocess.Process) -> bytes:
         async with asyncio.timeout(PATIENCE_S):
             line = await process.stdout.readline()
     except TimeoutError:
-        raise CorgiError("timeout", "the consumer did not see everything in time") from None
+        raise CorgiError("timeout", "the consumer did not receive all messages in time") from None
     if not line:
-        raise CorgiError("closed", "the consumer ended")
+        raise CorgiError("closed", "the consumer process exited")
     return line

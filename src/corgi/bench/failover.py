@@ -80,7 +80,7 @@ async def failover(target: Target, options: FailoverOptions) -> dict[str, Any]:
     local = target.local
     if local is None:
         raise CorgiError(
-            "invalid-argument", "failover kills a node, and does so only to a cluster of its own", hint="omit --cluster"
+            "invalid-argument", "this benchmark kills a node, so it needs its own cluster", hint="omit --cluster"
         )
     async with connect(target.native) as mq:
         topic = fresh_topic()

@@ -50,7 +50,9 @@ class GapOptions:
     def check(self) -> None:
         """Raises CorgiError "invalid-argument"."""
         if self.fault not in FAULTS:
-            raise CorgiError("invalid-argument", f"{self.fault!r} is no fault", hint="there are " + ", ".join(FAULTS))
+            raise CorgiError(
+                "invalid-argument", f"unknown fault {self.fault!r}", hint="use one of: " + ", ".join(FAULTS)
+            )
         check_count("hold", self.hold_s, 0.1, 600)
         self.load.check()
 

@@ -44,7 +44,7 @@ async def memory(target: Target, options: MemoryOptions) -> dict[str, Any]:
     options.check()
     local = target.local
     if local is None:
-        raise CorgiError("invalid-argument", "memory is read from local processes", hint="omit --cluster")
+        raise CorgiError("invalid-argument", "memory can only be measured on local processes", hint="omit --cluster")
     await asyncio.sleep(SETTLE_S)
     idle = resident_bytes(local)
     async with connect(target.native) as mq:

@@ -142,7 +142,7 @@ class _Run:
 
     async def _rest(self, members: int) -> _Ownership:
         """Wait until the group is stable with ``members`` members and every unit is owned and attached."""
-        async with _patience("the group did not come to rest"):
+        async with _patience("the group did not become stable"):
             while True:
                 with contextlib.suppress(CorgiError):  # the group may not exist yet
                     told = await self._mq.groups.describe(self._topic)
@@ -180,7 +180,7 @@ class _Run:
 
     async def _drain(self) -> None:
         """Wait until as many messages were consumed as were published."""
-        async with _patience("not every message was taken"):
+        async with _patience("not every message was consumed"):
             while sum(last - first + 1 for _, first, last, *_ in self._took) < self._published:
                 await self._tell()
                 await asyncio.sleep(POLL_S)
@@ -265,6 +265,6 @@ async def _ask(process: asyncio.subprocess.Process, command: dict[str, Any]) -> 
     async with _patience("the members did not answer"):
         line = await process.stdout.readline()
     if not line:
-        raise CorgiError("closed", "the process of the members ended")
+        raise CorgiError("closed", "the member process exited")
     answer: dict[str, Any] = json.loads(line)
     return answer

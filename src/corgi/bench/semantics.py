@@ -158,7 +158,7 @@ class _Run:
             waiting.cancel()
             if working in done:
                 working.result()
-            raise CorgiError("timeout", f"{count - len(self._seen)} results did not come in time")
+            raise CorgiError("timeout", f"{count - len(self._seen)} results did not arrive in time")
 
     def _key(self, number: int) -> bytes:
         return b"key-%d" % (number % KEYS)

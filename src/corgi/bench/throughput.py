@@ -43,7 +43,7 @@ class ThroughputOptions:
         check_count("tasks", self.tasks, 1, 100_000)
         check_count("partitions", self.partitions, 1, 10_000)
         if self.size * self.records > MEMORY_MAX:
-            raise CorgiError("invalid-argument", f"{self.records} values of {self.size} bytes do not fit the memory")
+            raise CorgiError("invalid-argument", f"{self.records} values of {self.size} bytes do not fit in memory")
 
 
 async def throughput(target: Target, options: ThroughputOptions) -> dict[str, Any]:
@@ -132,4 +132,6 @@ async def _check_all_there(mq: Corgi, topic: str, options: ThroughputOptions) ->
     ends = await mq.topics.offsets(topic, "latest")
     held = sum(ends.values())
     if held != options.records + options.warm_up:
-        raise CorgiError("invariant-failed", f"{options.records + options.warm_up} records were sent, {held} are held")
+        raise CorgiError(
+            "invariant-failed", f"{options.records + options.warm_up} records were sent, but {held} are stored"
+        )

@@ -45,9 +45,11 @@ def seconds(duration: Duration, name: str = "the duration") -> float:
     elif type(duration) in (int, float):
         value = float(duration)
     else:
-        raise CorgiError("invalid-argument", f"{name} is a timedelta, seconds or text, not {duration!r}")
+        raise CorgiError(
+            "invalid-argument", f"{name} must be a timedelta, a number of seconds or text, not {duration!r}"
+        )
     if not 0 < value <= 10 * 365 * 86_400:
-        raise CorgiError("invalid-argument", f"{name} is more than 0 and less than ten years, not {duration!r}")
+        raise CorgiError("invalid-argument", f"{name} must be more than 0 and less than ten years, not {duration!r}")
     return value
 
 
@@ -55,7 +57,7 @@ def seconds_in(text: str, name: str) -> float:
     """Parse text such as "1h30m" to seconds, without a range check."""
     plain = text.replace(" ", "")
     if not _DURATION.fullmatch(plain):
-        raise CorgiError("invalid-argument", f'{name} is text like "30s", "250ms" or "1h30m", not {text!r}')
+        raise CorgiError("invalid-argument", f"{name} must be a duration like '30s', '250ms' or '1h30m', not {text!r}")
     return sum(float(number) * _UNITS[unit] for number, unit in _PART.findall(plain))
 
 
@@ -63,14 +65,14 @@ def milliseconds(time: Time, name: str = "timestamp") -> int:
     """Convert a time to ms since the Unix epoch. Naive datetimes and times before 1970 are invalid."""
     if isinstance(time, datetime):
         if time.tzinfo is None:
-            raise CorgiError("invalid-argument", f"{name} is an aware datetime; {time} has no time zone")
+            raise CorgiError("invalid-argument", f"{name} must be an aware datetime; {time} has no time zone")
         value = (time - _EPOCH) // _MILLISECOND
     elif type(time) is int:
         value = time
     else:
-        raise CorgiError("invalid-argument", f"{name} is an aware datetime or ms since 1970, not {time!r}")
+        raise CorgiError("invalid-argument", f"{name} must be an aware datetime or ms since 1970, not {time!r}")
     if not 0 <= value < TIMESTAMP_MAX:
-        raise CorgiError("invalid-argument", f"{name} lies outside what can be stored: {time!r}")
+        raise CorgiError("invalid-argument", f"{name} is outside the supported range: {time!r}")
     return value
 
 
@@ -89,7 +91,7 @@ def as_datetime(timestamp_ms: int) -> datetime:
 def acks_number(acks: str) -> int:
     number = ACKS.get(acks) if type(acks) is str else None
     if number is None:
-        raise CorgiError("invalid-argument", f"acks is one of {', '.join(ACKS)}, not {acks!r}")
+        raise CorgiError("invalid-argument", f"acks must be one of {', '.join(ACKS)}, not {acks!r}")
     return number
 
 
@@ -105,21 +107,23 @@ def header_list(headers: Headers) -> list[Header]:
                 _check_header(name, value)
             out.append((name, value))
     except (TypeError, ValueError):
-        raise CorgiError("invalid-argument", f"headers are a mapping or pairs, not {headers!r}") from None
+        raise CorgiError("invalid-argument", f"headers must be a mapping or pairs, not {headers!r}") from None
     return out
 
 
 def _check_header(name: object, value: object) -> None:
     if type(name) is not str or not (value is None or type(value) is bytes):
-        raise CorgiError("invalid-argument", f"a header is a str with bytes or None, not {name!r}: {value!r}")
+        raise CorgiError(
+            "invalid-argument", f"a header must be a str name with a bytes or None value, not {name!r}: {value!r}"
+        )
     if any("\ud800" <= letter <= "\udfff" for letter in name):
-        raise CorgiError("invalid-argument", f"the name of a header is text that UTF-8 can tell, not {name!r}")
+        raise CorgiError("invalid-argument", f"the header name {name!r} cannot be encoded as UTF-8")
 
 
 def _pairs_in(headers: Headers) -> Iterable[Any]:
     pairs: object = headers.items() if isinstance(headers, Mapping) else headers
     if isinstance(pairs, (str, bytes)) or not isinstance(pairs, Iterable):
-        raise CorgiError("invalid-argument", f"headers are a mapping or pairs, not {headers!r}")
+        raise CorgiError("invalid-argument", f"headers must be a mapping or pairs, not {headers!r}")
     return pairs
 
 
@@ -142,7 +146,7 @@ def start_at(start: StartAt) -> Start | dict[int, Start]:
         return dict(zip(partitions, starts, strict=True))
     raise CorgiError(
         "invalid-argument",
-        f'start is "earliest", "latest", an offset, an aware datetime or {{partition: offset}}, not {start!r}',
+        f"start must be 'earliest', 'latest', an offset, an aware datetime or {{partition: offset}}, not {start!r}",
     )
 
 
@@ -151,12 +155,16 @@ def partition_numbers(partitions: Iterable[int], name: str = "partitions") -> tu
     try:
         numbers = tuple(partitions)
     except TypeError:
-        raise CorgiError("invalid-argument", f"{name} names partitions by number, not {partitions!r}") from None
+        raise CorgiError(
+            "invalid-argument", f"{name} must be a list of partition numbers, not {partitions!r}"
+        ) from None
     if not numbers:
-        raise CorgiError("invalid-argument", f"{name} names no partition", hint="leave it out for all of them")
+        raise CorgiError(
+            "invalid-argument", f"{name} must list at least one partition", hint="omit it to use all partitions"
+        )
     for number in numbers:
         if type(number) is not int:
-            raise CorgiError("invalid-argument", f"a partition is a number from 0, not {number!r}")
+            raise CorgiError("invalid-argument", f"a partition must be a non-negative integer, not {number!r}")
     return numbers
 
 
@@ -164,7 +172,7 @@ def group_name(group: str, name: str = "group") -> str:
     """Validate a consumer group name."""
     said: object = group
     if not isinstance(said, str) or not 1 <= len(group) <= NAME_MAX or not _encodable(group):
-        raise CorgiError("invalid-argument", f"{name} is a name of 1 to {NAME_MAX} characters, not {group!r}")
+        raise CorgiError("invalid-argument", f"{name} must be a name of 1 to {NAME_MAX} characters, not {group!r}")
     return group
 
 
@@ -172,7 +180,7 @@ def one_of(value: str, name: str, choices: tuple[str, ...]) -> str:
     """Check that ``value`` is one of ``choices``."""
     said: object = value
     if said not in choices:
-        raise CorgiError("invalid-argument", f"{name} is one of {', '.join(choices)}, not {value!r}")
+        raise CorgiError("invalid-argument", f"{name} must be one of {', '.join(choices)}, not {value!r}")
     return value
 
 
@@ -180,7 +188,7 @@ def between(value: int, name: str, least: int, most: int) -> int:
     """Check that ``value`` is an integer within the inclusive range."""
     kind: object = type(value)
     if kind is not int or not least <= value <= most:
-        raise CorgiError("invalid-argument", f"{name} is a number from {least} to {most}, not {value!r}")
+        raise CorgiError("invalid-argument", f"{name} must be an integer from {least} to {most}, not {value!r}")
     return value
 
 

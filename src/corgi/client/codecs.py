@@ -36,13 +36,13 @@ class Codec(Generic[V]):
         try:
             return self._encode(value)
         except (msgspec.MsgspecError, TypeError, ValueError) as error:
-            raise CorgiError("codec", f"a value cannot be written as {self.name}: {error}") from error
+            raise CorgiError("codec", f"cannot encode the value as {self.name}: {error}") from error
 
     def decode(self, data: bytes) -> V:
         try:
             return self._decode(data)
         except (msgspec.MsgspecError, TypeError, ValueError) as error:
-            raise CorgiError("codec", f"a value is not {self.name}: {error}") from error
+            raise CorgiError("codec", f"cannot decode the value as {self.name}: {error}") from error
 
 
 def codec_for(type_: type[V], format_: Format) -> Codec[V]:
@@ -85,11 +85,11 @@ def _is_model(type_: type) -> bool:
 def _write_model(value: Any) -> Any:
     if _is_model(type(value)):
         return value.model_dump(mode="json", by_alias=True)
-    raise TypeError(f"a {type(value).__name__} is of no known type")
+    raise TypeError(f"unsupported type {type(value).__name__}")
 
 
 def _read_model(type_: type, value: Any) -> Any:
     """Validate a pydantic model through JSON, where strict models accept strings for datetimes."""
     if _is_model(type_):
         return cast("Any", type_).model_validate_json(msgspec.json.encode(value))
-    raise TypeError(f"{type_.__name__} is no known type")
+    raise TypeError(f"unsupported type {type_.__name__}")

@@ -26,7 +26,7 @@ WRITE_NOW_BYTES = 256 * KIB
 WRITE_HIGH = 1 * MIB
 WRITE_LOW = 256 * KIB
 HELLO_S = 5.0
-UNGREETED = "closed without a greeting; by default 7450 is the port of Corgi's own protocol, 9092 that of Kafka's"
+UNGREETED = "closed before the handshake; by default, port 7450 is Corgi's native protocol and 9092 is Kafka's"
 _NOTHING = memoryview(b"")
 
 
@@ -135,7 +135,7 @@ class Connection(asyncio.BufferedProtocol):
         failure = self._session.failure
         if failure is not None and not self._closing:
             if not self._up and failure.code in ("malformed-frame", "frame-too-large"):
-                failure = CorgiError("malformed-frame", f"this is no node of Corgi: {failure.message}")
+                failure = CorgiError("malformed-frame", f"this is not a Corgi node: {failure.message}")
             self._error = failure
             self.close()
         self._shell.wake()
@@ -184,9 +184,9 @@ class Connection(asyncio.BufferedProtocol):
         if isinstance(message, ErrorReply):
             self._error = error_from_number(message.error, message.message)
         else:
-            self._error = CorgiError("malformed-frame", "the node did not greet")
+            self._error = CorgiError("malformed-frame", "the node sent an unexpected handshake")
         self.close()
 
     def _lose_patience(self) -> None:
-        self._error = CorgiError("timeout", f"the node did not greet within {HELLO_S:.0f} s")
+        self._error = CorgiError("timeout", f"the node did not complete the handshake within {HELLO_S:.0f} s")
         self.close()

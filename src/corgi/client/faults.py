@@ -41,5 +41,5 @@ def error_of(fault: Exception) -> CorgiError:
     what = f"{type(fault).__name__}: {fault}" if str(fault) else type(fault).__name__
     return CorgiError(
         "internal-error",
-        f"the client is broken by a fault of its own ({what}); what was on its way may be stored or not",
+        f"the client failed with an internal error ({what}); in-flight messages may be stored or not",
     )

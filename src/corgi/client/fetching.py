@@ -57,7 +57,7 @@ async def fetch(
     if isinstance(answer, CorgiError):
         raise answer
     if not isinstance(answer, FetchReply) or len(answer.partitions) != 1 or len(answer.onward) != 1:
-        raise CorgiError("malformed-frame", "the answer to Fetch was another")
+        raise CorgiError("malformed-frame", "unexpected response to Fetch")
     number = answer.partitions[0][0]
     if number:
         error = error_from_number(number)

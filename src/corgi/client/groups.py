@@ -308,7 +308,7 @@ class Groups:
         numbers = range(len(info.groups)) if partitions is None else partition_numbers(partitions)
         if isinstance(to, Mapping):
             if partitions is not None and set(to) != set(numbers):
-                raise CorgiError("invalid-argument", "to names other partitions than partitions")
+                raise CorgiError("invalid-argument", "the partitions in 'to' differ from those in 'partitions'")
             numbers = partition_numbers(to, "to")
         for number in numbers:
             if not 0 <= number < len(info.groups):

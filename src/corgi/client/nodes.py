@@ -145,7 +145,7 @@ class Nodes:
         if strangers := set(drain) - {one.node for one in reply.nodes}:
             raise CorgiError("invalid-argument", f"there is no node {min(strangers)}", hint="see: corgi node ls")
         if all(one.leaving or one.node in drain for one in reply.nodes):
-            raise CorgiError("invalid-argument", "no node would stay", hint="drain fewer nodes")
+            raise CorgiError("invalid-argument", "no node would remain", hint="drain fewer nodes")
         return _plan(reply, await ask_each_node(self._shell, Status(), StatusReply) if reply.moves else ())
 
     async def set_replicas(self, replicas: int) -> None:
@@ -222,8 +222,8 @@ class Nodes:
         """
         spooled = await self._spooled(_node(node))
         if spooled and not force:
-            text = f"{spooled} bytes of messages wait for a majority in the spool of node {node}, and nowhere else"
-            hint = "wait until corgi status no longer tells of them, or leave them in its data folder: --force"
+            text = f"{spooled} bytes of messages exist only in the spool of node {node}, waiting for a quorum"
+            hint = "wait until corgi status shows an empty spool, or use --force to leave them in its data folder"
             raise CorgiError("invalid-argument", text, hint=hint)
         await ask_for(self._shell, RemoveNode(_node(node)), NodesReply)
         return spooled

@@ -28,7 +28,7 @@ LAST_S = 5.0  # time allowed for in-flight work when the event loop shuts down
 STILL_S = 3.0  # a stall this long is logged, because it delays group heartbeats
 AWAY_S = 5.0  # how long all nodes must be unreachable before a warning
 
-LOOP_HINT = "connect in each event loop, and so in each asyncio.run(); corgi.connect_sync() serves all of a program"
+LOOP_HINT = "connect once per event loop or asyncio.run(), or use corgi.connect_sync(), which works program-wide"
 
 
 class LoopClock:
@@ -228,11 +228,11 @@ class Shell:
                         connection.forsake()
                     raise
         except TimeoutError:
-            self._dial_failed(address, CorgiError("unreachable", "no connection within the time for connecting"))
+            self._dial_failed(address, CorgiError("unreachable", "the connection attempt timed out"))
         except OSError as error:
             self._dial_failed(address, CorgiError("unreachable", error.strerror or str(error)))
         except UnicodeError as error:
-            self._dial_failed(address, CorgiError("unreachable", f"this is no name of a host: {error}"))
+            self._dial_failed(address, CorgiError("unreachable", f"invalid host name: {error}"))
 
     @guarded
     def _dial_failed(self, address: Address, error: CorgiError) -> None:
@@ -253,7 +253,7 @@ class Shell:
 
     def fail(self, fault: Exception) -> None:
         """Log an internal error and fail all pending calls."""
-        logger.critical("the client is broken by a fault of its own; please report this", exc_info=fault)
+        logger.critical("the client failed with an internal error; please report this", exc_info=fault)
         self.core.fail(error_of(fault))
         for task in self._dials:
             task.cancel()
@@ -294,8 +294,8 @@ class Shell:
         self._timer = None
         if lateness > STILL_S and self.core.memberships.next_deadline() is not None:
             logger.warning(
-                "the event loop stood still for %.1f s: what waits without await, such as time.sleep, belongs into "
-                "asyncio.to_thread; a group takes consumers for dead that are silent for their session_timeout",
+                "the event loop was blocked for %.1f s: move blocking calls such as time.sleep to "
+                "asyncio.to_thread; a group evicts consumers that send no heartbeat for their session_timeout",
                 lateness,
             )
         if lateness > LATE_S:
@@ -316,13 +316,13 @@ class Shell:
         now = self.loop.time()
         if self.core.routing.links:
             if self._away_told:
-                logger.warning("a node can be reached again")
+                logger.warning("a node is reachable again")
             self._away_at, self._away_told = None, False
         elif self._away_at is None:
             self._away_at = now
         elif not self._away_told and now - self._away_at >= AWAY_S:
             self._away_told = True
-            logger.warning("%s; consumers wait until one can", self.core.unreachable().message)
+            logger.warning("%s; consumers are waiting to reconnect", self.core.unreachable().message)
 
 
 def _loop_ended() -> CorgiError:

@@ -67,9 +67,9 @@ async def ask(
         header = memoryview(encode_frame(message.TYPE, message, 0, 0))[FRAME_BYTES:]
         _ = _REQUESTS.decode(Frame(message.TYPE, 0, header, header[:0]))
     except (OverflowError, TypeError, UnicodeEncodeError) as error:
-        raise CorgiError("invalid-argument", f"this cannot be sent: {error}") from None
+        raise CorgiError("invalid-argument", f"the request cannot be encoded: {error}") from None
     except CorgiError as error:  # a node would close the connection, failing all other requests on it
-        raise CorgiError("invalid-argument", f"a {type(message).__name__} cannot say this: {error.message}") from None
+        raise CorgiError("invalid-argument", f"invalid {type(message).__name__} request: {error.message}") from None
     future: asyncio.Future[tuple[Answer, Ask]] = shell.loop.create_future()
 
     def done(asked: Ask, answer: Answer, _: memoryview) -> None:
@@ -107,7 +107,7 @@ async def ask_for(
         shell, message, group=group, judge=judge, timeout_s=timeout_s, payload=payload, beside=beside
     )
     if not isinstance(answer, kind):
-        raise CorgiError("malformed-frame", f"the answer was a {type(answer).__name__}")
+        raise CorgiError("malformed-frame", f"unexpected response of type {type(answer).__name__}")
     error = error_in(answer)
     if error is not None and not (asked.repeated and error.code == gone_is_done):
         raise error
@@ -288,7 +288,7 @@ class Topics:
         topic_name(name)
         question = {"earliest": START, "latest": END}.get(at) if isinstance(at, str) else moment(at, "at")
         if question is None:
-            raise CorgiError("invalid-argument", f'at is "earliest", "latest" or a time, not {at!r}')
+            raise CorgiError("invalid-argument", f"at must be 'earliest', 'latest' or a time, not {at!r}")
         info = await info_of(self._shell, name)
         numbers = range(len(info.groups))
         told = await self._ask_all(info, numbers, question)
@@ -342,7 +342,7 @@ class Topics:
         except CorgiError as error:
             if error.code != "unknown-topic":
                 raise
-            raise CorgiError(error.code, error.message, hint="see which there are: corgi topic list") from None
+            raise CorgiError(error.code, error.message, hint="list the topics: corgi topic list") from None
 
     async def trim(self, name: str, before: Mapping[int, int] | str, *, timeout: Duration = "10s") -> dict[int, int]:
         """Permanently delete the records before an offset.
@@ -362,7 +362,9 @@ class Topics:
         topic_name(name)
         timeout_s = seconds(timeout, "timeout")
         if before != "latest" and not isinstance(before, Mapping):
-            raise CorgiError("invalid-argument", f'before is "latest" or a mapping of partitions, not {before!r}')
+            raise CorgiError(
+                "invalid-argument", f"before must be 'latest' or a mapping of partitions to offsets, not {before!r}"
+            )
         topic = await self._metadata((name,))
         info = next((info for info in topic.topics if info.name == name and not info.error), None)
         if info is None:
@@ -373,7 +375,7 @@ class Topics:
             if type(partition) is not int or not 0 <= partition < len(info.groups):
                 raise CorgiError("unknown-partition", f"{name!r} has no partition {partition!r}")
             if type(offset) is not int or (offset < 0 and not isinstance(before, str)):
-                raise CorgiError("invalid-argument", f"an offset is 0 or more, not {offset!r}")
+                raise CorgiError("invalid-argument", f"an offset must be 0 or more, not {offset!r}")
             by_group.setdefault(info.groups[partition], []).append((info.topic, partition, offset))
         asked = [
             self._trim_some(places[at : at + OFFSETS_AT_ONCE], group, timeout_s)
@@ -401,7 +403,7 @@ class Topics:
         """Send an admin request. Raises _RepeatedError for a rejection that an earlier attempt may have caused."""
         answer, asked = await ask(self._shell, message, judge=_retryable_only, timeout_s=timeout_s)
         if not isinstance(answer, TopicReply):
-            raise CorgiError("malformed-frame", "the answer was another")
+            raise CorgiError("malformed-frame", "unexpected response to a topic request")
         if answer.error:
             error = error_from_number(answer.error, answer.message)
             raise _RepeatedError(error) if asked.repeated else error
@@ -409,7 +411,7 @@ class Topics:
 
     def _told(self, reply: TopicReply) -> TopicDescription:
         if reply.topic is None:
-            raise CorgiError("malformed-frame", "the answer names no topic")
+            raise CorgiError("malformed-frame", "the response contains no topic")
         self._shell.core.topic_told(reply.topic)
         routing = self._shell.core.routing
         groups = [
@@ -453,7 +455,7 @@ class Topics:
         message = DeleteRecords(tuple(places), int(timeout_s * 1000))
         answer, _ = await ask(self._shell, message, group=group, judge=_retryable_part, timeout_s=timeout_s)
         if not isinstance(answer, DeleteRecordsReply) or len(answer.partitions) != len(places):
-            raise CorgiError("malformed-frame", "the answer to DeleteRecords was another")
+            raise CorgiError("malformed-frame", "unexpected response to DeleteRecords")
         found: dict[int, int] = {}
         for (_, partition, _), (error, start) in zip(places, answer.partitions, strict=True):
             if error:
@@ -466,7 +468,7 @@ class Topics:
         message = ListOffsets(tuple([(info.topic, number, question) for number in numbers]))
         answer, _ = await ask(self._shell, message, group=group, judge=_offsets_error)
         if not isinstance(answer, ListOffsetsReply) or len(answer.partitions) != len(numbers):
-            raise CorgiError("malformed-frame", "the answer to ListOffsets was another")
+            raise CorgiError("malformed-frame", "unexpected response to ListOffsets")
         return {number: entry[1:] for number, entry in zip(numbers, answer.partitions, strict=True)}
 
 
@@ -503,7 +505,7 @@ def _offsets_error(answer: WireMessage) -> CorgiError | None:
 
 def _check_partitions(partitions: int, least: int) -> None:
     if type(partitions) is not int or partitions < least:
-        raise CorgiError("invalid-argument", f"partitions is {least} or more, not {partitions!r}")
+        raise CorgiError("invalid-argument", f"partitions must be {least} or more, not {partitions!r}")
 
 
 def _config_text(config: Mapping[str, object]) -> dict[str, str | None]:
@@ -513,7 +515,7 @@ def _config_text(config: Mapping[str, object]) -> dict[str, str | None]:
         config = {**config, "cleanup_groups": _group_list([group_name(name, "a cleanup group") for name in groups])}
     for key, value in config.items():
         if value is not None and not isinstance(value, str | int | float):
-            raise CorgiError("invalid-argument", f"{key} is text, a number or None, not {value!r}")
+            raise CorgiError("invalid-argument", f"{key} must be text, a number or None, not {value!r}")
     return {
         key: value if value is None or isinstance(value, str) else str(value).lower() for key, value in config.items()
     }

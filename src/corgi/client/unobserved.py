@@ -36,7 +36,7 @@ class UnobservedFailures:
     def tell(self) -> None:
         counts, self._counts = self._counts, Counter()
         for (topic, reason), count in counts.items():
-            logger.warning("%d published to %r and never asked about: %s", count, topic, reason)
+            logger.warning("%d published to %r failed, and no receipt was awaited: %s", count, topic, reason)
 
     def _soon(self) -> None:
         if self.closed:

@@ -227,7 +227,7 @@ class Polls:
     def admit(self, client: ClientSession) -> None:
         """Raise "overloaded" if the client has reached its limit of pending polls."""
         if len(self._by_client.get(client, ())) >= POLLS_MAX:
-            raise CorgiError("overloaded", f"a connection has at most {POLLS_MAX} fetches waiting")
+            raise CorgiError("overloaded", f"a connection may have at most {POLLS_MAX} pending fetches")
 
     def start(
         self,

@@ -64,7 +64,7 @@ class Pushes:
         if subscription in sessions:
             raise CorgiError("invalid-argument", f"subscription {subscription} is in use on this connection")
         if len(sessions) >= SUBSCRIPTIONS_MAX:
-            text = f"a connection subscribes to at most {SUBSCRIPTIONS_MAX} partitions"
+            text = f"a connection may subscribe to at most {SUBSCRIPTIONS_MAX} partitions"
             raise CorgiError("too-many-subscriptions", text)
         self._around.counters.begun += 1
         session = DeliverySession(client, subscription, log, group, offset, credit, self._around, committed=committed)
@@ -79,7 +79,10 @@ class Pushes:
         if session is None:
             return
         if credit <= 0 or not session.grant(credit):
-            error = CorgiError("invalid-argument", f"credit is 1 to {CREDIT_MAX} in sum, {credit} were granted")
+            error = CorgiError(
+                "invalid-argument",
+                f"cannot grant {credit} bytes of credit: a grant must be positive and the total at most {CREDIT_MAX}",
+            )
             self.end(session, error.kind.number, error.message)
         elif session.offset < readable_end(session.log, committed=session.committed):
             self._schedule.wake(session)

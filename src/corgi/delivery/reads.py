@@ -108,7 +108,7 @@ def exactly(error: CorgiError, log: AppliedLog, i: int, slot: Slot) -> CorgiErro
         i += 1
     entry = log.entry(i)
     end = entry.base_offset + entry.records
-    what = f"offsets {first} to {end - 1} of partition {log.partition} are damaged on every node; go on at {end}"
+    what = f"offsets {first} to {end - 1} of partition {log.partition} are damaged on every node; resume at {end}"
     return CorgiError("record-lost", what)
 
 

@@ -153,7 +153,7 @@ def decode_batch_header(buffer: Buffer, at: int, seed: int) -> BatchHeader:
         buffer, at
     )
     if magic != BATCH_MAGIC:
-        raise Damage("no batch header is there")
+        raise Damage("no batch header was found")
     if crc32c.crc32c(buffer[at : at + BATCH_HEADER_BYTES - _CRC.size], seed) != crc:
         raise Damage("the batch header fails its checksum")
     if version != FORMAT_VERSION:
@@ -202,9 +202,9 @@ def decode_record_header(buffer: Buffer, at: int, end: int, seed: int) -> Record
     try:
         known = RecordKind(kind)
     except ValueError:
-        raise CorgiError("unsupported-version", f"log records of kind {kind} are not known to this release") from None
+        raise CorgiError("unsupported-version", f"log record kind {kind} is not supported by this release") from None
     if length < RECORD_HEADER_BYTES or at + padded(length) > end:
-        raise Damage(f"a record tells {length} bytes, {end - at} are left in its batch")
+        raise Damage(f"a record declares {length} bytes, but {end - at} remain in its batch")
     header = (length - RECORD_HEADER_BYTES, crc, known, GroupId(group), Ballot(ballot), Slot(slot), Slot(commit))
     return RecordHeader(*header)
 
@@ -221,10 +221,10 @@ def check_in_place(page: Buffer, found: Buffer, payload: Buffer, identity: LogId
     """
     seed = segment_seed(number, decode_segment_header(page, identity).salt)
     if len(found) < RECORD_HEADER_BYTES:
-        raise Damage("the file was cut short")
+        raise Damage("the file is truncated")
     header = decode_record_header(found, 0, RECORD_HEADER_BYTES + padded(len(payload)), seed)
     if not payload_is_sound(payload, header, seed):
-        raise Damage("it held something else")
+        raise Damage("the payload does not match the record header")
 
 
 def decode_sound(buffer: Buffer, at: int, end: int, seed: int, base: int) -> tuple[list[LogRecord], int]:

@@ -73,7 +73,7 @@ class Scan:
     def end(self) -> LogEnd:
         """Where the journal resumes. Available once ``records`` is exhausted."""
         if not self._finished:
-            raise RuntimeError("the end of a log is known when all its records were read")
+            raise RuntimeError("the end of a log is unknown until all its records have been read")
         number = self._segment if self._segment in self._salts else self._segment + 1
         salts = []
         while number in self._salts:  # prepared segments that follow an unusable one are recreated
@@ -110,7 +110,7 @@ class Scan:
         if self._sealed and self._expected == self._segment + 1:
             self._lose(self._expected, self._expected, "the segment is missing", used=True)
         if self._first > 1 and not self._segment and not self._lost_to:
-            self._lose(self._first, self._first, "nothing of the segment can be read", used=True)
+            self._lose(self._first, self._first, "no part of the segment is readable", used=True)
         if self._lost_to:
             yield from self._end_behind_damage()
         self._finished = True
@@ -118,9 +118,9 @@ class Scan:
     def _header(self, number: int, view: memoryview) -> SegmentHeader:
         header = decode_segment_header(bytes(view[:DATA_FROM]), self._identity)
         if header.number != number:
-            raise Damage(f"the segment says that it is segment {header.number}")
+            raise Damage(f"the header belongs to segment {header.number}")
         if header.segment_bytes != self._segment_bytes:
-            raise _contradiction(number, 0, f"the segment was made with {header.segment_bytes} bytes")
+            raise _contradiction(number, 0, f"the segment was created with a size of {header.segment_bytes} bytes")
         return header
 
     def _batches(self, view: memoryview, header: SegmentHeader) -> Iterator[LogRecord | Hole]:
@@ -163,7 +163,9 @@ class Scan:
             if not stretch.known:
                 self._stated_max = Position(synced)
             if stretch.records != batch.records and stretch.known:
-                raise _contradiction(number, at, f"the batch tells {batch.records} records, it has {stretch.records}")
+                raise _contradiction(
+                    number, at, f"the batch declares {batch.records} records, but has {stretch.records}"
+                )
             if self._sealed:
                 break
             at = after
@@ -181,10 +183,12 @@ class Scan:
             raise _contradiction(header.number, at, what)
         if batch.synced > header.number * self._segment_bytes + at:
             raise _contradiction(
-                header.number, at, f"the batch says that {batch.synced} is synced, which lies behind it"
+                header.number, at, f"the batch declares position {batch.synced} as synced, which is after its own"
             )
         if at + BATCH_HEADER_BYTES + batch.records_bytes > self._segment_bytes:
-            raise _contradiction(header.number, at, f"the batch tells {batch.records_bytes} bytes, beyond the segment")
+            raise _contradiction(
+                header.number, at, f"the batch declares {batch.records_bytes} bytes, which exceeds the segment"
+            )
         return batch
 
     def _later_batch(self, view: memoryview, start: int, limit: int, seed: int, header: SegmentHeader) -> int:
@@ -216,7 +220,7 @@ class Scan:
         elif end == at:
             self._held_batches -= 1  # unused space
         elif self._torn is not None or (not begun and self._segment and not self._sealed):
-            what = "bytes of no batch, behind a segment that was never sealed"
+            what = "stray bytes after a segment that was never sealed"
             self._lose(number, number, what, used=True, start=at)
         else:
             # Includes the discarded bytes before ``at``.

@@ -107,7 +107,7 @@ class SlotTable:
         """Remove ``count`` references."""
         block, at = self._cell(slot)
         left = block.counts[at] - count
-        check(left >= 0, f"slot {slot} is let go more often than it was held")
+        check(left >= 0, f"slot {slot} was released more often than it was held")
         block.counts[at] = left
         if not left:
             block.live -= 1
@@ -241,7 +241,7 @@ class SlotTable:
         number, at = slot >> BLOCK_BITS, slot & _MASK
         block = self._blocks.get(number)
         if block is None:
-            check(slot > 0, f"slot {slot} has no place")
+            check(slot > 0, f"invalid slot number {slot}")
             block = self._blocks[number] = _Block(number << BLOCK_BITS)
         if at >= len(block.positions):
             block.reach(at)

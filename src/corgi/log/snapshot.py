@@ -94,7 +94,7 @@ def encode_holding(void_before: Position, *, absent: bool) -> list[Buffer]:
 def decode_holding(body: Buffer) -> tuple[bool, Position]:
     """Return (absent, void_before). Raises CorgiError "snapshot-damaged"."""
     if len(body) != _HOLDING.size:
-        raise _damaged("what tells whether the group lies here has the wrong size")
+        raise _damaged("the holding section has the wrong size")
     absent, void_before = _HOLDING.unpack(body)
     return absent, void_before
 
@@ -102,10 +102,10 @@ def decode_holding(body: Buffer) -> tuple[bool, Position]:
 def decode_run(body: Buffer) -> Run:
     """Decode a SLOTS section. Raises CorgiError "snapshot-damaged"."""
     if len(body) < _RUN.size:
-        raise _damaged("a table of slots is too short")
+        raise _damaged("a slot table is too short")
     first, count, _ = _RUN.unpack_from(body)
     if len(body) != _RUN.size + count * 12 or first < 0:
-        raise _damaged("a table of slots has another size than it tells")
+        raise _damaged("a slot table does not have its declared size")
     positions, lengths = array("q"), array("I")
     positions.frombytes(body[_RUN.size : _RUN.size + 8 * count])
     lengths.frombytes(body[_RUN.size + 8 * count :])
@@ -121,7 +121,7 @@ def decode_header(content: Buffer) -> tuple[GroupId, Slot, Ballot]:
         raise _damaged("it ends inside its header")
     magic, version, group, slot, ballot, crc = _HEADER.unpack_from(content)
     if magic != MAGIC or crc32c.crc32c(content[: HEADER_BYTES - 4]) != crc:
-        raise _damaged("its header is not one")
+        raise _damaged("its header is invalid")
     if version != FORMAT_VERSION:
         raise CorgiError("unsupported-version", f"a snapshot has format {version}, not {FORMAT_VERSION}")
     return GroupId(group), Slot(slot), Ballot(ballot)
@@ -144,7 +144,7 @@ class SectionReader:
         kind, version, length, crc = _SECTION.unpack_from(content, at)
         start = at + _SECTION.size
         if length > SECTION_BYTES_MAX:
-            raise _damaged(f"section {self._number} tells {length} bytes")
+            raise _damaged(f"section {self._number} declares {length} bytes")
         if length > len(content) - start:
             return None
         body = content[start : start + length]
@@ -154,7 +154,7 @@ class SectionReader:
             raise CorgiError("unsupported-version", f"section {self._number} of a snapshot has version {version}")
         if kind == END:
             if length != _COUNT.size or _COUNT.unpack(body)[0] != self._number:
-                raise _damaged("its end does not fit")
+                raise _damaged("its section count is wrong")
             self.ended = True
             return None
         self._number += 1

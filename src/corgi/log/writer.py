@@ -214,7 +214,7 @@ class Journal:
 
     def prepared(self, number: int, salt: int) -> None:
         """Record that segment ``number`` is durable under its name, holding its header and zeros."""
-        check(number == self.segment_wanted, f"segment {number} was prepared, {self.segment_wanted} is wanted")
+        check(number == self.segment_wanted, f"segment {number} was prepared, but {self.segment_wanted} was expected")
         self._salts[number] = salt
 
     def append(self, record: LogRecord) -> None:
@@ -252,7 +252,7 @@ class Journal:
 
     def synced(self, batch: WriteBatch) -> None:
         """Record that ``batch`` was written and successfully synced."""
-        check(batch is self._outstanding, f"batch {batch.number} was told as synced and is not outstanding")
+        check(batch is self._outstanding, f"batch {batch.number} was reported as synced, but is not outstanding")
         self._outstanding = None
         self._synced = Position(batch.segment * self._segment_bytes + batch.offset + batch.length)
         self._stated_max = None
@@ -262,8 +262,8 @@ class Journal:
 
     def written(self, batch: WriteBatch) -> None:
         """Record that ``batch``, which needs no sync, was written and is visible to readers of the file."""
-        check(batch is self._outstanding, f"batch {batch.number} was told as written and is not outstanding")
-        check(not batch.sync, f"batch {batch.number} was to be synced")
+        check(batch is self._outstanding, f"batch {batch.number} was reported as written, but is not outstanding")
+        check(not batch.sync, f"batch {batch.number} required a sync")
         self._outstanding = None
 
     def _fits(self) -> bool:

@@ -79,7 +79,7 @@ class Acceptor:
 
     def promise(self, ballot: Ballot, prefix: Slot) -> None:
         """Promise ``ballot``, which exceeds all earlier ones. ``Replica.durable`` replies once it is on disk."""
-        check(ballot > self.promised, "a promise never goes back")
+        check(ballot > self.promised, "a promise must exceed the previous one")
         self.promised = ballot
         self.host.persist(LogRecord(RecordKind.PROMISE, self.group, ballot, Slot(0), prefix))
 
@@ -89,7 +89,7 @@ class Acceptor:
         A vote in an already chosen slot is stored too: a new leader that does not know the slot is chosen proposes the
         same value again.
         """
-        check(ballot >= self.promised, "no vote below the promise")
+        check(ballot >= self.promised, "a vote must not be below the promise")
         self.promised = ballot
         leader = ballot_node(ballot)
         old = self.votes.get(slot)

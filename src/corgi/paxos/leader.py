@@ -124,7 +124,7 @@ class Candidate:
                 continue
             value = values[at : at + length]
             if len(value) != length:
-                raise CorgiError("malformed-frame", "a promise's values end too early")
+                raise CorgiError("malformed-frame", "the payload of a Promise is truncated")
             at += length
             self.tell(sender, slot, ballot, value)
 

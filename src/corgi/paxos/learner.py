@@ -152,7 +152,7 @@ class Learner:
         """
         lost = Ballot(0)
         if sum(message.lengths) != len(payload):
-            raise CorgiError("malformed-frame", "the values of a Learned do not fill its payload")
+            raise CorgiError("malformed-frame", "the value lengths of a Learned message do not match its payload")
         at = 0
         slot = message.first
         refused = False
@@ -226,7 +226,7 @@ class Learner:
             if vote is None and not self.damaged and not self.acceptor.lazy:
                 raise CorgiError(
                     "log-damaged",
-                    f"group {self.group}: slot {slot} is known chosen up to {bound}, but its value is missing",
+                    f"group {self.group}: slots up to {bound} are chosen, but the value of slot {slot} is missing",
                 )
             if vote is None or vote.value is None or vote.doubtful:
                 self.choose_unread(slot)

@@ -192,7 +192,7 @@ class Replica:
 
     def give_up(self) -> None:
         """Step down, because this node is about to drop the group and its chosen values."""
-        self.proposer.step_down("the group lies elsewhere")
+        self.proposer.step_down("the group moved to other nodes")
         self._undecided, self._leads_on = Slot(0), None
 
     def state_record(self) -> LogRecord:

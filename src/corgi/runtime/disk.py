@@ -207,7 +207,7 @@ class DiskLog:
         Raises CorgiError "disk-full" if a segment is needed and does not fit, or "disk-failed".
         """
         if self._end is None:
-            raise RuntimeError("a log is started after it was recovered to its end")
+            raise RuntimeError("the log must be fully recovered before it is started")
         end, options = self._end, self._options
         try:
             self._repair(end)
@@ -253,7 +253,7 @@ class DiskLog:
             self._fail(error)
             return
         except Exception as error:  # noqa: BLE001 - an internal error must not leave records waiting forever
-            self._fail(InvariantError(f"the log cannot be planned: {error!r}"))
+            self._fail(InvariantError(f"cannot build the next log batch: {error!r}"))
             return
         if batch is None:
             self._rest(journal)
@@ -284,7 +284,7 @@ class DiskLog:
         """
         journal = self._journal
         if journal is None or position + len(payload) > journal.synced_position:
-            raise InvariantError(f"a repair at {position} would meet the writer")
+            raise InvariantError(f"a repair at {position} would overlap unsynced data")
         folder, identity, size = self._folder, self._identity, self._options.segment_bytes
 
         def repaired(error: CorgiError | None) -> None:
@@ -331,7 +331,7 @@ class DiskLog:
 
     def abort(self) -> None:
         """Stop writing and releasing records, as if the process were killed. ``close`` then stops the threads."""
-        self._failure = self._failure or CorgiError("closed", "the log was given up")
+        self._failure = self._failure or CorgiError("closed", "the log was aborted")
         self._finish_closing()
 
     async def close(self) -> None:

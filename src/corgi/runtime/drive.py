@@ -222,7 +222,7 @@ class Driver:
             try:
                 await asyncio.wait_for(self._stopped.wait(), timeout_s)
             except TimeoutError:
-                logger.warning("stopped without having handed everything over")
+                logger.warning("the graceful shutdown timed out before all leadership was handed over")
         await self._close()
 
     def statistics(self) -> DriverStatistics:
@@ -278,7 +278,7 @@ class Driver:
             session.reply(correlation, ErrorReply(BY_CODE[error.code].number, error.message))
         except Exception as error:  # noqa: BLE001 - see above
             fault = fault_of(error)
-            logger.error("a client's %s met a fault: %s", type(message).__name__, fault)
+            logger.error("internal error while handling a client's %s: %s", type(message).__name__, fault)
             self.node.counters["request_faults"] = self.node.counters.get("request_faults", 0) + 1
             session.fail(fault)
 
@@ -420,7 +420,7 @@ class Driver:
                 try:
                     self._notes.stopped()
                 except CorgiError as error:  # the next start treats this as a crash
-                    logger.warning("stopped in good order, which cannot be noted: %s", error)
+                    logger.warning("cannot record the clean shutdown: %s", error)
             self._note_failed_sync()
 
     def _note_failed_sync(self) -> None:
@@ -431,7 +431,10 @@ class Driver:
         try:
             self._notes.sync_failed()
         except CorgiError as error:
-            what = "that cannot be noted, restart the computer before the node: votes of memory groups may be lost: %s"
+            what = (
+                "cannot record the failed sync; reboot the machine before restarting the node, or votes of "
+                "memory groups may be lost: %s"
+            )
             logger.critical(what, error)
 
     # -- the event loop iteration ---------------------------------------------------------------------------------

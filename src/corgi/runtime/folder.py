@@ -177,8 +177,10 @@ class Folder:
                 raise CorgiError("wrong-cluster", what)
             if not (path / WAL).is_dir() or not segment_numbers(path / WAL):
                 if alone:
-                    what = f"every segment of the log in {path / WAL} is gone, and no other node has its messages"
-                    raise CorgiError("log-damaged", what, hint="restore the folder, or begin anew in an empty one")
+                    what = f"all log segments in {path / WAL} are missing, and no other node has their messages"
+                    raise CorgiError(
+                        "log-damaged", what, hint="restore the data folder, or start over with an empty one"
+                    )
                 identity = _begin_anew(path, identity, segment_bytes)
             identity = _noticed(identity, kernel_boot_id() if kernel is None else kernel)
             identity = replace(identity, founders=identity.founders or tuple(sorted(founders)))
@@ -319,9 +321,9 @@ class Folder:
         told: tuple[tuple[int, ...], tuple[Known, ...]] = ((), ()),
     ) -> Folder:
         if len(cluster_id) != 16:
-            raise CorgiError("invalid-argument", f"a cluster id has 16 bytes, not {len(cluster_id)}")
+            raise CorgiError("invalid-argument", f"a cluster id must have 16 bytes, not {len(cluster_id)}")
         if not 1 <= node <= 0xFFFF:
-            raise CorgiError("invalid-argument", f"a node id is 1 to 65535, not {node}")
+            raise CorgiError("invalid-argument", f"a node id must be 1 to 65535, not {node}")
 
         def identify() -> Identity:
             _check_empty(path)
@@ -429,8 +431,8 @@ def _check_empty(path: Path) -> None:
     if names == [WAL] and _only_an_unused_segment(path / WAL):
         return
     if names:
-        what = f"the data folder {path} is not empty, it holds {names[0]!r}"
-        raise CorgiError("invalid-configuration", what, hint="name an empty folder")
+        what = f"the data folder {path} is not empty: it contains {names[0]!r}"
+        raise CorgiError("invalid-configuration", what, hint="use an empty folder")
 
 
 def _only_an_unused_segment(folder: Path) -> bool:
@@ -452,19 +454,19 @@ def _read(path: Path) -> Identity:
         text = (path / IDENTITY).read_bytes()
     except FileNotFoundError:
         if (path / WAL).is_dir() and not _only_an_unused_segment(path / WAL):
-            raise CorgiError("log-damaged", f"{IDENTITY} is missing beside the log in {path}") from None
+            raise CorgiError("log-damaged", f"{IDENTITY} is missing from {path}, which contains a log") from None
         raise CorgiError("data-folder-empty", f"the data folder {path} holds no node") from None
     try:
         fields = json.loads(text)
         version = fields["format"]
         if version not in (FORMAT_OF_FIRST_LEVEL, FORMAT_VERSION):
-            what = f"{path / IDENTITY} has format {version}, this release knows up to {FORMAT_VERSION}"
+            what = f"{path / IDENTITY} has format {version}; this release supports up to {FORMAT_VERSION}"
             raise CorgiError("unsupported-version", what)
         lists = {key: tuple(fields.get(key, ())) for key in ("gone", "founders", "members")}
         identity = Identity(**{**fields, **lists})
         if identity.level > levels.NEWEST:
-            what = f"{path} has risen to feature level {identity.level}, this release knows up to {levels.NEWEST}"
-            raise CorgiError("unsupported-version", what, hint="start the newer release of this node again")
+            what = f"{path} is at feature level {identity.level}; this release supports up to {levels.NEWEST}"
+            raise CorgiError("unsupported-version", what, hint="run the newer release on this node")
         sound = len(bytes.fromhex(identity.cluster)) == 16 == len(bytes.fromhex(identity.incarnation))
         sound = sound and min(int(identity.node), int(identity.boot), int(identity.groups)) >= 1
         sound = sound and identity.format == _format_of(identity.level) and all(int(node) > 0 for node in identity.gone)
@@ -492,5 +494,5 @@ def _wall_ms() -> int:
 
 def _unusable(path: Path, error: OSError) -> CorgiError:
     if error.errno in NO_ROOM:
-        return CorgiError("disk-full", f"the data folder {path} has no room for the node's files: {error}")
+        return CorgiError("disk-full", f"there is no disk space for the node's files in {path}: {error}")
     return CorgiError("invalid-configuration", f"the data folder {path} cannot be used: {error}")

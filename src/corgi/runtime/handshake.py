@@ -52,10 +52,10 @@ def check_introduction(
             f"node {options.node} belongs to cluster {options.cluster.hex()}, not to {hello.cluster.hex()}",
         )
     if hello.node == options.node:
-        raise _misconfigured(f"node {options.node} has reached itself, or a second node has its id")
+        raise _misconfigured(f"node {options.node} has connected to itself, or a second node has its id")
     newer = hello.purpose == KNOCK and options.node < hello.node < 2**16  # it may have joined while this node was down
     if hello.node not in options.members and not newer:
-        raise _misconfigured(f"node {hello.node} is not a member that node {options.node} knows")
+        raise _misconfigured(f"node {hello.node} is not a member known to node {options.node}")
     if expected is not None and hello.node != expected:
         raise _misconfigured(f"the address of node {expected} is answered by node {hello.node}")
     if hello.groups != options.groups:
@@ -65,13 +65,15 @@ def check_introduction(
         raise CorgiError(
             "invalid-configuration",
             f"node {options.node} has {here} memory groups, node {hello.node} has {there}",
-            hint="their number is fixed when a folder is made: make the wrong one anew, in an empty folder with "
-            "--rejoin, and with memory_groups as the others have it",
+            hint=(
+                "the count is fixed when a data folder is created: start the mismatched node in an empty folder "
+                "with --rejoin and the same memory_groups as the others"
+            ),
         )
     if hello.purpose not in (*PURPOSES, KNOCK) or (purpose is not None and hello.purpose != purpose):
-        raise CorgiError("malformed-frame", f"a connection for {hello.purpose[:20]!r} is not known")
+        raise CorgiError("malformed-frame", f"unexpected connection purpose {hello.purpose[:20]!r}")
     if len(hello.incarnation) != len(options.incarnation):
-        raise CorgiError("malformed-frame", f"an incarnation has {len(options.incarnation)} bytes")
+        raise CorgiError("malformed-frame", f"an incarnation must have {len(options.incarnation)} bytes")
     return version
 
 

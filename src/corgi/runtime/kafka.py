@@ -160,7 +160,7 @@ class KafkaPort:
             self._facts.kafka_drained(self.session)
 
     def output_overflowed(self) -> None:
-        self._cut_off(f"leaves more than {CLIENT_OUTPUT_MAX} bytes unread")
+        self._cut_off(f"has more than {CLIENT_OUTPUT_MAX} bytes of unread output")
 
     def connection_lost(self) -> None:
         self._listener.forget(self._connection)
@@ -176,7 +176,7 @@ class KafkaPort:
         if self._unread.seconds(connection, now) > STALL_S:
             self._cut_off(f"has read nothing for {STALL_S:.0f} s")
         elif self.session.login is not None and now - self._begun_at > LOGIN_S:
-            late = f"{LOGIN_S:.0f} s after it was opened it is not known who is at the other end"
+            late = f"the client did not authenticate within {LOGIN_S:.0f} s"
             self.session.fail(CorgiError("authentication-failed", late))
         elif now - self._heard_at > IDLE_S:
             connection.close()
@@ -188,7 +188,7 @@ class KafkaPort:
 
     def _cut_off(self, why: str) -> None:
         self._listener.cut_off += 1
-        logger.warning("client %s %s: closed", self._connection.remote, why)
+        logger.warning("client %s %s: disconnected", self._connection.remote, why)
         self._connection.abort()
 
     def _end(self) -> None:

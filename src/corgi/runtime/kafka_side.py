@@ -104,7 +104,7 @@ class KafkaSide:
             session.fail(error)
         except Exception as error:  # noqa: BLE001 - see the module
             fault = fault_of(error)
-            logger.error("a Kafka client's request met a fault: %s", fault)
+            logger.error("internal error while handling a Kafka request: %s", fault)
             counters = self._context.node.counters
             counters["request_faults"] = counters.get("request_faults", 0) + 1
             session.fail(fault)

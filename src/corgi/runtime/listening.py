@@ -142,5 +142,5 @@ class Listening(ABC):
 def _no_port(host: str, port: int, error: Exception) -> CorgiError:
     taken = isinstance(error, OSError) and error.errno == errno.EADDRINUSE
     if taken or "address already in use" in str(error):
-        return CorgiError("port-in-use", f"port {port} on {host} is taken by another process")
+        return CorgiError("port-in-use", f"port {port} on {host} is in use by another process")
     return CorgiError("invalid-configuration", f"cannot listen on {host}:{port}: {error}")

@@ -147,7 +147,7 @@ class ClientPort:
         if self._connection.buffered() >= CLIENT_OUTPUT_HIGH:
             self._connection.hold(Hold.OUTPUT)
         if correlation in self._pending:
-            self.protocol_failed(CorgiError("malformed-frame", f"correlation {correlation} is still unanswered"))
+            self.protocol_failed(CorgiError("malformed-frame", f"correlation id {correlation} is already in use"))
             return
         if correlation:
             self._pending[correlation] = size = len(payload)
@@ -167,7 +167,7 @@ class ClientPort:
             self._facts.client_drained(self)
 
     def output_overflowed(self) -> None:
-        self._cut_off(f"leaves more than {CLIENT_OUTPUT_MAX} bytes unread")
+        self._cut_off(f"has more than {CLIENT_OUTPUT_MAX} bytes of unread output")
 
     def connection_lost(self) -> None:
         self._listener.forget(self._connection)
@@ -183,7 +183,7 @@ class ClientPort:
     def _cut_off(self, why: str) -> None:
         """Abort the connection without sending an error, which the client would not read."""
         self._listener.cut_off += 1
-        logger.warning("client %s %s: closed", self._connection.remote, why)
+        logger.warning("client %s %s: disconnected", self._connection.remote, why)
         self._connection.abort()
 
     def _end(self, error: CorgiError) -> None:
@@ -268,7 +268,7 @@ class Listener(Listening):
             self._sweep.cancel()
         for _ in range(3):  # wait for the deferred close of the port
             await asyncio.sleep(0)
-        error = CorgiError("closed", "the node stops")
+        error = CorgiError("closed", "the node is shutting down")
         for connection in list(self.connections):
             connection.owner.protocol_failed(error)
         if self.connections:

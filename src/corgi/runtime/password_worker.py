@@ -31,7 +31,7 @@ class PasswordWorker:
         if self._closed:
             raise CorgiError("closed")
         if self._waiting >= WAITING_MAX:
-            raise CorgiError("overloaded", f"{WAITING_MAX} passwords wait to be checked")
+            raise CorgiError("overloaded", f"{WAITING_MAX} passwords are already waiting to be checked")
         self._thread.submit(self._run, work, then)
         self._waiting += 1
 

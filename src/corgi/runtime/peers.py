@@ -144,7 +144,7 @@ class PeerEnd:
             elif type(message) is PeerHello and self.hello is None:
                 self._greet(message)
             else:
-                raise CorgiError("malformed-frame", "a node begins with a PeerHello")
+                raise CorgiError("malformed-frame", "a peer connection must start with a PeerHello")
         except CorgiError as error:
             self.protocol_failed(error)
 
@@ -217,11 +217,11 @@ class PeerEnd:
             self.put(Pong())
         elif type(message) is Pong and self._rivals:
             here, there = self._peers.options.node, self.connection.remote
-            what = f"node {self.peer} runs already: node {here} has a link to it, at {there}"
+            what = f"node {self.peer} is already running: node {here} has a link to it at {there}"
             if not (rival := self._rivals.popleft()).connection.closed:
                 rival.protocol_failed(CorgiError("node-id-in-use", what))
         else:
-            raise CorgiError("malformed-frame", "a second introduction")
+            raise CorgiError("malformed-frame", "unexpected message after the handshake")
 
     def _told(self, reply: ErrorReply) -> None:
         """Handle a refusal from the peer, which then closes the connection."""
@@ -234,7 +234,7 @@ class PeerEnd:
 
     def _down(self, error: CorgiError | None) -> None:
         if not self.greeted.done():
-            self.greeted.set_result(error or CorgiError("unreachable", "the connection broke before the introduction"))
+            self.greeted.set_result(error or CorgiError("unreachable", "the connection broke before the handshake"))
         if self.up:
             self.up = False
             self._peers.broken(self)
@@ -417,7 +417,7 @@ class Peers:
             return
         self._told[key] = now + TELL_AGAIN_S
         who = f"node {claimed}" if claimed is not None else "a node"
-        text = "%s at %s refuses this node: %s [%s]" if by_other else "%s at %s is refused: %s [%s]"
+        text = "%s at %s refused this node: %s [%s]" if by_other else "%s at %s was refused: %s [%s]"
         logger.warning(text, who, end.connection.remote, error.message, error.code)
 
     def ended(self, end: PeerEnd) -> None:
@@ -492,13 +492,15 @@ class Peers:
         for peer, end in [*self._beat.items(), *self._data.items()]:
             end.silent += end.asked
             if end.silent > SILENT_WATCHES:
-                logger.warning("node %d has been silent: its links are cut", peer)
+                logger.warning("node %d is not responding: closing its links", peer)
                 end.connection.abort()
                 if peer in self._data:
                     self._data[peer].connection.abort()
         for peer, end in list(self._data.items()):
             if end.look() > SILENT_WATCHES:
-                logger.warning("node %d does not read: its link is cut, %d bytes wait", peer, end.connection.waiting())
+                logger.warning(
+                    "node %d is not reading: closing its link with %d bytes unsent", peer, end.connection.waiting()
+                )
                 end.connection.abort()
         self._begin_to_knock()
         self._watching = self._turn.loop.call_later(WATCH_S, self._watch)

@@ -73,7 +73,8 @@ class Places:
         """Admit a connection as a client. Raises CorgiError "overloaded" at the limit."""
         if len(self._clients) >= self.most:
             raise CorgiError(
-                "overloaded", f"the node takes no more than {self.most} clients: it may have {self.files} open files"
+                "overloaded",
+                f"the node accepts at most {self.most} clients, because it is limited to {self.files} open files",
             )
         self._newcomers.pop(guest, None)
         self._clients.add(guest)
@@ -91,6 +92,6 @@ class Places:
         elif not self._warned:
             self._warned = True
             logger.warning(
-                "%d clients of at most %d are there, because this process may have %d open files: raise that limit "
-                "(ulimit -n, LimitNOFILE=) before it is reached", len(self._clients), self.most, self.files
+                "%d of at most %d clients are connected; the limit results from this process's limit of %d "
+"open files: raise it with ulimit -n or LimitNOFILE=", len(self._clients), self.most, self.files
             )  # fmt: skip

@@ -148,7 +148,7 @@ class Preparer:
         """Create a segment if enough space stays free. Return its salt and filled offset. Raises OSError."""
         free = os.statvfs(self._folder)
         if free.f_bavail * free.f_frsize < self._segment_bytes + self._spare_bytes:
-            raise OSError(errno.ENOSPC, "what is left is kept for snapshots")
+            raise OSError(errno.ENOSPC, "the remaining space is reserved for snapshots")
         return self.make_now(number), first_hole(segment_path(self._folder, number), DATA_FROM)
 
     def _made(self, future: asyncio.Future[tuple[int, int]]) -> None:
@@ -163,7 +163,7 @@ class Preparer:
             self._schedule(self._options.pause_s)
         elif isinstance(error, OSError) and error.errno in NO_ROOM | NO_FILES:
             if error.errno in NO_FILES:
-                logger.warning("the next segment of the log has to wait: %s", error)
+                logger.warning("cannot create the next log segment yet: %s", error)
             self._retry = self._loop.call_later(self._retry_s, self._start_making)
             self._on_full(True)
         else:

@@ -203,7 +203,7 @@ class Reads:
         except OSError as error:
             return CorgiError("record-damaged", f"{where} cannot be read: {error}")
         if len(data) != length:
-            return CorgiError("record-damaged", f"{where} are not there, only {len(data)}")
+            return CorgiError("record-damaged", f"{where} were expected, but only {len(data)} exist")
         return data
 
     def _perform_span(self, files: _Files, span: Sequence[Place]) -> Sequence[bytes | CorgiError]:
@@ -244,7 +244,7 @@ def _result(work: Callable[[_Files], bytes | CorgiError], files: _Files) -> byte
     try:
         return work(files)
     except Exception as error:  # noqa: BLE001 - see above
-        return CorgiError("invariant-failed", f"a reader of the log failed: {error!r}")
+        return CorgiError("invariant-failed", f"a log reader thread failed: {error!r}")
 
 
 class _Files:

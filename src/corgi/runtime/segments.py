@@ -50,7 +50,7 @@ def segment_numbers(folder: Path) -> list[int]:
         except ValueError:
             number = -1
         if number < 1 or path != segment_path(folder, number):
-            raise CorgiError("log-damaged", f"{path.name} in the log's folder is not the name of a segment")
+            raise CorgiError("log-damaged", f"{path.name} in the log folder is not a valid segment name")
         numbers.append(number)
     return sorted(numbers)
 
@@ -102,7 +102,7 @@ def _write_rest(fd: int, data: bytes, offset: int) -> None:
     while rest:
         written = os.pwrite(fd, rest, offset)
         if written <= 0:
-            raise OSError(errno.EIO, "the disk takes no more bytes")
+            raise OSError(errno.EIO, "the write made no progress")
         rest = rest[written:]
         offset += written
 

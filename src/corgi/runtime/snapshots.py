@@ -112,7 +112,7 @@ class SnapshotFiles:
 
     def _told(self, error: OSError) -> CorgiError:
         code: Code = "disk-full" if error.errno in NO_ROOM else "disk-failed"
-        return CorgiError(code, f"a snapshot in {self._folder} cannot be kept: {error}")
+        return CorgiError(code, f"cannot store a snapshot in {self._folder}: {error}")
 
     # ---- on the thread
 

@@ -61,7 +61,7 @@ class SpoolFolder:
         self._thread.shutdown(cancel_futures=True)
         with contextlib.suppress(CorgiError):
             if left := sum(self.sizes().values()):
-                logger.warning("%d bytes of spooled messages are in %s and nowhere else: keep it", left, self._folder)
+                logger.warning("%d bytes of spooled messages exist only in %s: do not delete it", left, self._folder)
 
     def _run(self, work: Callable[[], T], done: Callable[[T | CorgiError], None]) -> None:
         def attempt() -> T | CorgiError:
@@ -87,7 +87,7 @@ class SpoolFolder:
             make_folder(self._folder)
             self._made = True
         if shutil.disk_usage(self._folder).free < self._headroom + len(data):
-            raise OSError(errno.ENOSPC, "the disk is nearly full, and the rest is kept for the log")
+            raise OSError(errno.ENOSPC, "the disk is nearly full, and the remaining space is reserved for the log")
         fd = os.open(self._folder / file_name(name), os.O_WRONLY | os.O_CREAT, 0o600)
         try:
             write_fully(fd, [data], offset)

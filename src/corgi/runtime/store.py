@@ -95,6 +95,6 @@ def restore(node: Node, files: SnapshotFiles) -> int:
     """Restore a new node from its snapshots. Return the first log segment to scan."""
 
     def damaged(name: SnapshotName, error: CorgiError) -> None:
-        logger.error("the snapshot %s is not used: %s", stem(name), error)
+        logger.error("ignoring the snapshot %s: %s", stem(name), error)
 
     return node.snapshots.restore(files.names(), files.content, damaged)

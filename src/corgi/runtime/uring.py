@@ -75,7 +75,7 @@ class SyncRing:
         _WORD.pack_into(self._rings, self._tail_at, self._submitted & 0xFFFF_FFFF)
         taken = _call(_ENTER, self._ring_fd, 1)
         if taken != 1:
-            raise OSError(errno.EAGAIN, "the kernel did not take the sync")
+            raise OSError(errno.EAGAIN, "the kernel did not accept the sync request")
 
     def result(self) -> int | None:
         """Return 0 or a negative errno for the completed sync, or None. Call when ``eventfd`` is readable."""

@@ -53,8 +53,8 @@ def open_folder(config: ServerConfig, mode: Mode, segment_bytes: int = SEGMENT_B
                 folder.close()
                 raise CorgiError(
                     "invalid-configuration",
-                    f"{key} = {wanted}: the cluster has {present} since its bootstrap",
-                    hint=f"set {key} = {present}, or leave the key out",
+                    f"{key} = {wanted}: the cluster was bootstrapped with {present}",
+                    hint=f"set {key} = {present}, or remove the key",
                 )
         return folder
     cluster, groups = bytes.fromhex(_cluster_id(config, mode)), config.groups or GROUPS_DEFAULT
@@ -65,8 +65,8 @@ def open_folder(config: ServerConfig, mode: Mode, segment_bytes: int = SEGMENT_B
     if len(founders) > FOUNDERS_MAX:
         raise CorgiError(
             "invalid-configuration",
-            f"members: a cluster begins with at most {FOUNDERS_MAX} nodes, not {len(founders)}",
-            hint="begin with three, and have the others join: corgi node invite",
+            f"members: a cluster can be bootstrapped with at most {FOUNDERS_MAX} nodes, not {len(founders)}",
+            hint="bootstrap three nodes and add the others with: corgi node invite",
         )
     return Folder.bootstrap(
         path, cluster, node, groups, memory_groups=memory_groups, founders=founders, segment_bytes=segment_bytes
@@ -156,5 +156,5 @@ def _cluster_id(config: ServerConfig, mode: Mode) -> str:
         f"--{mode.value} needs the cluster's id",
         hint=f'set cluster_id = "{new_cluster_id()}" (or 32 other random hex digits) on all nodes'
         if mode is Mode.BOOTSTRAP
-        else "it is in node.json of the other nodes",
+        else "copy it from node.json on another node",
     )

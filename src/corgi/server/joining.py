@@ -55,8 +55,8 @@ def check_newcomer(values: Mapping[str, Any], label: str = "", advertise: str = 
     "invalid-argument".
     """
     if given := sorted({"node", "members"} & values.keys()):
-        what = f"a node that joins is told {' and '.join(given)} by the cluster"
-        raise CorgiError("invalid-argument", what, hint="leave that out of its configuration")
+        what = f"a joining node gets {' and '.join(given)} from the cluster"
+        raise CorgiError("invalid-argument", what, hint="remove these keys from its configuration")
     return check({**values, "node": 1, "members": [own_member(values, 1, label, advertise)]})
 
 
@@ -74,11 +74,15 @@ def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", adver
     """
     path = Path(str(values.get("data", "")))
     if not str(values.get("data", "")):
-        raise CorgiError("invalid-argument", "a node that joins needs a folder", hint="name it: --data FOLDER")
+        raise CorgiError("invalid-argument", "a joining node needs a data folder", hint="set one with --data FOLDER")
     if (known := joined(path)) is not None:
         return known[0]
     if not word:
-        raise CorgiError("invalid-argument", "a node that joins needs a word", hint="corgi node invite prints one")
+        raise CorgiError(
+            "invalid-argument",
+            "a joining node needs a join token",
+            hint="create one with corgi node invite, and pass it as --token",
+        )
     _try_ports(check_newcomer(values, label, advertise))
     request = _request(values, word, _incarnation(path), label, advertise)
     reply = asyncio.run(_ask(seed, request))
@@ -129,8 +133,12 @@ def _request(values: Mapping[str, Any], word: str, incarnation: bytes, label: st
     kafka = parse_listeners(str(values.get("kafka_listen", "")), what="kafka_listen")
     told = {name: (place.host if is_wildcard(at.host) else at.host, at.port) for name, at in kafka.items()}
     if is_wildcard(place.host):
-        what = f"nobody can connect to {place}"
-        raise CorgiError("invalid-argument", what, hint="say where others reach this node: --advertise HOST:PORT")
+        what = f"other nodes cannot connect to the wildcard address {place}"
+        raise CorgiError(
+            "invalid-argument",
+            what,
+            hint="set --advertise HOST:PORT to the address that other nodes use to reach this node",
+        )
     return JoinCluster(word, incarnation, (place.host, place.port), (place.host, place.port), label, told)
 
 

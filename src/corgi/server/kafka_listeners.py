@@ -26,12 +26,12 @@ def parse_listeners(text: str, *, what: str) -> dict[str, Address]:
             name, rest = DEFAULT, part
         name = name.strip()
         if not 1 <= len(name) <= NAME_MAX or not name.isprintable():
-            raise CorgiError("invalid-argument", f"{what} = {text!r}: {name!r} names no listener")
+            raise CorgiError("invalid-argument", f"{what} = {text!r}: {name!r} is not a valid listener name")
         if name in found:
-            raise CorgiError("invalid-argument", f"{what} = {text!r}: the listener {name!r} is there twice")
+            raise CorgiError("invalid-argument", f"{what} = {text!r}: the listener {name!r} is listed twice")
         found[name] = parse_address(rest, what=what)
     if len(found) > LISTENERS_MAX:
-        raise CorgiError("invalid-argument", f"{what}: {len(found)} listeners, {LISTENERS_MAX} are the most")
+        raise CorgiError("invalid-argument", f"{what}: {len(found)} listeners; the limit is {LISTENERS_MAX}")
     return found
 
 
@@ -53,15 +53,18 @@ def advertised(
             if number not in addresses:
                 raise CorgiError(
                     "invalid-argument",
-                    f"members: node {number} does not say where clients of the Kafka listener {name!r} reach it",
+                    f"members: node {number} has no address for the Kafka listener {name!r}",
                     hint=f'give every member a line kafka = "host:port", or "{name}=host:port" where there are several',
                 )
             address = addresses[number]
             if is_wildcard(address.host):
                 raise CorgiError(
                     "invalid-argument",
-                    f"members: nobody can connect to {address}, the address of node {number} for Kafka's clients",
-                    hint="only kafka_listen may be a wildcard; name in the member's kafka what clients reach",
+                    f"members: Kafka clients cannot connect to {address}, the wildcard address of node {number}",
+                    hint=(
+                        "only kafka_listen may be a wildcard; set the member's kafka to an address that clients "
+                        "can reach"
+                    ),
                 )
         found[name] = {number: addresses[number] for number in members}
     return found

@@ -226,7 +226,7 @@ class LocalCluster:
             return self._settle_identity()
         except OSError as error:
             told = f"the folder {folder} cannot be used: {error.strerror or error}"
-            raise CorgiError("invalid-configuration", told, hint="give a folder that you may write to") from None
+            raise CorgiError("invalid-configuration", told, hint="use a writable folder") from None
 
     def host(self, number: int) -> str:
         """Return the host on which a node listens."""
@@ -348,7 +348,7 @@ class LocalCluster:
     def _running(self, number: int) -> subprocess.Popen[str]:
         process = self.node(number).process
         if process is None or process.poll() is not None:
-            raise CorgiError("invalid-argument", f"node {number} does not run")
+            raise CorgiError("invalid-argument", f"node {number} is not running")
         return process
 
     def _settle_identity(self) -> list[int]:
@@ -360,7 +360,7 @@ class LocalCluster:
             return list(range(1, options.nodes + 1))
         if held.groups != options.groups:
             what = f"the folder {options.folder} holds a cluster with {held.groups} groups"
-            raise CorgiError("invalid-configuration", what, hint="ask for the same number, or give another folder")
+            raise CorgiError("invalid-configuration", what, hint="use the same number of groups, or another folder")
         self.cluster_id, self._made = held.cluster, held.made
         return held.members
 
@@ -487,4 +487,4 @@ async def _wait_until_led(native: str) -> None:
                     return
                 await asyncio.sleep(POLL_S)
     except TimeoutError:
-        raise CorgiError("timeout", "the nodes run and did not agree on leaders in time") from None
+        raise CorgiError("timeout", "the nodes are running, but did not elect leaders in time") from None

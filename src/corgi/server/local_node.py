@@ -64,7 +64,7 @@ def wait_until_ready(node: LocalNode, deadline: float) -> None:
         selector.register(process.stdout, selectors.EVENT_READ)
         while not selector.select(max(0.0, deadline - time.monotonic())):
             if time.monotonic() >= deadline:
-                raise CorgiError("timeout", f"node {node.node} did not listen in time", hint=f"see {node.log}")
+                raise CorgiError("timeout", f"node {node.node} did not start listening in time", hint=f"see {node.log}")
     if not process.stdout.readline():
         process.wait()
         raise _error_of(node)
@@ -107,6 +107,6 @@ def _error_of(node: LocalNode) -> CorgiError:
     text = node.log.read_text(encoding="utf-8", errors="replace")
     told = list(_ERROR_LINE.finditer(text))
     code = told[-1]["code"] if told else "closed"
-    message = told[-1]["message"] if told else "its process ended without a word"
+    message = told[-1]["message"] if told else "its process exited without an error message"
     known = BY_CODE[code].code if code in BY_CODE else "closed"
     return CorgiError(known, f"node {node.node}: {message}", hint=f"see {node.log}")

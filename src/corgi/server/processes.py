@@ -47,7 +47,7 @@ class Machine:
         if not 1 <= count <= PROCESSES_MAX:
             raise CorgiError("invalid-argument", f"--processes {count}: expected 1 to {PROCESSES_MAX}")
         if not values.get("data"):
-            raise CorgiError("invalid-argument", "the processes need a folder", hint="name it: --data FOLDER")
+            raise CorgiError("invalid-argument", "--processes needs a data folder", hint="set one with --data FOLDER")
         self.count, self.entry = count, entry
         self._values, self._data = values, Path(str(values["data"]))
         self._label, self._advertise = entry.label, entry.advertise
@@ -57,8 +57,8 @@ class Machine:
             self._label, self._advertise = entry.label or own.label, entry.advertise or own.address
         self._label = self._label or socket.gethostname()
         if (self._data / IDENTITY).exists():
-            what = f"the data folder {self._data} is that of a single node"
-            raise CorgiError("invalid-configuration", what, hint=f"move what is in it to {self.folder(0)}")
+            what = f"the data folder {self._data} belongs to a single node"
+            raise CorgiError("invalid-configuration", what, hint=f"move its contents to {self.folder(0)}")
 
     def folder(self, index: int) -> Path:
         return self._data / f"process-{index + 1}"
@@ -107,7 +107,7 @@ def run_processes(
     first = machine.config(0)
     logs.configure(first.log_level, first.log_format)
     if machine.is_node(machine.count):
-        logs.warning("not-started", message=f"{machine.folder(machine.count)} holds a node too: raise --processes")
+        logs.warning("not-started", message=f"{machine.folder(machine.count)} also holds a node: raise --processes")
     children = _Children(on_ready, stop_with_stdin=stop_with_stdin)
 
     def start(index: int, mode: Mode) -> None:
@@ -128,7 +128,7 @@ def _start_all(machine: Machine, children: _Children, start: Callable[[int, Mode
     entry = machine.entry
     new = [index for index in range(machine.count) if not machine.is_node(index)]
     if new and not entry.bootstrap and entry.seed is None:
-        hint = "a new cluster: --bootstrap; more nodes of one: --join HOST:PORT --word WORD"
+        hint = "use --bootstrap for a new cluster, or --join HOST:PORT --token TOKEN for an existing one"
         raise CorgiError("data-folder-empty", f"the data folder {machine.folder(new[0])} holds no node", hint=hint)
     if entry.bootstrap and 0 in new and len(new) < machine.count:
         what = f"{machine.folder(0)} is empty, but the other processes belong to a cluster"
@@ -149,7 +149,9 @@ def _start_all(machine: Machine, children: _Children, start: Callable[[int, Mode
         except CorgiError as error:
             if not error.retryable:
                 raise
-            logs.warning("waiting", message=f"the other processes join when the cluster serves: {error.message}")
+            logs.warning(
+                "waiting", message=f"the other processes will join once the cluster is available: {error.message}"
+            )
             children.look()
     for index in new:
         machine.join(index, seed, word)
@@ -257,9 +259,11 @@ class _Children:
         node, code = child.order.config.node, child.reap()
         how = f"signal {-code}" if code < 0 else f"exit code {code}"
         if not child.listened:
-            raise CorgiError("closed", f"node {node} ended before it listened ({how})", hint="see the log above")
+            raise CorgiError(
+                "closed", f"node {node} exited before it started listening ({how})", hint="see the log above"
+            )
         if code:
-            logs.error("ended", node=node, message=f"by {how}; it is started again in {child.start_later():.0f} s")
+            logs.error("ended", node=node, message=f"by {how}; restarting in {child.start_later():.0f} s")
         else:
             self.running.remove(child)  # it was removed from the cluster, or stopped deliberately
 

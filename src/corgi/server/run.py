@@ -64,8 +64,8 @@ def run_node(
     if accept_loss == "votes" and len(config.everyone) > 1:
         raise CorgiError(
             "invalid-argument",
-            "only a node that is alone in its cluster accepts lost votes: others know them",
-            hint="start the other nodes; if the disk of this one is lost, empty its folder and start with --rejoin",
+            "only a single-node cluster can accept lost votes; this node can recover them from its peers",
+            hint="start the other nodes; if this node's disk is lost, empty its folder and start with --rejoin",
         )
     logs.configure(config.log_level, config.log_format)
     raise_file_limit()
@@ -169,7 +169,7 @@ class _Life:
             others = [address for peer, address in (known | peer_addresses(self._config)).items() if peer != own]
             if others and await was_removed(own, self._folder.cluster, others):
                 break
-        what = f"node {own} was removed from the cluster, and ends; to take part again, join with an empty folder"
+        what = f"node {own} was removed from the cluster and is stopping; to add it again, join with an empty folder"
         logs.warning("removed", node=own, message=what)
         self._stop.set()
 
@@ -180,7 +180,7 @@ class _Life:
             return
         serving.cancel()
         await asyncio.wait({serving})
-        raise CorgiError("closed", "the node was stopped before it had started")
+        raise CorgiError("closed", "the node was stopped during startup")
 
     def _warn_of_listeners(self) -> None:
         """Warn if a joined node lacks a Kafka listener that its peers have, since it will lead partitions too."""

@@ -70,7 +70,7 @@ def parse_security(text: str, listeners: Sequence[str], *, users: bool) -> dict[
         name, _, word = part.partition("=")
         name = name.strip()
         if name in found or name not in listeners:
-            why = "is there twice" if name in found else f"is not one of {', '.join(listeners)}"
+            why = "is listed twice" if name in found else f"is not one of {', '.join(listeners)}"
             raise CorgiError("invalid-argument", f"kafka_security = {text!r}: the listener {name!r} {why}")
         found[name] = _word(word.strip())
     for name in listeners:
@@ -83,8 +83,8 @@ def _word(word: str) -> str:
     if word not in (PLAINTEXT, SASL_PLAINTEXT):
         hint = f"{PLAINTEXT} or {SASL_PLAINTEXT}"
         if word in ("ssl", "sasl_ssl"):
-            hint += "; the node speaks no TLS: put a proxy that does in front of a listener on the loopback"
-        raise CorgiError("invalid-argument", f"kafka_security: {word!r} is not served", hint=hint)
+            hint += "; the node does not support TLS: put a TLS proxy in front of a loopback listener"
+        raise CorgiError("invalid-argument", f"kafka_security: {word!r} is not supported", hint=hint)
     return word
 
 
@@ -110,17 +110,17 @@ def security_of(
     found: dict[str, User] = {}
     for entry in users:
         if entry.name in found:
-            raise CorgiError("invalid-argument", f"users: {entry.name!r} is there twice")
+            raise CorgiError("invalid-argument", f"users: {entry.name!r} is listed twice")
         found[entry.name] = _user(entry)
     asking = {name: mechanisms for name, word in security.items() if word == SASL_PLAINTEXT}
     if asking and not found:
-        raise CorgiError("invalid-argument", "kafka_security: clients are asked who they are, and there are no users")
+        raise CorgiError("invalid-argument", "kafka_security requires authentication, but there are no users")
     for mechanism in mechanisms if asking else ():
         if not any(user.credential(mechanism) for user in found.values()):
             raise CorgiError(
                 "invalid-argument",
                 f"kafka_mechanisms: no user has a credential for {mechanism}",
-                hint="leave it out, or make one: corgi user entry NAME",
+                hint="remove the mechanism, or create a credential: corgi user entry NAME",
             )
     return Security(found.values(), asking, _access(rules, found))
 
@@ -142,7 +142,7 @@ def _user(entry: UserEntry) -> User:
         except CorgiError as error:
             raise CorgiError("invalid-argument", f"users: {entry.name!r}, {error.message}", hint=error.hint) from None
         if credential.mechanism in credentials:
-            told = f"users: {entry.name!r}, credential {i + 1} is another one for {credential.mechanism}"
+            told = f"users: {entry.name!r}, credential {i + 1} is a second one for {credential.mechanism}"
             raise CorgiError("invalid-argument", told)
         credentials[credential.mechanism] = credential
     return User(entry.name, credentials, entry.superuser)
@@ -161,19 +161,19 @@ def _rules(number: int, entry: AccessEntry, users: Mapping[str, User]) -> list[R
         return CorgiError("invalid-argument", f"acls: rule {number} of {entry.user!r} {why}")
 
     if entry.user not in (ANYBODY, ANONYMOUS) and entry.user not in users:
-        raise refuse("is of no user that there is")
+        raise refuse("refers to an unknown user")
     name = entry.name
     if entry.resource == "cluster":
         if entry.pattern == "prefixed" or name not in ("", CLUSTER_NAME):
-            raise refuse("names a cluster; there is one, and it needs no name")
+            raise refuse("names a cluster, but the cluster resource takes no name")
         name = CLUSTER_NAME
     elif not name:
-        raise refuse(f'names no {entry.resource}; "{ANY_NAME}" is all of them')
+        raise refuse(f"names no {entry.resource}; use '{ANY_NAME}' for all")
     kind = Kind[entry.resource.upper()]
     operations = [Operation[operation.upper()] for operation in dict.fromkeys(entry.operations)]
     for operation in operations:
         if operation not in (Operation.ALL, *OPERATIONS[kind]):
             asked = ", ".join([one.name.lower() for one in OPERATIONS[kind] if one != Operation.CLUSTER_ACTION])
-            raise refuse(f"has {operation.name.lower()!r}, which nobody asks of a {entry.resource}, but {asked}")
+            raise refuse(f"has {operation.name.lower()!r}, which does not apply to a {entry.resource}; use {asked}")
     allow, prefix = entry.permission == "allow", entry.pattern == "prefixed"
     return [Rule(entry.user, allow, operation, kind, name, prefix) for operation in operations]

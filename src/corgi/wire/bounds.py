@@ -47,7 +47,9 @@ def check_request(message: m.WireMessage, payload: memoryview) -> None:
     elif type(message) is Spool:
         _produce(m.Produce(ACKS_MAX, 0, message.batches), payload)
     elif payload:
-        raise CorgiError("malformed-frame", f"a {type(message).__name__} carries no payload, {len(payload)} bytes came")
+        raise CorgiError(
+            "malformed-frame", f"a {type(message).__name__} must have no payload, but has {len(payload)} bytes"
+        )
     check = _CHECKS.get(type(message))
     if check is not None:
         check(message)
@@ -62,12 +64,14 @@ def _produce(message: m.Produce, payload: memoryview) -> None:
     for topic, partition, length in message.batches:
         if not (0 <= topic <= U32 and 0 <= partition < PARTITIONS_MAX and length >= HEADER_BYTES):
             check_place(topic, partition)
-            raise CorgiError("malformed-frame", f"a batch of {length} bytes, {HEADER_BYTES} are the least")
+            raise CorgiError("malformed-frame", f"a batch has {length} bytes; the minimum is {HEADER_BYTES}")
         total += length
     if total != len(payload):
-        raise CorgiError("malformed-frame", f"the batches are {total} bytes by their lengths, {len(payload)} are there")
+        raise CorgiError(
+            "malformed-frame", f"the batch lengths total {total} bytes, but the payload has {len(payload)}"
+        )
     if not total:
-        raise CorgiError("invalid-argument", "a Produce without batches")
+        raise CorgiError("invalid-argument", "a Produce must have at least one batch")
 
 
 def _fetch(message: m.Fetch) -> None:

@@ -28,7 +28,7 @@ class Codec(Generic[M]):
         """
         decoder = self._decoders.get(frame.type)
         if decoder is None:
-            raise CorgiError("unsupported-version", f"frame type {frame.type} is not known here")
+            raise CorgiError("unsupported-version", f"unknown frame type {frame.type}")
         try:
             return decoder.decode(frame.header)
         except (msgspec.DecodeError, RecursionError, ValueError) as error:  # ValueError: invalid UTF-8

@@ -29,10 +29,12 @@ def check_results(message: g.Commit, payload: memoryview) -> None:
     for topic, partition, length in message.results:
         check_place(topic, partition)
         if length < HEADER_BYTES:
-            raise CorgiError("malformed-frame", f"a batch of {length} bytes, {HEADER_BYTES} are the least")
+            raise CorgiError("malformed-frame", f"a batch has {length} bytes; the minimum is {HEADER_BYTES}")
         total += length
     if total != len(payload):
-        raise CorgiError("malformed-frame", f"the batches are {total} bytes by their lengths, {len(payload)} are there")
+        raise CorgiError(
+            "malformed-frame", f"the batch lengths total {total} bytes, but the payload has {len(payload)}"
+        )
 
 
 def _heartbeat(message: g.GroupHeartbeat) -> None:
@@ -42,7 +44,7 @@ def _heartbeat(message: g.GroupHeartbeat) -> None:
     for text in (*message.topics, message.client):
         check_text("a name", text)
     if len(message.instance) > NAME_CHARS_MAX:
-        raise CorgiError("invalid-argument", f"an instance has at most {NAME_CHARS_MAX} characters")
+        raise CorgiError("invalid-argument", f"an instance id may have at most {NAME_CHARS_MAX} characters")
     check_range("epoch", message.epoch, 0, I64)
     check_range("slices", message.slices, 1, SLICES_MAX)
     check_range("session_ms", message.session_ms, SESSION_MS_MIN, SESSION_MS_MAX)
@@ -56,10 +58,10 @@ def _heartbeat(message: g.GroupHeartbeat) -> None:
 def _commit(message: g.Commit) -> None:
     _group(message.group)
     if len(message.member) > NAME_CHARS_MAX:
-        raise CorgiError("invalid-argument", f"a member has at most {NAME_CHARS_MAX} characters")
+        raise CorgiError("invalid-argument", f"a member id may have at most {NAME_CHARS_MAX} characters")
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
     if not message.entries:
-        raise CorgiError("invalid-argument", "a Commit without checkpoints")
+        raise CorgiError("invalid-argument", "a Commit must have at least one checkpoint")
     _count("checkpoints", len(message.entries), ENTRIES_MAX)
     _count("results", len(message.results), RESULTS_MAX)
     for entry in message.entries:
@@ -71,10 +73,10 @@ def _commit(message: g.Commit) -> None:
         below: int = entry.offset
         for first, end in entry.ranges:
             if not below < first < end <= I64:
-                raise CorgiError("invalid-argument", "ranges are sorted, apart from each other and above the offset")
+                raise CorgiError("invalid-argument", "ranges must be sorted, disjoint and above the offset")
             below = end
         if len(entry.metadata) > METADATA_CHARS_MAX:
-            raise CorgiError("invalid-argument", f"metadata has at most {METADATA_CHARS_MAX} characters")
+            raise CorgiError("invalid-argument", f"metadata may have at most {METADATA_CHARS_MAX} characters")
         if entry.detail is not None:
             check_commit_detail(entry.detail)
 
@@ -114,7 +116,9 @@ def _group(name: str) -> None:
 
 def _name(what: str, name: str) -> None:
     if not 1 <= len(name) <= NAME_CHARS_MAX:
-        raise CorgiError("invalid-argument", f"a {what} is named by 1 to {NAME_CHARS_MAX} characters, not {len(name)}")
+        raise CorgiError(
+            "invalid-argument", f"a {what} needs a name of 1 to {NAME_CHARS_MAX} characters, not {len(name)}"
+        )
 
 
 def _unit(topic: int, partition: int, number: int) -> None:
@@ -124,7 +128,7 @@ def _unit(topic: int, partition: int, number: int) -> None:
 
 def _count(what: str, count: int, most: int) -> None:
     if count > most:
-        raise CorgiError("invalid-argument", f"a request has at most {most} {what}, not {count}")
+        raise CorgiError("invalid-argument", f"a request may have at most {most} {what}, not {count}")
 
 
 GROUP_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {

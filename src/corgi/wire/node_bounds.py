@@ -33,7 +33,7 @@ def _list(message: n.ListNodes) -> None:
 
 def _invite(message: n.InviteNode) -> None:
     if len(message.digest) != 64 or not set(message.digest) <= set("0123456789abcdef"):
-        raise CorgiError("invalid-argument", "a word is told by its SHA-256, as 64 hex digits")
+        raise CorgiError("invalid-argument", "the digest of a join token must be a SHA-256 of 64 hex digits")
     check_range("valid_ms", message.valid_ms, 1, VALID_MS_MAX)
     check_range("replaces", message.replaces, 0, 65535)
     check_range("count", message.count, 1, 1 if message.replaces else NODES_MAX)
@@ -43,9 +43,9 @@ def _invite(message: n.InviteNode) -> None:
 def _join(message: n.JoinCluster) -> None:
     for host, port in (message.place, message.advertised, *message.kafka.values()):
         check_range("port", port, 1, 65535)
-        check_range("characters of a host", len(host), 1, HOST_MAX)
+        check_range("the length of a host name", len(host), 1, HOST_MAX)
     check_range("listeners", len(message.kafka), 0, LISTENERS_MAX)
-    check_range("bytes of an incarnation", len(message.incarnation), 16, 16)
+    check_range("the length of an incarnation", len(message.incarnation), 16, 16)
     for text in (message.word, message.label, *message.kafka):
         check_text("a name", text)
     _timeout(message)

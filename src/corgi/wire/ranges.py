@@ -18,9 +18,9 @@ def check_place(topic: int, partition: int) -> None:
 
 def check_range(name: str, value: int, least: int, most: int) -> None:
     if not least <= value <= most:
-        raise CorgiError("invalid-argument", f"{name} is {value}, it goes from {least} to {most}")
+        raise CorgiError("invalid-argument", f"{name} is {value}; it must be from {least} to {most}")
 
 
 def check_text(name: str, value: str) -> None:
     if len(value) > NAME_BYTES_MAX:
-        raise CorgiError("invalid-argument", f"{name} has {len(value)} characters, {NAME_BYTES_MAX} are the most")
+        raise CorgiError("invalid-argument", f"{name} has {len(value)} characters; the limit is {NAME_BYTES_MAX}")

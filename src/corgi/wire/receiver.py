@@ -202,13 +202,11 @@ class Receiver(Receiving):
         """Set ``failure`` to describe an invalid frame prefix."""
         self._rest = b""
         if size > self._limit:
-            self.failure = CorgiError(
-                "frame-too-large", f"a frame of {size} bytes is announced, {self._limit} are the most here"
-            )
+            self.failure = CorgiError("frame-too-large", f"the frame declares {size} bytes; the limit is {self._limit}")
         elif header_bytes > self.header_bytes_max and size >= FRAME_BYTES + header_bytes:
             self.failure = CorgiError(
                 "frame-too-large",
-                f"a frame's header of {header_bytes} bytes is announced, {self.header_bytes_max} are the most here",
+                f"the frame declares a header of {header_bytes} bytes; the limit is {self.header_bytes_max}",
             )
         else:
-            self.failure = CorgiError("malformed-frame", "the lengths or reserved bits of a frame cannot be right")
+            self.failure = CorgiError("malformed-frame", "the frame has invalid lengths or reserved bits")

@@ -52,7 +52,7 @@ def common_version(ours: tuple[int, int], theirs: tuple[int, int]) -> int:
     if version < max(ours[0], theirs[0]):
         raise CorgiError(
             "unsupported-version",
-            f"this node speaks versions {ours[0]} to {ours[1]}, the other side {theirs[0]} to {theirs[1]}",
+            f"this node supports versions {ours[0]} to {ours[1]}, the other side {theirs[0]} to {theirs[1]}",
         )
     return version
 
@@ -95,7 +95,7 @@ class ServerSession:
             kind = type(message)
             check_request(message, frame.payload)
             if kind is Hello:
-                raise CorgiError("malformed-frame", "a second Hello")
+                raise CorgiError("malformed-frame", "received a second Hello")
         except CorgiError as error:
             if not frame.correlation:
                 raise
@@ -105,7 +105,7 @@ class ServerSession:
         if kind is Credit or (type(message) is Produce and message.acks == 0):
             correlation = 0  # no response is sent
         elif not correlation:
-            raise CorgiError("malformed-frame", f"a {kind.__name__} needs a correlation for its answer")
+            raise CorgiError("malformed-frame", f"a {kind.__name__} needs a correlation id for its response")
         return new(Request, (correlation, message, frame.payload))
 
     def reply(self, correlation: int, response: Message, payload: Sequence[Buffer] = ()) -> None:

@@ -27,10 +27,12 @@ def check_batches(lengths: Iterable[int], payload: memoryview) -> None:
     total = 0
     for length in lengths:
         if length < HEADER_BYTES:
-            raise CorgiError("malformed-frame", f"a batch of {length} bytes, {HEADER_BYTES} are the least")
+            raise CorgiError("malformed-frame", f"a batch has {length} bytes; the minimum is {HEADER_BYTES}")
         total += length
     if total != len(payload):
-        raise CorgiError("malformed-frame", f"the batches are {total} bytes by their lengths, {len(payload)} are there")
+        raise CorgiError(
+            "malformed-frame", f"the batch lengths total {total} bytes, but the payload has {len(payload)}"
+        )
 
 
 def _init(message: t.InitTransactions) -> None:
@@ -59,19 +61,19 @@ def _transact(message: t.Transact) -> None:
     _producer(message)
     check_range("life_ms", message.life_ms, 1, LIFE_MS_MAX)
     if not message.batches and not message.checkpoints:
-        raise CorgiError("invalid-argument", "a transaction of nothing")
+        raise CorgiError("invalid-argument", "a transaction needs at least one batch or checkpoint")
     _count("batches", len(message.batches), BATCHES_MAX)
     for topic, partition, _ in message.batches:
         check_place(topic, partition)
     if len({batch[:2] for batch in message.batches}) < len(message.batches):
-        raise CorgiError("invalid-argument", "a Transact has one batch for a partition")
+        raise CorgiError("invalid-argument", "a Transact may have only one batch per partition")
     _checkpoints(message.checkpoints)
 
 
 def _atomic(message: t.Atomic) -> None:
     _timeout(message.timeout_ms)
     if not message.batches and not message.checkpoints:
-        raise CorgiError("invalid-argument", "an Atomic of nothing")
+        raise CorgiError("invalid-argument", "an Atomic needs at least one batch or checkpoint")
     _count("batches", len(message.batches), BATCHES_MAX)
     for topic, partition, _ in message.batches:
         check_place(topic, partition)
@@ -91,12 +93,12 @@ def _checkpoints(checkpoints: tuple[t.Checkpoint, ...]) -> None:
         check_range("offset", one.offset, 0, I64)
         check_range("leader epoch", one.leader_epoch, -1, 2**31 - 1)
         if len(one.member) > NAME_CHARS_MAX or len(one.metadata) > METADATA_CHARS_MAX:
-            raise CorgiError("invalid-argument", "a member or the metadata of a checkpoint is too long")
+            raise CorgiError("invalid-argument", "the member id or the metadata of a checkpoint is too long")
         _count("ranges", len(one.ranges), RANGES_MAX)
         below: int = one.offset
         for first, end in one.ranges:
             if not below < first < end <= I64:
-                raise CorgiError("invalid-argument", "ranges are sorted, apart from each other and above the offset")
+                raise CorgiError("invalid-argument", "ranges must be sorted, disjoint and above the offset")
             below = end
 
 
@@ -127,7 +129,9 @@ def _list(message: t.ListTransactions) -> None:
 
 def _name(what: str, name: str) -> None:
     if not 1 <= len(name) <= NAME_CHARS_MAX:
-        raise CorgiError("invalid-argument", f"a {what} is named by 1 to {NAME_CHARS_MAX} characters, not {len(name)}")
+        raise CorgiError(
+            "invalid-argument", f"a {what} needs a name of 1 to {NAME_CHARS_MAX} characters, not {len(name)}"
+        )
 
 
 def _timeout(timeout_ms: int) -> None:
@@ -136,7 +140,7 @@ def _timeout(timeout_ms: int) -> None:
 
 def _count(what: str, count: int, most: int) -> None:
     if count > most:
-        raise CorgiError("invalid-argument", f"a request has at most {most} {what}, not {count}")
+        raise CorgiError("invalid-argument", f"a request may have at most {most} {what}, not {count}")
 
 
 TRANSACTION_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {

@@ -536,7 +536,7 @@ async def test_a_member_whose_event_loop_stands_still_is_told(
     monkeypatch.setattr(shell, "STILL_S", -1.0)  # as if every timer were late
     await mq.topics.create(name)
     async with asyncio.timeout(20), mq.subscribe(name, group=name):
-        while "the event loop stood still for " not in caplog.text:
+        while "the event loop was blocked for " not in caplog.text:
             await mq.topics.offsets(name)  # time passes
 
 

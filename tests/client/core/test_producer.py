@@ -589,7 +589,7 @@ def test_closing_gives_everything_an_outcome() -> None:
     waiting = [cluster.publish(b"waiting") for _ in range(3)]
     deferred = cluster.client.producer.publish("unheard", None, b"x", None, 7)
     cluster.client.close()
-    with pytest.raises(CorgiError, match="before the answer"):
+    with pytest.raises(CorgiError, match="before the response"):
         outcome_of(sent)
     for handle in (*waiting, deferred):
         with pytest.raises(CorgiError) as caught:

@@ -181,11 +181,11 @@ class Asks:
     def _time_is_up(self, ask: Ask) -> CorgiError:
         told = ask.last_error
         if (told is None or told.code in _NO_LEADER) and (
-            alone := self._routing.no_majority(ask.group, "nobody answered in time")
+            alone := self._routing.no_majority(ask.group, "the request timed out")
         ):
             return alone
         if told is not None and told.code != "outcome-unknown":
-            return CorgiError(told.code, f"{told.message} (and time is up)", hint=told.hint)
+            return CorgiError(told.code, f"{told.message} (retried until the timeout)", hint=told.hint)
         if ask.node == NO_NODE or not self._routing.links:
             return CorgiError("unreachable")
         return CorgiError("timeout", f"node {ask.node} did not answer in time")

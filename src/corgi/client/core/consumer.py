@@ -178,7 +178,10 @@ class Consumer:
                 continue
             if not 0 <= partition < route.partitions:
                 subscription.fail(
-                    CorgiError("unknown-partition", f"{route.name} has {route.partitions} partitions, no {partition}")
+                    CorgiError(
+                        "unknown-partition",
+                        f"{route.name} has no partition {partition}; it has {route.partitions} partitions",
+                    )
                 )
                 return
             start = subscription.start_of(partition) if first else _FROM_THE_START
@@ -343,7 +346,7 @@ def _question(start: Start) -> int:
 def _offsets_error(count: int, answer: WireMessage) -> CorgiError | None:
     """Return the retryable error in a ListOffsets response for ``count`` partitions, if any."""
     if not isinstance(answer, ListOffsetsReply) or len(answer.partitions) != count:
-        return CorgiError("timeout", "the answer was no answer")
+        return CorgiError("timeout", "the node sent an unexpected response")
     errors = [error_from_number(number) for number, _, _ in answer.partitions if number]
     return next((error for error in errors if error.retryable), None)
 

@@ -128,7 +128,9 @@ class DeliveryResults:
             self._hold_from(queue, queue.in_flight.index(batch) + 1)
             queue.doubtful |= batch.unknown
         if batch.unknown:
-            error = CorgiError("outcome-unknown", f"refused, but an earlier sending may be stored: {error.message}")
+            error = CorgiError(
+                "outcome-unknown", f"rejected, but an earlier attempt may be stored: {error.message}"
+            )
         self.end(batch, error)
 
     def _hold_from(self, queue: PartitionQueue, place: int) -> None:
@@ -144,7 +146,7 @@ class DeliveryResults:
         if queue.doubtful:
             queue.doubtful = False
             for batch in [batch for batch in queue.in_flight if batch.held and batch.unknown]:
-                self.end(batch, CorgiError("outcome-unknown", "a batch before it was refused"))
+                self.end(batch, CorgiError("outcome-unknown", "an earlier batch of the partition was rejected"))
         queue.stale = queue.stale and bool(queue.in_flight)
         if queue.refused:
             queue.refused = False
@@ -189,7 +191,7 @@ class DeliveryResults:
         return self._retries[0][0] if self._retries else None
 
     def expire(self, queue: PartitionQueue, now: float) -> None:
-        """Fail the batches whose deadline has passed. Idempotent ones stay in flight (``sender``, rule 4)."""
+        """Fail the batches whose deadline has passed. Idempotent ones stay in flight (``sender``, point 4)."""
         for batch in queue.unfinished():
             if batch.done or batch.deadline > now:
                 continue
@@ -210,8 +212,8 @@ class DeliveryResults:
         if alone is not None and (told is None or told.kind.number in NODE_TROUBLE):
             return alone
         if told is None and not self._routing.links:
-            return CorgiError("unreachable", f"no node can be reached; the time for publishing is up: {fate}")
+            return CorgiError("unreachable", f"no node can be reached and the publish timed out: {fate}")
         if told is None or not told.retryable:  # a permanent error gets here only if it came from a lagging node
-            said = "" if told is None else f"; a node that lags said: {told.message}"
-            return CorgiError("timeout", f"no definite answer in time; {fate}{said}")
-        return CorgiError(told.code, f"{told.message} (the time for publishing is up: {fate})", hint=told.hint)
+            said = "" if told is None else f"; a lagging node reported: {told.message}"
+            return CorgiError("timeout", f"the publish timed out; {fate}{said}")
+        return CorgiError(told.code, f"{told.message} (the publish timed out: {fate})", hint=told.hint)

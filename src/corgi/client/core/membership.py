@@ -228,7 +228,7 @@ class Membership:
         elif isinstance(answer, CorgiError):
             self._refused(answer, asked_at)
         else:
-            self.end(CorgiError("malformed-frame", "no answer to a heartbeat"))
+            self.end(CorgiError("malformed-frame", "unexpected response to a heartbeat"))
 
     def _confirmed(self, answer: GroupHeartbeatReply, owned: dict[Unit, int], asked_at: float) -> None:
         self._backoff.reset()
@@ -253,7 +253,9 @@ class Membership:
         if error.code == "unknown-member":
             if self.options.instance and self.joined:
                 # A session timeout would have fenced us first, so another process has taken our instance id.
-                self.end(CorgiError("consumer-fenced", f"another consumer is instance {self.options.instance!r} now"))
+                self.end(
+                    CorgiError("consumer-fenced", f"another consumer has taken over instance {self.options.instance!r}")
+                )
                 return
             self._begin_anew()
         elif error.code == FULL and self._gives_up(asked_at):
@@ -352,6 +354,6 @@ class Memberships:
 def _error_of(answer: WireMessage) -> CorgiError | None:
     """Return the error in a heartbeat response, for retrying. ``Membership`` handles a full group itself."""
     if not isinstance(answer, GroupHeartbeatReply):
-        return CorgiError("malformed-frame", "the answer to a heartbeat was another")
+        return CorgiError("malformed-frame", "unexpected response to a heartbeat")
     error = error_from_number(answer.error, answer.message) if answer.error else None
     return None if error is not None and error.code == FULL else error

@@ -50,23 +50,25 @@ class ClientOptions:
         """Validate the options. Raises CorgiError "invalid-argument"."""
         for name in ("batch_bytes", "buffer_bytes", "prefetch_bytes", "batches_in_flight", "requests_in_flight"):
             if type(getattr(self, name)) is not int:
-                raise CorgiError("invalid-argument", f"{name} is a whole number, not {getattr(self, name)!r}")
+                raise CorgiError("invalid-argument", f"{name} must be an integer, not {getattr(self, name)!r}")
         cluster: object = self.cluster
         compression: object = self.compression
         if not isinstance(cluster, str) or (cluster and not _CLUSTER.fullmatch(cluster)):
-            raise CorgiError("invalid-argument", f"cluster is an id of 32 hex digits, not {self.cluster!r}")
+            raise CorgiError("invalid-argument", f"cluster must be an id of 32 hex digits, not {self.cluster!r}")
         if not isinstance(compression, str) or compression not in CODECS:
-            raise CorgiError("invalid-argument", f"compression is one of {', '.join(CODECS)}, not {self.compression!r}")
+            raise CorgiError(
+                "invalid-argument", f"compression must be one of {', '.join(CODECS)}, not {self.compression!r}"
+            )
         if not KIB <= self.batch_bytes <= BATCH_BYTES_MAX:
-            raise CorgiError("invalid-argument", f"batch_bytes is between {KIB} and {BATCH_BYTES_MAX}")
+            raise CorgiError("invalid-argument", f"batch_bytes must be between {KIB} and {BATCH_BYTES_MAX}")
         if not 1 <= self.batches_in_flight <= PRODUCER_WINDOW:
-            raise CorgiError("invalid-argument", f"batches_in_flight is between 1 and {PRODUCER_WINDOW}")
+            raise CorgiError("invalid-argument", f"batches_in_flight must be between 1 and {PRODUCER_WINDOW}")
         if self.requests_in_flight < 1:
-            raise CorgiError("invalid-argument", "requests_in_flight is at least 1")
+            raise CorgiError("invalid-argument", "requests_in_flight must be at least 1")
         if self.buffer_bytes < min(self.batch_bytes, BUFFER_BYTES_MIN):
-            raise CorgiError("invalid-argument", "buffer_bytes holds at least one batch")
+            raise CorgiError("invalid-argument", "buffer_bytes must hold at least one batch")
         if not KIB <= self.prefetch_bytes <= PREFETCH_BYTES_MAX:
-            raise CorgiError("invalid-argument", f"prefetch_bytes is between {KIB} and {PREFETCH_BYTES_MAX}")
+            raise CorgiError("invalid-argument", f"prefetch_bytes must be between {KIB} and {PREFETCH_BYTES_MAX}")
         for name in ("publish_timeout_s", "request_timeout_s", "connect_timeout_s", "hedge_s", "ping_s"):
             if not 0 < getattr(self, name) <= 86_400:
-                raise CorgiError("invalid-argument", f"{name} is more than 0 and at most a day")
+                raise CorgiError("invalid-argument", f"{name} must be more than 0 and at most a day")

@@ -298,9 +298,13 @@ class Producer:
             self._let_go(record)
             told = record.told
             if told is None:
-                record.fail(CorgiError("timeout", f"nothing was heard of the topic {name!r} in time; not sent"))
+                record.fail(
+                    CorgiError(
+                        "timeout", f"the metadata of topic {name!r} did not arrive in time; the message was not sent"
+                    )
+                )
             else:
-                text = f"{told.message} (the time for publishing is up: it was never sent)"
+                text = f"{told.message} (the publish timed out: it was never sent)"
                 record.fail(CorgiError(told.code, text, hint=told.hint))
         if self._room_wanted:
             self._tell_room()
@@ -440,8 +444,9 @@ class Producer:
             return self._refusal.copy()
         return CorgiError(
             "overloaded",
-            f"{self.buffered} bytes are published and not yet acknowledged, {self._buffer_bytes} are the most",
-            hint="await mq.ready() before publishing more, or await mq.publish(...), which waits by itself",
+            f"the publish buffer is full: {self.buffered} bytes are unacknowledged, and the limit is "
+            f"{self._buffer_bytes}",
+            hint="await mq.ready() before publishing more, or use await mq.publish(...), which waits for buffer space",
         )
 
     def _check_size(
@@ -455,13 +460,13 @@ class Producer:
 
 def _check_partition(partition: object) -> None:
     if type(partition) is not int:
-        raise CorgiError("invalid-argument", f"a partition is a number from 0, not {partition!r}")
+        raise CorgiError("invalid-argument", f"a partition must be a non-negative integer, not {partition!r}")
 
 
 def _too_large(lane: Lane, size: int) -> CorgiError:
     return CorgiError(
         "record-too-large",
-        f"a record makes a batch of {size} bytes; the topic {lane.route.name!r} takes {lane.route.batch_bytes_max}",
+        f"the record needs a batch of {size} bytes; the topic {lane.route.name!r} allows {lane.route.batch_bytes_max}",
     )
 
 

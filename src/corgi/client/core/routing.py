@@ -46,14 +46,14 @@ class TopicRoute:
     def keyless(self) -> CorgiError:
         """Return the error for a record without a key. A node would reject its whole batch."""
         what = "has queues" if self.queues else "is compacted by key"
-        return CorgiError("invalid-record", f"the topic {self.name!r} {what}, and a record has no key")
+        return CorgiError("invalid-record", f"the topic {self.name!r} {what}, so every record needs a key")
 
     def check_place(self, key: bytes, partition: int) -> None:
         """Raise "invalid-record" if the topic has queues and ``partition`` is not the one that this key maps to."""
         if self.queues and self.keyed[key] != partition:
             where = f"in partition {self.keyed[key]} of {self.name!r}, not {partition}"
             text = f"the queue of the key {key[:40]!r} is {where}"
-            raise CorgiError("invalid-record", text, hint="leave the partition out")
+            raise CorgiError("invalid-record", text, hint="omit the partition")
 
     def newer_than(self, info: TopicInfo) -> bool:
         """Return whether ``info`` is stale. Topic ids only increase, and so do partition counts."""

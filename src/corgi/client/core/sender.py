@@ -146,7 +146,7 @@ class Sender:
         for queue in list(self._results.active):
             for batch in queue.unfinished():
                 if batch.attempt:
-                    error = CorgiError("outcome-unknown", "the client was closed before the answer came")
+                    error = CorgiError("outcome-unknown", "the client was closed before the response arrived")
                 else:
                     error = CorgiError("closed", "the client was closed before this was sent")
                 self._results.end(batch, error)
@@ -337,7 +337,9 @@ class Sender:
                 if not number and offset < 0 and not batch.done:
                     batch.spooled_on = sending.node
             return answer.results, answer.message
-        error = answer if isinstance(answer, CorgiError) else CorgiError("timeout", "the answer was no answer")
+        error = (
+            answer if isinstance(answer, CorgiError) else CorgiError("timeout", "the node sent an unexpected response")
+        )
         return ((error.kind.number, UNKNOWN_OFFSET, -1),) * len(sending.batches), error.message
 
     # Timers

@@ -293,7 +293,7 @@ class Works:
                     work.listener.failed(error)
                 return
             work.backoff.reset()
-            assert isinstance(answer, WorkReply), "others are errors"
+            assert isinstance(answer, WorkReply), "any other response is an error"
             work.confirmed_at = ask.sent_at - answer.led_before_ms / 1000
             work.node, work.term, work.known_as = ask.node, answer.term, (ask.node, number)
             self._attached(work, awaited=answer.awaited)
@@ -391,7 +391,7 @@ class Works:
 
 def _error_of(answer: WireMessage) -> CorgiError | None:
     if not isinstance(answer, WorkReply):
-        return CorgiError("malformed-frame", f"the answer was a {type(answer).__name__}")
+        return CorgiError("malformed-frame", f"unexpected response of type {type(answer).__name__}")
     return error_from_number(answer.error, answer.message) if answer.error else None
 
 
