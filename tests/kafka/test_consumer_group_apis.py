@@ -61,13 +61,7 @@ def test_a_member_without_a_name_is_given_one(client: KafkaClient) -> None:
     assert len(told.member) == 32
 
 
-def test_what_is_not_served_is_refused_in_words(client: KafkaClient) -> None:
-    told = beat(client, Request("billing", "m", 0, topics=(), pattern="ord.*"))
-    assert told.error == Code.INVALID_REGULAR_EXPRESSION
-    assert "pattern" in told.message
-    told = beat(client, Request("billing", "m", 0, topics=("orders",), assignor="range"))
-    assert told.error == Code.UNSUPPORTED_ASSIGNOR
-    assert "'uniform'" in told.message
+def test_a_member_must_subscribe_to_something(client: KafkaClient) -> None:
     assert beat(client, Request("billing", "m", 0)).error == Code.INVALID_REQUEST
 
 

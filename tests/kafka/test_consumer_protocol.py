@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 from confluent_kafka import Consumer, TopicPartition
+from confluent_kafka.admin import AdminClient, NewTopic
 from foreign import Member, command, until
 from group_support import coordinator_of, publish
 
@@ -49,6 +52,32 @@ def test_clients_of_all_kinds_share_a_topic_while_members_and_the_coordinator_di
         first.leave()
     _check_that_each_has_one_holder(members)
     assert _committed(cluster.kafka, topic) == [RECORDS] * PARTITIONS
+
+
+def test_librdkafka_subscribes_by_pattern_with_the_range_assignor(cluster: LocalCluster, topic: str) -> None:
+    admin = AdminClient({"bootstrap.servers": cluster.kafka})
+    settings = {"bootstrap.servers": cluster.kafka, "group.id": topic, "group.protocol": "consumer"}
+    consumers = [Consumer({**settings, "group.remote.assignor": "range"}) for _ in range(2)]
+    names: list[str] = []
+
+    def held() -> list[list[tuple[str, int]]]:
+        return sorted([sorted((one.topic, one.partition) for one in each.assignment()) for each in consumers])
+
+    try:
+        for consumer in consumers:
+            consumer.subscribe([f"^{topic}-(left|right)"])
+        for side in ("left", "right"):  # both are created after the consumers have subscribed
+            names.append(f"{topic}-{side}")
+            for created in admin.create_topics([NewTopic(names[-1], 4), NewTopic(f"{names[-1]}-not", 1)]).values():
+                created.result(30)
+            wanted = [[(name, partition) for name in names for partition in half] for half in ((0, 1), (2, 3))]
+            deadline = time.monotonic() + 60
+            while held() != wanted and time.monotonic() < deadline:
+                assert [consumer.poll(0.05) for consumer in consumers] == [None, None]
+            assert held() == wanted
+    finally:
+        for consumer in consumers:
+            consumer.close()
 
 
 def _read(members: list[Member]) -> int:

@@ -12,6 +12,7 @@ from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.commits import Commits
 from corgi.broker.consumers.consumer_members import ConsumerMembers
 from corgi.broker.consumers.coordinator import Coordinator
+from corgi.broker.consumers.group_configs import GroupConfigs
 from corgi.broker.consumers.requests import GroupRequests
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.share_offsets import ShareOffsets
@@ -127,9 +128,10 @@ class Services:
         self.administration.when_opened = self.coordinator.topics_changed
         self.classic = ClassicGroups(node, self.terms)
         self.classic_commits = ClassicCommits(node, self.router, self.questions, self.classic)
-        self.share_groups = ShareGroups(node, self.router, self.questions, self.terms, self.classic)
-        self.consumer_members = ConsumerMembers(node, self.terms, self.classic, self.share_groups)
-        self.share_offsets = ShareOffsets(node, self.router, self.questions, self.share_groups)
+        self.group_configs = configs = GroupConfigs(node, self.questions, lambda: node.levels.noted)
+        self.share_groups = ShareGroups(node, self.terms, self.classic, configs)
+        self.consumer_members = ConsumerMembers(node, self.terms, self.classic, self.share_groups, configs)
+        self.share_offsets = ShareOffsets(node, self.router, self.questions, self.share_groups, configs)
         self.groups = GroupRequests(
             node,
             self.router,
@@ -146,7 +148,7 @@ class Services:
         self.limits = Limits(node, self.router, self.leading, letters, node.timekeeper.settled_ms)
         self.hot_queues = HotQueues(node, self.leading, lookup)
         self.queues = Queues(node, self.router, self.leading)
-        self.shares = Shares(node, self.leading, self.share_groups.settings, self.share_groups.learn, letters)
+        self.shares = Shares(node, self.leading, configs.share_settings, configs.load, letters)
         offsets = OffsetQueries(node, self.router, self.questions)
         self.movers = ReplicaMover(
             node,

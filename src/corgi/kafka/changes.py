@@ -7,10 +7,11 @@ from collections.abc import Callable
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.base.ports import Message
-from corgi.broker.service.share_settings import SETTINGS, check_setting
+from corgi.broker.consumers.records import check_group_name
+from corgi.broker.service.group_settings import SETTINGS, check_setting
 from corgi.kafka.api import AnyCall
 from corgi.kafka.codec import Body, Int8, Int16, Int32
-from corgi.kafka.errors import Code, code_of, share_group_code_of
+from corgi.kafka.errors import Code, code_of, group_config_code_of
 from corgi.kafka.several import Several, failure_of, repeated, too_many, with_topics
 from corgi.state.topics import Topic
 from corgi.wire.messages import AlterTopic
@@ -95,20 +96,22 @@ class _Changes:
 
     def _change_group(self, i: int, name: str) -> None:
         try:
+            check_group_name(name)
+        except CorgiError as error:
+            self._tell(i, Code.INVALID_GROUP_ID, error.message)
+            return
+        try:
             changes = self._of_group(i)
             for key, value in changes.items():
                 check_setting(key, SETTINGS[key].default if value is None and key in SETTINGS else value or "")
         except CorgiError as error:
             self._tell(i, Code.INVALID_CONFIG, error.message)
             return
-        if self._validate_only:
-            self._tell(i, Code.NONE, "")
-            return
 
         def done(error: int, text: str) -> None:
-            self._tell(i, share_group_code_of(error), text)
+            self._tell(i, group_config_code_of(error), text)
 
-        self._call.context.services.share_groups.configure(name, changes, done)
+        self._call.context.services.group_configs.configure(name, changes, done, validate_only=self._validate_only)
 
     def _change(self, i: int, name: str) -> None:
         topic = self._call.context.topic(name)

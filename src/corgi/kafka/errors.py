@@ -214,3 +214,8 @@ consumer_group_code_of = _told(
 
 share_group_code_of = _told(_IN_GROUPS, {"generation-over": Code.FENCED_MEMBER_EPOCH})
 """What the coordinator of a share group answers."""
+
+group_config_code_of = _told(
+    _IN_GROUPS, dict.fromkeys(("invalid-argument", "unsupported-version"), Code.INVALID_CONFIG)
+)
+"""AlterConfigs and IncrementalAlterConfigs of a group."""

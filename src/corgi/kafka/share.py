@@ -6,7 +6,7 @@ from collections.abc import Iterable, Sequence
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.ids import GroupId, NodeId, TopicId
-from corgi.broker.queues.share_sessions import Answers, AskedPart, SharePart
+from corgi.broker.queues.share_sessions import Acknowledgements, RequestedPartition, SharePart
 from corgi.kafka.api import AnyCall
 from corgi.kafka.codec import Body, Int8, Int32, Int64, Uuid
 from corgi.kafka.errors import Code, share_code_of
@@ -44,9 +44,9 @@ class Node(Body, frozen=True):
 
 def asked_parts(
     call: AnyCall, topics: Iterable[AnsweredTopic]
-) -> tuple[list[AskedPart], dict[tuple[bytes, int], Code]]:
+) -> tuple[list[RequestedPartition], dict[tuple[bytes, int], Code]]:
     """The partitions that a member means, and why it cannot have others."""
-    parts: list[AskedPart] = []
+    parts: list[RequestedPartition] = []
     refused: dict[tuple[bytes, int], Code] = {}
     for asked in topics:
         topic = call.context.topic_of(asked.topic_id)
@@ -55,8 +55,8 @@ def asked_parts(
             if no or topic is None or not 0 <= one.partition < topic.partitions:
                 refused[asked.topic_id, one.partition] = no or Code.UNKNOWN_TOPIC_OR_PARTITION
                 continue
-            answers = [Answers(each.first, each.last, each.kinds) for each in one.answers]
-            parts.append(AskedPart(TopicId(topic.topic), one.partition, answers))
+            answers = [Acknowledgements(each.first, each.last, each.kinds) for each in one.answers]
+            parts.append(RequestedPartition(TopicId(topic.topic), one.partition, answers))
     return parts, refused
 
 
@@ -81,7 +81,7 @@ def nodes_of(call: AnyCall, leaders: Iterable[Leader]) -> tuple[Node, ...]:
 
 def codes_of(part: SharePart) -> tuple[int, int]:
     """Of fetching, and of the answers."""
-    return share_code_of(part.error), share_code_of(part.judged)
+    return share_code_of(part.error), share_code_of(part.ack_error)
 
 
 def by_topic(call: AnyCall, parts: Sequence[SharePart]) -> dict[bytes, list[SharePart]]:

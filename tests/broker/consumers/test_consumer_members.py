@@ -18,7 +18,15 @@ from corgi.base.ids import NodeId
 from corgi.base.records import encode_batch
 from corgi.broker.consumers.classic.commits import Committer, Entry, Found
 from corgi.broker.consumers.classic.member import Join, Joined
-from corgi.broker.consumers.consumer_members import INTERVAL_MS, JOINS, LEAVES, PAUSES, SESSION_MS, Beat, Heard
+from corgi.broker.consumers.consumer_members import (
+    INTERVAL_MS,
+    JOINS,
+    LEAVES,
+    PAUSES,
+    SESSION_MS,
+    ConsumerHeartbeat,
+    ConsumerHeartbeatResult,
+)
 from corgi.wire import group_messages as g
 
 FENCED = ("unknown-member", "member-epoch-over")
@@ -71,7 +79,7 @@ class KafkaMember:
         epoch = self.epoch if epoch is None else epoch
         joins = epoch == JOINS
         owned = [(self.world.topic, partition) for partition in self.held] if joins or self.changed else None
-        beat = Beat(
+        beat = ConsumerHeartbeat(
             self.name, epoch, self.instance, 60_000 if joins else -1, ("t",) if joins else None, owned, "client", "host"
         )
         told = self._at_coordinator(lambda node, done: self._heartbeat(node, beat, done))
@@ -129,7 +137,7 @@ class KafkaMember:
         told = self._at_coordinator(fetch)
         return told[1][unit].offset if told and unit in told[1] else -1
 
-    def _heartbeat(self, node: NodeId, beat: Beat, done: Any) -> None:
+    def _heartbeat(self, node: NodeId, beat: ConsumerHeartbeat, done: Any) -> None:
         connection = self._connection(node)
         members = self.world.cluster.nodes[node].services.consumer_members
         members.heartbeat(connection, GROUP, beat, connection.ask, done)
@@ -153,7 +161,7 @@ class KafkaMember:
 
 
 def _error(answer: Any) -> str:
-    if isinstance(answer, Heard):
+    if isinstance(answer, ConsumerHeartbeatResult):
         return code(answer.error)
     return code(answer[0])
 

@@ -10,8 +10,8 @@ from corgi.base.ids import GroupId, TopicId
 from corgi.base.records import Record, decode_batch, encode_batch
 from corgi.broker.queues.share_sessions import (
     RENEW,
-    Answers,
-    AskedPart,
+    Acknowledgements,
+    RequestedPartition,
     SharePart,
     ShareRequest,
 )
@@ -67,13 +67,13 @@ class Member:
     def request(
         self, kinds: dict[int, int] | None = None, *, fetch: bool = True, epoch: int = -2, wait_s: float = 0.3
     ) -> ShareRequest:
-        answers = [Answers(offset, offset, [kind]) for offset, kind in (kinds or {}).items()]
+        answers = [Acknowledgements(offset, offset, [kind]) for offset, kind in (kinds or {}).items()]
         for offset, kind in (kinds or {}).items():
             if kind != RENEW:
                 self.has.pop(offset, None)
         return ShareRequest(
-            self.group, self.name, self.epoch if epoch == -2 else epoch, [AskedPart(TOPIC, 0, answers)], (), fetch,
-            self.records_max, self.bytes_max, wait_s,
+            self.group, self.name, self.epoch if epoch == -2 else epoch, [RequestedPartition(TOPIC, 0, answers)], (),
+            fetch, self.records_max, self.bytes_max, wait_s,
         )  # fmt: skip
 
     def taken(self) -> str:
@@ -86,8 +86,8 @@ class Member:
             sent = b"".join(map(bytes, part.buffers))
             assert [offset for offset, _ in offsets] == offsets_in(sent)
             self.has.update(offsets)
-            if part.judged or part.error:
-                return BY_NUMBER[part.judged or part.error].code
+            if part.ack_error or part.error:
+                return BY_NUMBER[part.ack_error or part.error].code
         return ""
 
 
@@ -112,6 +112,14 @@ class World(Cluster):
         self.nodes[self.leader()].client_request(self.client, 1, message, memoryview(payload))
         self.run(0.1)
         assert [one.error for one in self.client.told if hasattr(one, "error")] in ([], [0])
+
+    def configure(self, settings: dict[str, str | None], group: str = "app") -> str:
+        """Change a group's settings; return the error code, if any."""
+        errors: list[int] = []
+        configs = self.nodes[self.leader()].services.group_configs
+        configs.configure(group, settings, lambda error, _: errors.append(error))
+        self.run(0.1)
+        return BY_NUMBER[errors[0]].code if errors[0] else ""
 
     def publish(self, *keys: bytes | None) -> None:
         batch = encode_batch([(key, b"v", (), self.clock.wall_ms()) for key in keys])

@@ -15,10 +15,11 @@ from corgi.broker.queues.share_sessions import (
     REJECT,
     RELEASE,
     RENEW,
-    AskedPart,
+    RequestedPartition,
     SharePart,
     ShareRequest,
 )
+from corgi.broker.service.group_settings import LOCK
 
 
 @pytest.fixture
@@ -50,7 +51,7 @@ def test_who_has_messages_gets_an_answer_soon_and_others_wait_for_news(inbox: Wo
 def test_a_released_message_comes_again_and_a_rejected_one_goes_to_the_dead_letters(inbox: World) -> None:
     one = Member(inbox, "one")
     one.ask()
-    assert one.ask({0: RELEASE, 2: REJECT, 4: GAP}) == "nothing yet", "the topic of the dead letters is being made"
+    one.ask({0: RELEASE, 2: REJECT, 4: GAP})  # answered once the dead-letter topic exists
     inbox.run(1.0)
     assert (one.taken(), one.has) == ("", {0: 2, 4: 2})
     assert (one.ask(), one.has) == ("", {0: 2, 4: 2, 5: 1})
@@ -61,18 +62,18 @@ def test_a_released_message_comes_again_and_a_rejected_one_goes_to_the_dead_lett
         assert node.groups[GROUP].machine.partitions[TopicId(dead.topic), 0].end == 1
 
 
-def test_a_message_that_nobody_answers_for_dies_after_its_tries(inbox: World) -> None:
+def test_a_message_that_is_never_acknowledged_is_dead_lettered_when_its_last_lock_expires() -> None:
+    world = World(queues="true")
+    world.publish(b"a", b"a")
+    world.read_keys()
+    world.configure({LOCK: "1000"})
     for attempt in range(1, 6):
-        one = Member(inbox, f"member {attempt}")
+        one = Member(world, f"member {attempt}")
         one.ask()
-        assert one.has == {0: attempt, 2: attempt, 4: attempt}
-        inbox.run(31.0, step=0.1)
-    last = Member(inbox, "last")
-    for _ in range(4):
-        last.ask()
-        inbox.run(0.6)
-    assert last.has == {1: 1, 5: 1}
-    assert inbox.left() == [1, 3, 5]
+        assert one.has == {0: attempt}
+        world.run(1.2, step=0.05)
+    assert world.left() == [1]
+    assert len(world.stored("inbox.dead.app")) == 1
 
 
 def test_a_lock_can_be_renewed(inbox: World) -> None:
@@ -105,12 +106,12 @@ def test_answers_are_taken_all_or_none(inbox: World) -> None:
     assert inbox.left() == [0, 1, 2, 3, 4, 5]
 
 
-def test_who_leaves_gives_all_back_as_if_he_had_not_tried(inbox: World) -> None:
+def test_closing_a_session_releases_its_messages_and_their_deliveries_count(inbox: World) -> None:
     one, two = Member(inbox, "one"), Member(inbox, "two")
     one.ask()
     one.ask({0: ACCEPT}, fetch=False, epoch=-1)
     two.ask()
-    assert two.has == {1: 1, 2: 1, 4: 1}
+    assert two.has == {1: 1, 2: 2, 4: 2}
 
 
 def test_a_member_whose_connection_broke_may_come_back_on_another(inbox: World) -> None:
@@ -129,10 +130,10 @@ def test_a_member_whose_connection_broke_may_come_back_on_another(inbox: World) 
 
 def test_epochs_of_sessions(inbox: World) -> None:
     one = Member(inbox, "one")
-    with pytest.raises(CorgiError, match="no session"):
+    with pytest.raises(CorgiError, match="no share session"):
         one.ask(epoch=3)
     one.ask()
-    with pytest.raises(CorgiError, match="at 1, not 2"):
+    with pytest.raises(CorgiError, match="is 1, not 2"):
         one.ask(epoch=2)
     one.ask()
 
@@ -183,7 +184,7 @@ def test_a_member_whose_next_request_overtakes_its_joining_keeps_nothing_for_eve
     shares = inbox.nodes[inbox.leader()].services.shares
 
     def ask(member: str, epoch: int) -> None:
-        request = ShareRequest("new", member, epoch, [AskedPart(TOPIC, 0)], (), epoch >= 0, 10, 1 << 20)
+        request = ShareRequest("new", member, epoch, [RequestedPartition(TOPIC, 0)], (), epoch >= 0, 10, 1 << 20)
         shares.exchange(Client(), request, told.append)  # type: ignore[arg-type]
 
     ask("one", 0)
@@ -206,11 +207,11 @@ def test_answers_that_a_leader_has_not_written_down_when_it_stops_are_not_told_a
     member.ask()
     shares = inbox.nodes[inbox.leader()].services.shares
     with monkeypatch.context() as patched:
-        patched.setattr(shares, "_read", lambda _: False)  # the next messages come from the disk
+        patched.setattr(shares._acquisition, "read", lambda *_: False)  # the next messages come from the disk
         shares.exchange(member.client, member.request({0: ACCEPT}), member.answered.append)  # type: ignore[arg-type]
     member.answered.clear()
     shares._leading.stopping()
     inbox.run(0.5)
     [[part]] = member.answered
-    assert BY_NUMBER[part.judged].code == "not-leader"
+    assert BY_NUMBER[part.ack_error].code == "not-leader"
     assert 0 in inbox.left()

@@ -12,7 +12,7 @@ from transaction_world import ALL, Caller, code, end_of, opened
 from corgi.base.command import Buffer
 from corgi.base.errors import NOT_LEADER, OK, UNSETTLED
 from corgi.base.ids import GroupId, NodeId, Offset
-from corgi.broker.service.share_settings import ATTEMPTS
+from corgi.broker.service.group_settings import ATTEMPTS
 from corgi.broker.transactions.decided import Phase
 from corgi.kafka.context import KafkaContext, KafkaOptions
 from corgi.kafka.errors import Code
@@ -142,10 +142,10 @@ def test_setting_and_cancelling_a_timer_may_be_repeated(world: DrainedWorld) -> 
 
 
 def test_settings_of_a_share_group_are_followed(world: DrainedWorld) -> None:
-    groups = world.node.services.share_groups
+    groups = world.node.services.group_configs
     for attempts in (7, 9):
         groups.configure("app", {ATTEMPTS: str(attempts)}, lambda *_: None)
         world.cluster.run(1.1, step=0.02)
-        groups.settings("app")
+        groups.share_settings("app")
         world.cluster.run(0.05)
-        assert groups.settings("app").attempts == attempts
+        assert groups.share_settings("app").attempts == attempts

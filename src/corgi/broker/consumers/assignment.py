@@ -8,11 +8,15 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Collection, Generator, Iterable, Mapping
+from itertools import groupby, islice
+from operator import itemgetter
 
 from corgi.base.ids import TopicId
 
 Unit = tuple[TopicId, int, int]  # topic, partition, slice
 Wishes = Mapping[str, Collection[TopicId]]  # member -> the topics that it wants
+UNIFORM, RANGE = "uniform", "range"  # the assignors, by Kafka's names
+ASSIGNORS = (UNIFORM, RANGE)
 STEP = 250  # units or members that are dealt with in a step
 
 
@@ -91,6 +95,32 @@ def assigning(
     while (yield from _even_out(takers, held, load)):
         pass
     return {unit: member for member, topics in held.items() for some in topics.values() for unit in some}
+
+
+def assigning_ranges(
+    wishes: Wishes, units: Iterable[Unit], instances: Mapping[str, str]
+) -> Generator[None, None, dict[Unit, str]]:
+    """Give each subscriber of a topic one contiguous range of its units, in steps (Kafka's range assignor).
+
+    The first members get one unit more if the units do not divide evenly. Members with the same subscriptions get the
+    same partition numbers of all topics with equally many partitions, which joins rely on. Static members are ordered
+    by their id in ``instances``, so that they keep their ranges across restarts.
+    """
+    wanting = yield from _wanting(wishes)
+    target: dict[Unit, str] = {}
+    work = 0
+    for topic, of_topic in groupby(sorted(units), itemgetter(0)):
+        members = sorted(wanting.get(topic, ()), key=lambda member: (instances.get(member) or member, member))
+        remaining = list(of_topic)
+        quota, extra = divmod(len(remaining), len(members) or 1)
+        unassigned = iter(remaining)
+        for rank, member in enumerate(members):
+            target.update(dict.fromkeys(islice(unassigned, quota + (rank < extra)), member))
+        work += len(remaining) + len(members)
+        if work >= STEP:
+            work = 0
+            yield
+    return target
 
 
 def _wanting(wishes: Wishes) -> Generator[None, None, dict[TopicId, list[str]]]:

@@ -1,8 +1,11 @@
-"""Members of Kafka's consumer protocol (KIP-848) as members of Corgi's own groups.
+"""An adapter that makes members of Kafka's consumer protocol (KIP-848) members of Corgi's own consumer groups.
 
-Both protocols are alike: the coordinator assigns, members say what they hold, and a partition is taken from its holder
-before the next one has it. So a heartbeat of Kafka's becomes one of Corgi's, and members of both kinds may share a
-group. What is different, Kafka's member epochs, is in ``member_epochs``.
+The two protocols are alike: the coordinator assigns, members report what they hold, and a partition is revoked from its
+holder before the next member gets it. So each Kafka heartbeat is translated into a native one, and members of both
+kinds may share a group. Kafka's member epochs are handled in ``member_epochs``.
+
+A pattern subscription is resolved at every heartbeat, to the matching topics that the client may describe. To the
+coordinator, a new matching topic is an ordinary change of subscription.
 """
 
 from __future__ import annotations
@@ -10,30 +13,41 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import NamedTuple
 
-from corgi.base.errors import OK, CorgiError
+from msgspec.structs import replace
+
+from corgi.base.errors import BY_NUMBER, OK, CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession, Message
-from corgi.broker.consumers.assignment import Unit
+from corgi.broker.consumers.assignment import RANGE, Unit
 from corgi.broker.consumers.classic.groups import ClassicGroups
-from corgi.broker.consumers.group import CLOSED_GRACE_S, ConsumerGroup, Member
+from corgi.broker.consumers.group import CLOSED_GRACE_S, ConsumerGroup, KafkaHeartbeat, Member
+from corgi.broker.consumers.group_configs import GroupConfigs
 from corgi.broker.consumers.member_epochs import STRANGE, MemberEpochs
+from corgi.broker.consumers.records import StoredMember
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.terms import Term, Terms
+from corgi.broker.consumers.topic_patterns import TopicPatterns
 from corgi.broker.service.host import ServiceHost
-from corgi.wire.group_bounds import GROUP_CHECKS, SESSION_MS_MAX
+from corgi.wire.group_bounds import GROUP_CHECKS, SESSION_MS_MAX, TOPICS_MAX
 from corgi.wire.group_messages import GroupHeartbeat, GroupHeartbeatReply
 from corgi.wire.messages import ErrorReply
 
-SESSION_MS = 45_000
-INTERVAL_MS = 1_000  # between signs of life; members hear of changes by their answers only
-MOVING_MS = 200  # the same while partitions move, so that they do not lie idle
-BEATS_PER_S = 200  # of all members then, or one a second of each
-assert 2 * INTERVAL_MS < 1000 * CLOSED_GRACE_S, "who has lost its connection comes back in time"
-JOINS, LEAVES, PAUSES = 0, -1, -2  # epochs; a member pauses when its instance goes on with another process
+SESSION_MS = 45_000  # the default
+INTERVAL_MS = 1_000  # the default; members learn of changes only from heartbeat responses
+REBALANCING_INTERVAL_MS = 200  # so that partitions are not left idle while they move ...
+REBALANCING_HEARTBEATS_PER_S = 200  # ... unless the whole group would then send more heartbeats than this
+assert 2 * INTERVAL_MS < 1000 * CLOSED_GRACE_S, "a member that loses its connection must be back in time"
+
+JOINS, LEAVES, PAUSES = 0, -1, -2  # special epochs; a static member pauses when its process is being replaced
+
+_GROUP_FULL = ("too-many-members", "too-many-partitions")
 
 
-class Beat(NamedTuple):
-    """A sign of life. None, and a ``rebalance_ms`` below 0: as the member said before."""
+class ConsumerHeartbeat(NamedTuple):
+    """A heartbeat. None, and a negative ``rebalance_ms``, mean "unchanged"; an empty ``pattern`` removes it.
+
+    ``may_describe`` says whether the client is allowed to see a topic.
+    """
 
     member: str
     epoch: int
@@ -43,10 +57,13 @@ class Beat(NamedTuple):
     owned: Sequence[tuple[TopicId, int]] | None
     client: str
     host: str
+    pattern: str | None = None
+    assignor: str | None = None
+    may_describe: Callable[[str], bool] = lambda _: True
 
 
-class Heard(NamedTuple):
-    """``assignment``: None if it is that of before; ``interval_ms``: until the next sign of life."""
+class ConsumerHeartbeatResult(NamedTuple):
+    """``assignment`` is None if it is unchanged. ``interval_ms`` is the time until the next heartbeat."""
 
     error: int
     text: str = ""
@@ -57,129 +74,193 @@ class Heard(NamedTuple):
 
 
 Ask = Callable[[GroupHeartbeat, Callable[[Message], None]], None]
-"""Puts a heartbeat to this node as any client does."""
+"""Sends a native heartbeat to this node, as any client would."""
+
+
+class _Call(NamedTuple):
+    """One heartbeat in progress. ``retry`` starts it again."""
+
+    group: str
+    request: ConsumerHeartbeat
+    ask: Ask
+    done: Callable[[ConsumerHeartbeatResult], None]
+    retry: Callable[[], None]
 
 
 class ConsumerMembers:
-    """See the module."""
+    """Translates KIP-848 heartbeats."""
 
-    def __init__(self, host: ServiceHost, terms: Terms, classic: ClassicGroups, shares: ShareGroups) -> None:
+    def __init__(
+        self, host: ServiceHost, terms: Terms, classic: ClassicGroups, shares: ShareGroups, configs: GroupConfigs
+    ) -> None:
         self._host = host
         self._terms = terms
         self._classic = classic
         self._shares = shares
+        self._configs = configs
+        self._patterns = TopicPatterns(host)
 
-    def heartbeat(self, client: ClientSession, name: str, beat: Beat, ask: Ask, done: Callable[[Heard], None]) -> None:
-        """``done`` hears what the coordinator says; errors are numbers of Corgi's."""
+    def heartbeat(
+        self,
+        client: ClientSession,
+        name: str,
+        request: ConsumerHeartbeat,
+        ask: Ask,
+        done: Callable[[ConsumerHeartbeatResult], None],
+    ) -> None:
+        """Pass the coordinator's answer to ``done``. Errors are Corgi's error numbers."""
+
+        def retry() -> None:
+            if not client.closed:
+                self.heartbeat(client, name, request, ask, done)
 
         def go(term: Term) -> None:
             try:
-                self._beat(term, name, beat, ask, done)
+                self._dispatch(term, _Call(name, request, ask, done, retry))
             except CorgiError as error:
-                done(Heard(error.kind.number, error.message))
+                done(ConsumerHeartbeatResult(error.kind.number, error.message))
 
-        self._classic.at(client, name, go, lambda error: done(Heard(error)))
+        self._classic.at(client, name, go, lambda error: done(ConsumerHeartbeatResult(error)))
 
-    def _beat(self, term: Term, name: str, beat: Beat, ask: Ask, done: Callable[[Heard], None]) -> None:
-        group = term.groups.get(name)
-        member = None if group is None else group.members.get(beat.member)
-        if beat.epoch < JOINS:
-            self._leave(name, group, beat, ask)
-            done(Heard(OK, "", beat.member, beat.epoch))
-        elif beat.epoch == JOINS:
-            self._join(name, group, member, beat, ask, done)
+    def _dispatch(self, term: Term, call: _Call) -> None:
+        request = call.request
+        group = term.groups.get(call.group)
+        member = None if group is None else group.members.get(request.member)
+        if request.epoch < JOINS:
+            if group is not None and member is not None:
+                self._leave(group, member, call)
+            call.done(ConsumerHeartbeatResult(OK, "", request.member, request.epoch))
+        elif request.epoch == JOINS:
+            self._join(group, member, call)
         elif group is None or member is None:
-            raise CorgiError("unknown-member", f"{beat.member!r} is no member of {name!r}")
+            raise CorgiError("unknown-member", f"{request.member!r} is not a member of {call.group!r}")
         else:
-            self._stay(term, group, member, beat, ask, done)
+            self._stay(term, group, member, call)
 
-    def _leave(self, name: str, group: ConsumerGroup | None, beat: Beat, ask: Ask) -> None:
-        member = None if group is None else group.members.get(beat.member)
-        if group is None or member is None:
-            return
-        if beat.epoch == PAUSES and member.stored.instance:
-            group.pause(beat.member, self._host.clock.now())
+    def _leave(self, group: ConsumerGroup, member: Member, call: _Call) -> None:
+        if call.request.epoch == PAUSES and member.stored.instance:
+            group.pause(call.request.member, self._host.clock.now())
         else:
-            ask(GroupHeartbeat(name, beat.member, 0, (), leave=True), lambda _: None)
+            call.ask(GroupHeartbeat(group.name, call.request.member, 0, (), leave=True), lambda _: None)
 
-    def _join(
-        self,
-        name: str,
-        group: ConsumerGroup | None,
-        member: Member | None,
-        beat: Beat,
-        ask: Ask,
-        done: Callable[[Heard], None],
-    ) -> None:
-        topics = beat.topics
-        if topics is None:
-            raise CorgiError("invalid-argument", "who joins a group names its topics")
-        if self._shares.find(name) is not None:
-            raise CorgiError("inconsistent-protocol", f"{name!r} is a share group with members")
-        if not beat.member:
-            beat = beat._replace(member=f"{self._host.random.getrandbits(128):032x}")
+    def _join(self, group: ConsumerGroup | None, member: Member | None, call: _Call) -> None:
+        request = call.request
+        if request.topics is None and request.pattern is None:
+            raise CorgiError("invalid-argument", "a member that joins must name its topics or a pattern")
+        if self._shares.find(call.group) is not None:
+            raise CorgiError("inconsistent-protocol", f"{call.group!r} is a share group with members")
+        name = request.member or f"{self._host.random.getrandbits(128):032x}"
         if group is not None:
-            group.check_instance(beat.member, beat.instance or "")
-        before = 0 if member is None or member.epochs is None else member.epochs.epoch
-        epochs = MemberEpochs(before, {}, beat.host)
-        rebalance_ms = SESSION_MS if beat.rebalance_ms < 0 else beat.rebalance_ms
-        message = GroupHeartbeat(
-            name, beat.member, 0, _names(topics), beat.instance or "", beat.client, 1, SESSION_MS,
-            min(rebalance_ms, SESSION_MS_MAX), (),
-        )  # fmt: skip
-        self._ask(message, epochs, ask, done)
+            group.check_instance(name, request.instance or "")
+        defaults = StoredMember(name, request.instance or "", request.client, (), SESSION_MS, SESSION_MS)
+        message = self._translate(call, defaults)
+        if message is not None:
+            previous_epoch = 0 if member is None or member.epochs is None else member.epochs.epoch
+            self._send(call, message, MemberEpochs(previous_epoch, {}, request.host), None)
 
-    def _stay(
-        self, term: Term, group: ConsumerGroup, member: Member, beat: Beat, ask: Ask, done: Callable[[Heard], None]
-    ) -> None:
-        owned = None if beat.owned is None else [(topic, partition, 0) for topic, partition in beat.owned]
+    def _stay(self, term: Term, group: ConsumerGroup, member: Member, call: _Call) -> None:
+        request, stored = call.request, member.stored
+        message = self._translate(call, stored)
+        if message is None:
+            return
+        owned = None if request.owned is None else [(topic, partition, 0) for topic, partition in request.owned]
         epochs = member.epochs
-        if epochs is None:  # it was a member before this node was its coordinator, and holds no more than cursors say
+        if epochs is None:  # it joined an earlier coordinator, and holds at most what the cursors say
             units = list(term.owners.of(group.name)) if owned is None else owned
-            strange = dict.fromkeys(owned or (), STRANGE)
-            epochs = MemberEpochs(beat.epoch, {**strange, **group.kept_by(beat.member, units)}, beat.host)
-        stored = member.stored
-        rebalance_ms = stored.rebalance_ms if beat.rebalance_ms < 0 else min(beat.rebalance_ms, SESSION_MS_MAX)
-        serial = epochs.heard(beat.epoch, owned, self._host.clock.now(), rebalance_ms / 1000)
+            unverified = dict.fromkeys(owned or (), STRANGE)
+            epochs = MemberEpochs(request.epoch, {**unverified, **group.kept_by(request.member, units)}, request.host)
+        serial = epochs.heard(request.epoch, owned, self._host.clock.now(), message.rebalance_ms / 1000)
         known = epochs is member.epochs and epochs.changes == epochs.known
-        message = GroupHeartbeat(
-            group.name, beat.member, serial, stored.topics if beat.topics is None else _names(beat.topics),
-            stored.instance, stored.client, 1, stored.session_ms, rebalance_ms,
-            None if known else tuple([(*unit, 0) for unit in epochs.held]),
-        )  # fmt: skip
-        self._ask(message, epochs, ask, done)
+        message = replace(message, epoch=serial, owned=None if known else tuple([(*unit, 0) for unit in epochs.held]))
+        only_matches_changed = message.pattern and (message.pattern, message.named) == (stored.pattern, stored.named)
+        self._send(call, message, epochs, stored.topics if only_matches_changed else None)
 
-    def _ask(self, message: GroupHeartbeat, epochs: MemberEpochs, ask: Ask, done: Callable[[Heard], None]) -> None:
+    def _translate(self, call: _Call, before: StoredMember) -> KafkaHeartbeat | None:
+        """Return the native heartbeat for a joining member, or None if the call is retried after a pattern scan."""
+        request = call.request
+        pattern = before.pattern if request.pattern is None else request.pattern
+        named = before.named_topics if request.topics is None else tuple(sorted(set(request.topics)))
+        topics = named
+        if pattern:
+            self._configs.require_level_3(call.group, "subscribing by pattern")
+            matches = self._patterns.matches(pattern, call.retry)
+            if matches is None:
+                return None
+            topics = tuple(sorted({*named, *filter(request.may_describe, matches)}))
+            if len(topics) > TOPICS_MAX and (pattern, named) == (before.pattern, before.named):
+                topics = self._keep_topics(before.topics)
+        timing = self._configs.consumer_timing(call.group)
+        return KafkaHeartbeat(
+            group=call.group,
+            member=before.member,
+            epoch=0,
+            topics=topics,
+            instance=before.instance,
+            client=before.client,
+            slices=1,
+            session_ms=timing.session_ms,
+            rebalance_ms=before.rebalance_ms if request.rebalance_ms < 0 else min(request.rebalance_ms, SESSION_MS_MAX),
+            owned=(),
+            pattern=pattern,
+            named=named if pattern else (),
+            assignor=self._assignor(call, before),
+            heartbeat_ms=timing.heartbeat_ms,
+            assignment_interval_ms=timing.assignment_interval_ms,
+        )
+
+    def _assignor(self, call: _Call, before: StoredMember) -> str:
+        assignor = before.assignor if call.request.assignor is None else call.request.assignor
+        try:
+            if assignor:
+                self._configs.require_level_3(call.group, f"the {assignor} assignor")
+        except CorgiError:
+            if assignor == RANGE:
+                raise
+            return ""  # below level 3 every group is uniform, and the preference cannot be stored
+        return assignor
+
+    def _keep_topics(self, topics: tuple[str, ...]) -> tuple[str, ...]:
+        """New matches would exceed a limit. An error would stop the consumer, so it keeps the topics that it has."""
+        self._host.count("group_pattern_matches_refused")
+        return topics
+
+    def _send(
+        self, call: _Call, message: KafkaHeartbeat, epochs: MemberEpochs, fallback: tuple[str, ...] | None
+    ) -> None:
+        """Send the native heartbeat. If the group is too large for its topics, try again with ``fallback``."""
         changes = epochs.changes
 
         def replied(reply: Message) -> None:
-            if not isinstance(reply, GroupHeartbeatReply) or reply.error:
-                assert isinstance(reply, GroupHeartbeatReply | ErrorReply)
-                done(Heard(reply.error, reply.message))
-                return
-            term = self._terms.known(message.group)
-            group = None if term is None else term.groups.get(message.group)
-            member = None if group is None else group.members.get(message.member)
-            if group is None or member is None:
-                done(Heard(CorgiError("unknown-member").kind.number))
-                return
-            member.epochs = epochs
-            epochs.known = changes
-            units = None
-            if reply.assignment is not None:
-                units = {(one.topic, one.partition, one.slice): one.owner_epoch for one in reply.assignment}
-            told = epochs.tell(reply.epoch, units, self._host.clock.now())
-            done(Heard(OK, "", message.member, epochs.epoch, _interval_ms(group), told))
+            assert isinstance(reply, GroupHeartbeatReply | ErrorReply)
+            if reply.error and fallback is not None and BY_NUMBER[reply.error].code in _GROUP_FULL:
+                self._send(call, replace(message, topics=self._keep_topics(fallback)), epochs, None)
+            elif isinstance(reply, ErrorReply) or reply.error:
+                call.done(ConsumerHeartbeatResult(reply.error, reply.message))
+            else:
+                call.done(self._result(message, reply, epochs, changes))
 
         GROUP_CHECKS[GroupHeartbeat](message)
-        ask(message, replied)
+        call.ask(message, replied)
+
+    def _result(
+        self, message: KafkaHeartbeat, reply: GroupHeartbeatReply, epochs: MemberEpochs, changes: int
+    ) -> ConsumerHeartbeatResult:
+        term = self._terms.known(message.group)
+        group = None if term is None else term.groups.get(message.group)
+        member = None if group is None else group.members.get(message.member)
+        if group is None or member is None:
+            return ConsumerHeartbeatResult(CorgiError("unknown-member").kind.number)
+        member.epochs = epochs
+        epochs.known = changes
+        units = None
+        if reply.assignment is not None:
+            units = {(one.topic, one.partition, one.slice): one.owner_epoch for one in reply.assignment}
+        assignment = epochs.tell(reply.epoch, units, self._host.clock.now())
+        interval_ms = _interval_ms(group, message.heartbeat_ms)
+        return ConsumerHeartbeatResult(OK, "", message.member, epochs.epoch, interval_ms, assignment)
 
 
-def _interval_ms(group: ConsumerGroup) -> int:
+def _interval_ms(group: ConsumerGroup, configured_ms: int) -> int:
     if group.state != "rebalancing":
-        return INTERVAL_MS
-    return min(max(MOVING_MS, len(group.members) * 1000 // BEATS_PER_S), INTERVAL_MS)
-
-
-def _names(topics: Sequence[str]) -> tuple[str, ...]:
-    return tuple(sorted(set(topics)))
+        return configured_ms
+    return min(max(REBALANCING_INTERVAL_MS, len(group.members) * 1000 // REBALANCING_HEARTBEATS_PER_S), configured_ms)

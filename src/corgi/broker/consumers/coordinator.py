@@ -30,7 +30,7 @@ from corgi.broker.consumers.questions import (
     Partitions,
     SettledIn,
 )
-from corgi.broker.consumers.records import StoredGroup, decode_record, encode_record
+from corgi.broker.consumers.records import StoredGroup, decode_record, encode_members
 from corgi.broker.consumers.terms import SUBMIT_TIMEOUT_S, Records, Term, Terms
 from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.questions import Questions, Told
@@ -269,7 +269,7 @@ class Coordinator(Service):
 
     def _check_room(self, term: Term, group: ConsumerGroup, message: GroupHeartbeat, *, known: bool) -> None:
         """Raises "too-many-members", "too-many-groups", "too-many-partitions" for what cannot be kept or shared out."""
-        if known and group.members[message.member].stored.topics == message.topics:
+        if known and group.members[message.member].stored.topics == message.topics and group.room_for(message):
             return
         if not known and len(group.members) >= MEMBERS_MAX:
             raise CorgiError("too-many-members", f"a consumer group has at most {MEMBERS_MAX} members")
@@ -371,13 +371,19 @@ class Coordinator(Service):
                 member.session.push(GroupChanged(name, member.stored.member), ())
         if group.looks_left:
             term.dirty[name] = None
-        if group.seen_through and name in term.asking:
-            for asked in term.asking.pop(name):
-                self._answer(term, group, *asked)
+        if group.seen_through:
+            self._answer_waiting(term, group)
+
+    def _answer_waiting(self, term: Term, group: ConsumerGroup) -> None:
+        for waiting in term.asking.pop(group.name, ()):
+            self._answer(term, group, *waiting)
 
     def _plans(self, term: Term, group: ConsumerGroup, until: float) -> bool:
         """Whether it is being decided who should hold what: that is enough for one turn."""
         if group.stale:
+            if group.seen_through and self._host.clock.now() < group.planned_at + group.plan_interval_s:
+                self._answer_waiting(term, group)
+                return True  # advance() drives the group again
             self._begin_plan(term, group)
         if group.units_asked is not None:
             return True
@@ -396,6 +402,7 @@ class Coordinator(Service):
         if group.units_of != key and group.units_asked != key:
             self._ask_units(term, group, key)
         if group.units_of == key:
+            group.planned_at = self._host.clock.now()
             group.plan(wishes)
 
     def _wishes(self, group: ConsumerGroup) -> dict[str, frozenset[TopicId]]:
@@ -456,7 +463,7 @@ class Coordinator(Service):
             return
         term.saving.add(name)
         (roster, members), epoch = group.roster(), group.epoch + 1
-        body = encode_record(StoredGroup(max(group.slices, 1), epoch, members))
+        body = encode_members(StoredGroup(max(group.slices, 1), epoch, members))
         joining = term.joining.pop(name, [])
 
         def decided(outcome: Outcome) -> None:

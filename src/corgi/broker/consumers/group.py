@@ -14,6 +14,7 @@ time to let go; a member is shown a unit only while the unit's cursor names it, 
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Mapping
 from itertools import islice
 from typing import NamedTuple
@@ -21,7 +22,7 @@ from typing import NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession
-from corgi.broker.consumers.assignment import STEP, Unit, assigning
+from corgi.broker.consumers.assignment import ASSIGNORS, RANGE, STEP, Unit, assigning, assigning_ranges
 from corgi.broker.consumers.member_epochs import MemberEpochs
 from corgi.broker.consumers.records import StoredGroup, StoredMember, encode_record
 from corgi.state.consumer_groups import GROUP_BYTES_MAX
@@ -37,6 +38,16 @@ LOOKS_MAX = 250  # units looked at in one turn, and claims begun
 RECORD_BYTES_MAX = GROUP_BYTES_MAX - 1024  # of all members together
 
 
+class KafkaHeartbeat(GroupHeartbeat, frozen=True, array_like=True, gc=False):
+    """The heartbeat of a KIP-848 member, with what only that protocol has. It is never sent over the wire."""
+
+    pattern: str = ""
+    named: tuple[str, ...] = ()
+    assignor: str = ""
+    heartbeat_ms: int = 0
+    assignment_interval_ms: int = 0
+
+
 class Claim(NamedTuple):
     unit: Unit
     owner_epoch: int
@@ -48,8 +59,8 @@ class Member:
     that speaks Kafka's protocol, None until it is heard."""
 
     __slots__ = (
-        "closed_at", "due", "epochs", "heard_at", "held", "joined_at", "replaced", "seen", "serial", "session", "shown",
-        "size", "stored",
+        "closed_at", "due", "epochs", "grace_s", "heard_at", "held", "joined_at", "replaced", "seen", "serial",
+        "session", "shown", "size", "stored",
     )  # fmt: skip
 
     def __init__(self, stored: StoredMember, now: float, serial: int) -> None:
@@ -57,6 +68,7 @@ class Member:
         self.size = len(encode_record(stored))
         self.heard_at = self.joined_at = now
         self.closed_at: float | None = None
+        self.grace_s = CLOSED_GRACE_S
         self.session: ClientSession | None = None
         self.held: frozenset[Unit] | None = None  # as it last told; None: nothing yet, at least not to this coordinator
         self.seen = 0  # the serial that its last heartbeat named
@@ -70,7 +82,7 @@ class Member:
         silent = self.heard_at + self.stored.session_ms / 1000
         if self.closed_at is None or self.stored.instance:
             return silent
-        return min(silent, self.closed_at + CLOSED_GRACE_S)
+        return min(silent, self.closed_at + self.grace_s)
 
 
 class ConsumerGroup:
@@ -95,6 +107,8 @@ class ConsumerGroup:
         self.units_of: tuple[frozenset[TopicId], int] | None = None  # the topics and slices that they are of
         self.units_asked: tuple[frozenset[TopicId], int] | None = None  # … and of those that are being looked for
         self.units_again_at = float("inf")  # some were not open
+        self.plan_interval_s = 0.0  # consumer.assignment.interval.ms
+        self.planned_at = float("-inf")
         self.stale = True  # to be planned anew, also while that is being done
         self._planning: Generator[None, None, dict[Unit, str]] | None = None
         self.seen_through = False  # members are shown what they hold: before, nothing may be concluded from it
@@ -125,8 +139,10 @@ class ConsumerGroup:
     def room_for(self, message: GroupHeartbeat) -> bool:
         """Whether the group's record takes the member as it says it is."""
         known = self.members.get(message.member)
-        more = len(encode_record(_stored(message))) - (known.size if known else 0)
-        return self.bytes + more <= RECORD_BYTES_MAX
+        stored = _stored(message)
+        if known is not None and known.stored == stored:
+            return True
+        return self.bytes + len(encode_record(stored)) - (known.size if known else 0) <= RECORD_BYTES_MAX
 
     def heard(self, message: GroupHeartbeat, session: ClientSession, now: float) -> bool:
         """A heartbeat of a member, or of one that wants to be; True if the group's record has to change for it."""
@@ -153,6 +169,9 @@ class ConsumerGroup:
             self._disconnect(name, member)
             member.session = session
             self._by_session.setdefault(session, {})[name] = None
+        if isinstance(message, KafkaHeartbeat):
+            member.grace_s = max(CLOSED_GRACE_S, 2 * message.heartbeat_ms / 1000)  # it reconnects at a heartbeat
+            self.plan_interval_s = message.assignment_interval_ms / 1000
         member.heard_at = now
         member.closed_at = None
         member.seen = message.epoch
@@ -215,6 +234,12 @@ class ConsumerGroup:
     def unsaved(self) -> bool:
         """Whether the record does not tell the members as they are."""
         return self._roster != self._roster_saved
+
+    @property
+    def assignor(self) -> str:
+        """The assignor that most members prefer; uniform if there is a tie, or no preference."""
+        votes = Counter([member.stored.assignor for member in self.members.values()])
+        return max(ASSIGNORS, key=votes.__getitem__)
 
     def wants(self, topics: Collection[str]) -> bool:
         """Whether a member wants one of these topics."""
@@ -356,6 +381,10 @@ class ConsumerGroup:
         # What an instance held is kept for its new process until the record tells of that.
         ready = [unit for unit in found if owners[unit] in living or owners[unit] not in self.members]
         yield
+        if self.assignor == RANGE:
+            instances = {name: member.stored.instance for name, member in self.members.items()}
+            ranges = yield from assigning_ranges(living, found, instances)
+            return {unit: ranges[unit] for unit in ready if unit in ranges}
         return (yield from assigning(living, ready, owners))
 
     def claims(self, now: float) -> list[Claim]:
@@ -505,6 +534,7 @@ class ConsumerGroup:
 
 
 def _stored(message: GroupHeartbeat) -> StoredMember:
-    return StoredMember(
-        message.member, message.instance, message.client, message.topics, message.session_ms, message.rebalance_ms
-    )
+    common = message.member, message.instance, message.client, message.topics, message.session_ms, message.rebalance_ms
+    if isinstance(message, KafkaHeartbeat):
+        return StoredMember(*common, message.assignor, message.pattern, message.named)
+    return StoredMember(*common)

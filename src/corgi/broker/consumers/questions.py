@@ -11,7 +11,14 @@ import msgspec
 
 from corgi.base.ids import GroupId, LeaderEpoch, Offset, TopicId
 from corgi.broker.consumers.protocol import topics_wanted
-from corgi.broker.consumers.records import StoredClassic, StoredGroup, StoredShare, decode_record, kept_in
+from corgi.broker.consumers.records import (
+    SETTINGS_PREFIX,
+    StoredClassic,
+    StoredGroup,
+    StoredShare,
+    decode_record,
+    kept_in,
+)
 from corgi.broker.service.answers import Kind
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.questions import Told
@@ -178,7 +185,7 @@ def _names(group: PaxosGroup, asked: NamesOf) -> Iterator[Named | None]:
         return homes is None or kept_in(name, asked.groups) in homes
 
     for name, kept in list(machine.consumer_groups.by_name.items()):
-        yield Named(name, _recorded(kept.body)) if wanted(name) else None
+        yield Named(name, _recorded(kept.body)) if wanted(name) and not name.startswith(SETTINGS_PREFIX) else None
     for name in list(machine.cursors.groups()):
         yield Named(name) if wanted(name) else None
     settling: dict[str, tuple[dict[TopicId, None], dict[str, None]]] = {}

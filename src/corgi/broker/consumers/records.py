@@ -7,10 +7,17 @@ None: the group's members join anew.
 from __future__ import annotations
 
 import zlib
+from hashlib import sha256
 
 import msgspec
+from msgspec.structs import astuple, replace
 
+from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
+from corgi.state.consumer_groups import GROUP_NAME_MAX
+
+SETTINGS_PREFIX = "\0settings/"
+_LEVEL_2_MEMBER_FIELDS = 6
 
 
 def kept_in(group: str, groups: int) -> GroupId:
@@ -18,8 +25,25 @@ def kept_in(group: str, groups: int) -> GroupId:
     return GroupId(zlib.crc32(group.encode()) % groups)
 
 
+def settings_key(group: str) -> str:
+    """Return the key of the record that holds a consumer group's settings. It is stored with the group's own."""
+    return SETTINGS_PREFIX + sha256(group.encode()).hexdigest()
+
+
+def check_group_name(group: str) -> None:
+    """Raise CorgiError "invalid-argument" unless a group may have this name."""
+    if not 1 <= len(group) <= GROUP_NAME_MAX:
+        raise CorgiError("invalid-argument", f"a group name must have 1 to {GROUP_NAME_MAX} characters")
+    if group.startswith(SETTINGS_PREFIX):
+        raise CorgiError("invalid-argument", f"group names that start with {SETTINGS_PREFIX!r} are reserved")
+
+
 class StoredMember(msgspec.Struct, frozen=True, array_like=True):
-    """What of a member outlives its coordinator."""
+    """The part of a member that survives a change of coordinator.
+
+    With a ``pattern``, ``topics`` is the union of its matches and the ``named`` topics. The last three fields are set
+    only from feature level 3 on, and ``encode_members`` leaves them out while they are empty.
+    """
 
     member: str
     instance: str
@@ -27,6 +51,14 @@ class StoredMember(msgspec.Struct, frozen=True, array_like=True):
     topics: tuple[str, ...]
     session_ms: int
     rebalance_ms: int
+    assignor: str = ""
+    pattern: str = ""
+    named: tuple[str, ...] = ()
+
+    @property
+    def named_topics(self) -> tuple[str, ...]:
+        """The topics that the member subscribed to by name."""
+        return self.named if self.pattern else self.topics
 
 
 class StoredGroup(msgspec.Struct, frozen=True, array_like=True, tag=1, tag_field="format"):
@@ -71,6 +103,12 @@ Stored = StoredGroup | StoredClassic | StoredShare
 
 encode_record = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(Stored).decode
+
+
+def encode_members(group: StoredGroup) -> bytes:
+    """Encode a group's record. Members that use nothing of feature level 3 get the bytes that release 0.2.0 writes."""
+    members = [one if one.assignor or one.pattern else astuple(one)[:_LEVEL_2_MEMBER_FIELDS] for one in group.members]
+    return encode_record(replace(group, members=members))
 
 
 def decode_record(body: bytes) -> Stored | None:

@@ -18,6 +18,7 @@ from corgi.broker.consumers.changes import GroupChanges
 from corgi.broker.consumers.classic.group import State
 from corgi.broker.consumers.classic.groups import ClassicGroups, CoordinatedGroup
 from corgi.broker.consumers.coordinator import Coordinator
+from corgi.broker.consumers.group import KafkaHeartbeat
 from corgi.broker.consumers.protocol import topics_wanted
 from corgi.broker.consumers.questions import (
     CURSORS,
@@ -72,6 +73,7 @@ class GroupRequests(Service):
     def handlers(self) -> Mapping[type, Handler]:
         return {
             g.GroupHeartbeat: plain(self.heartbeat),
+            KafkaHeartbeat: plain(self.heartbeat),
             g.Cursors: plain(self.cursors),
             g.ListGroups: plain(self.list_groups),
             g.DescribeGroup: plain(self.describe),

@@ -12,8 +12,10 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, LeaderEpoch, Offset, TopicId
 from corgi.base.ports import ClientSession
+from corgi.broker.consumers.group_configs import GroupConfigs, StoredSettings
 from corgi.broker.consumers.questions import SETTLED, SettledIn
 from corgi.broker.consumers.share_groups import ShareGroups
+from corgi.broker.service.group_settings import CONSUMER
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.questions import Questions, Told
 from corgi.broker.service.router import PartitionRouter
@@ -38,11 +40,19 @@ class Reached(NamedTuple):
 class ShareOffsets:
     """Reads and changes where share groups go on."""
 
-    def __init__(self, host: ServiceHost, router: PartitionRouter, questions: Questions, groups: ShareGroups) -> None:
+    def __init__(
+        self,
+        host: ServiceHost,
+        router: PartitionRouter,
+        questions: Questions,
+        groups: ShareGroups,
+        configs: GroupConfigs,
+    ) -> None:
         self._host = host
         self._router = router
         self._questions = questions
         self._groups = groups
+        self._configs = configs
 
     def describe(
         self,
@@ -72,11 +82,14 @@ class ShareOffsets:
             then(True)
             return
 
+        def described(_error: int, stored: StoredSettings) -> None:
+            then(any(not key.startswith(CONSUMER) for key in stored.get(name, ())))
+
         def told(found: Told[SettledIn]) -> None:
             if any(True for _ in found.all()):
                 then(True)
             else:
-                self._groups.ask_stored(None, (name,), lambda _, stored: then(bool(stored)))
+                self._configs.describe(None, (name,), described)
 
         everywhere = dict.fromkeys(self._questions.everywhere(), name)
         self._questions.ask(None, SETTLED, everywhere, CONFIRM_S, told, current=False)

@@ -21,7 +21,7 @@ from corgi.base.ids import GROUPS, GroupId
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.owners import Owners
 from corgi.broker.consumers.questions import HELD, Held, NamesOf
-from corgi.broker.consumers.records import Stored, decode_record, kept_in
+from corgi.broker.consumers.records import Stored, check_group_name, decode_record, kept_in
 from corgi.broker.service.barriers import memory_in_use
 from corgi.broker.service.host import PaxosGroup, ServiceHost, awaits_topics
 from corgi.broker.service.questions import Questions, Told
@@ -115,6 +115,7 @@ class Terms(Service):
 
     def of(self, name: str) -> Term:
         """Where a group is coordinated by this node. Raises "not-leader"; if nobody leads, has somebody take over."""
+        check_group_name(name)
         number = kept_in(name, self._host.options.groups)
         group = self._host.groups[number]
         term = self.current.get(number)

@@ -1,4 +1,4 @@
-"""What a member of a share group asks and is answered, and what a node keeps of it between its requests."""
+"""Requests and results of share group members, and the state that a node keeps between a member's requests."""
 
 from __future__ import annotations
 
@@ -14,42 +14,44 @@ from corgi.broker.queues.partition import GroupWork, Itself
 from corgi.delivery.turns import Turn
 
 ACCEPT, RELEASE, REJECT, RENEW = 1, 2, 3, 4
-GAP = 0  # the client has not found the message
-CLIENT_SHOWN = 40  # characters of its name that traces tell with each settlement
+GAP = 0  # the client did not find the message in the response
+CLIENT_NAME_CHARACTERS = 40  # how much of the client id is recorded with each settlement, for traces
 
 
-class Answers(NamedTuple):
-    """Of the messages from ``first`` to ``last``: one for all, or one for each."""
+class Acknowledgements(NamedTuple):
+    """Acknowledgement types for the offsets ``first`` to ``last``: one for all of them, or one for each."""
 
     first: int
     last: int
     kinds: Sequence[int]
 
 
-class AskedPart(NamedTuple):
+class RequestedPartition(NamedTuple):
     topic: TopicId
     partition: int
-    answers: Sequence[Answers] = ()
+    acknowledgements: Sequence[Acknowledgements] = ()
 
 
 class ShareRequest(NamedTuple):
-    """``epoch``: 0 begins a session, -1 ends it, others count up. Without ``fetch`` only answers are taken. ``client``:
-    under which name people know the member."""
+    """A ShareFetch or, without ``fetch``, a ShareAcknowledge.
+
+    ``epoch`` is 0 to open a session and -1 to close it, and otherwise counts up. ``client`` is Kafka's client id.
+    """
 
     group: str
     member: str
     epoch: int
-    parts: Sequence[AskedPart]
+    parts: Sequence[RequestedPartition]
     forgotten: Sequence[tuple[TopicId, int]] = ()
     fetch: bool = False
-    most: int = 500
+    records_max: int = 500
     bytes_max: int = 50 << 20
     wait_s: float = 0.0
     client: str = ""
 
 
 class Acquired(NamedTuple):
-    """Messages that are the member's now, for the ``deliveries``-th time."""
+    """A range of messages that the member now holds, all with the same delivery count."""
 
     first: Offset
     last: Offset
@@ -57,40 +59,29 @@ class Acquired(NamedTuple):
 
 
 class SharePart:
-    """One partition in an exchange; at the end, what is answered of it. Errors are numbers of Corgi's."""
+    """One partition of a request in progress, which becomes its result. Errors are Corgi's error numbers."""
 
     __slots__ = (
-        "acquired",
-        "answers",
-        "asked",
-        "buffers",
-        "dead",
-        "done",
-        "error",
-        "given",
-        "judged",
-        "partition",
-        "share",
-        "taken",
-        "text",
-        "topic",
-        "tries",
-    )
+        "accepted", "ack_error", "acknowledgements", "acquired", "buffers", "dead", "error", "locked", "partition",
+        "released", "requested", "share", "taken", "text", "topic",
+    )  # fmt: skip
 
-    def __init__(self, topic: TopicId, partition: int, answers: Sequence[Answers] = (), *, asked: bool) -> None:
+    def __init__(
+        self, topic: TopicId, partition: int, acknowledgements: Sequence[Acknowledgements] = (), *, requested: bool
+    ) -> None:
         self.topic = topic
         self.partition = partition
-        self.answers = answers
-        self.asked = asked
+        self.acknowledgements = acknowledgements
+        self.requested = requested  # named in this request, as opposed to an earlier one of the session
         self.share: Share | None = None
         self.error = OK
         self.text = ""
-        self.judged = OK  # an error of the answers
-        self.done: list[Offset] = []
-        self.dead: dict[bytes, list[Offset]] = {}  # what goes to the dead letters, by the reason for it
-        self.tries: list[tuple[int, int, int]] = []
-        self.given: list[tuple[int, int, int]] = []
-        self.taken: list[Offset] = []
+        self.ack_error = OK
+        self.accepted: list[Offset] = []
+        self.dead: dict[bytes, list[Offset]] = {}  # to be dead-lettered, by reason
+        self.released: list[tuple[int, int, int]] = []  # offset, redeliver not before (ms), deliveries
+        self.locked: list[tuple[int, int, int]] = []  # offset, locked until (ms), deliveries
+        self.taken: list[Offset] = []  # from the dispatcher, and not read yet
         self.buffers: list[Buffer] = []
         self.acquired: list[Acquired] = []
 
@@ -99,9 +90,9 @@ OnShared = Callable[[Sequence[SharePart]], None]
 
 
 class Exchange:
-    """One request on its way. ``waits``: for so many things before it goes on."""
+    """One request in progress. ``pending`` counts the operations that must finish before its next stage."""
 
-    __slots__ = ("client", "done", "ended", "parts", "request", "session", "size", "until", "waits")
+    __slots__ = ("client", "deadline", "done", "ended", "parts", "pending", "request", "session", "size", "timed")
 
     def __init__(self, client: ClientSession, session: ShareSession, request: ShareRequest, done: OnShared) -> None:
         self.client = client
@@ -109,58 +100,52 @@ class Exchange:
         self.request = request
         self.done = done
         self.parts: dict[tuple[TopicId, int], SharePart] = {}
-        self.size = 0
-        self.until = 0.0
-        self.waits = 1
+        self.size = 0  # bytes of records in the response
+        self.deadline = 0.0
+        self.timed = False  # whether a timer is set for the deadline
+        self.pending = 1
         self.ended = False
 
     def part(self, share: Share) -> SharePart:
         key = share.at.part.log.topic, share.at.part.log.partition
         part = self.parts.get(key)
         if part is None:
-            part = self.parts[key] = SharePart(*key, asked=False)
+            part = self.parts[key] = SharePart(*key, requested=False)
         part.share = share
         return part
 
 
 class ShareSession:
-    """One member at this node. ``fetching``: its request that has no messages yet."""
+    """One member on this node. ``fetching`` is its request that is waiting for messages."""
 
     __slots__ = ("by", "client", "empty", "epoch", "fetching", "group", "lost_at", "member", "shares")
 
     def __init__(self, request: ShareRequest, client: ClientSession) -> None:
         self.group = request.group
         self.member = request.member
-        self.by = f"{request.client[:CLIENT_SHOWN]}/{self.member}" if request.client else self.member  # in traces
+        client_name = request.client[:CLIENT_NAME_CHARACTERS]
+        self.by = f"{client_name}/{self.member}" if client_name else self.member  # its name in traces
         self.client = client
         self.epoch = 0
         self.shares: dict[tuple[TopicId, int], Share] = {}
         self.fetching: Exchange | None = None
-        self.empty = 0  # answers without a message since the last one with some
-        self.lost_at: float | None = None  # when its connection broke
+        self.empty = 0  # consecutive responses without messages
+        self.lost_at: float | None = None  # when its connection closed
 
 
 class Share:
-    """A member at one partition: it takes messages as a worker does. ``locks``: until when it has each of them;
-    ``wanted``: it wants more."""
+    """One member on one partition. The dispatcher treats it like a worker.
+
+    ``locks`` has the expiry time of each message that was delivered and is not acknowledged yet. ``wanted`` says
+    whether the member still fetches from the partition.
+    """
 
     __slots__ = (
-        "_go_on",
-        "at",
-        "client",
-        "ended",
-        "locks",
-        "name",
-        "out",
-        "queue",
-        "queued",
-        "run_max",
-        "session",
-        "wanted",
-    )
+        "_resume", "at", "client", "ended", "locks", "name", "out", "queue", "queued", "run_max", "session", "wanted",
+    )  # fmt: skip
 
-    def __init__(self, go_on: Callable[[ShareSession], int], at: GroupWork, session: ShareSession) -> None:
-        self._go_on = go_on
+    def __init__(self, resume: Callable[[ShareSession], int], at: GroupWork, session: ShareSession) -> None:
+        self._resume = resume
         self.at = at
         self.session = session
         self.client: ClientSession = Itself()  # type: ignore[assignment]
@@ -168,7 +153,7 @@ class Share:
         self.queue: int | None = None
         self.run_max = 1
         self.out: dict[Offset, Queue] = {}
-        self.locks: dict[Offset, float] = {}  # in the order in which they end
+        self.locks: dict[Offset, float] = {}  # in order of expiry
         self.ended = False
         self.wanted = True
         self.queued = False
@@ -177,11 +162,21 @@ class Share:
     def urgent(self) -> bool:
         return True
 
+    def deliveries(self, offset: Offset) -> int:
+        """Return how often the message has been delivered, according to the log."""
+        tried = self.at.dispatch.settled.tries.get(offset)
+        return 0 if tried is None else tried.attempts
+
+    def give_back(self, offsets: Sequence[Offset]) -> None:
+        """Return these messages to the dispatcher, and keep the others."""
+        if offsets:
+            self.at.dispatch.give_back(self, self.out.keys() - offsets)
+
     def value_ready(self) -> None:
         self.at.part.wake(self)
 
     def parked(self) -> None: ...
 
     def run(self, turn: Turn) -> bool:
-        turn.spend(1, self._go_on(self.session))
+        turn.spend(1, self._resume(self.session))
         return False

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corgi.base.errors import CorgiError
-from corgi.broker.service.share_settings import SETTINGS
+from corgi.broker.service.group_settings import SETTINGS
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.changes import Response, Settings, change
 from corgi.kafka.codec import Body, Int8

@@ -12,12 +12,11 @@ from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.ids import TopicId
-from corgi.broker.consumers.assignment import Unit
+from corgi.broker.consumers.assignment import UNIFORM, Unit
 from corgi.broker.consumers.group import ConsumerGroup, Member
 from corgi.broker.consumers.terms import Term
 from corgi.kafka.acls import NOT_ASKED
 from corgi.kafka.api import Api, Call, bodies
-from corgi.kafka.apis.consumer_group_heartbeat import ASSIGNOR
 from corgi.kafka.codec import Body, Int8, Int16, Int32, Since, Uuid
 from corgi.kafka.errors import Code, group_code_of
 from corgi.kafka.several import with_each
@@ -62,7 +61,7 @@ class Group(Body, frozen=True):
     state: str = ""
     epoch: Int32 = 0
     assignment_epoch: Int32 = 0
-    assignor: str = ASSIGNOR
+    assignor: str = UNIFORM
     members: tuple[DescribedMember, ...] = ()
     operations: Int32 = NOT_ASKED
 
@@ -107,14 +106,14 @@ def _group(call: Call[Request], group: ConsumerGroup) -> Group:
     operations = call.operations(Kind.GROUP, group.name) if call.request.operations else NOT_ASKED
     members = tuple([_member(call, name, member) for name, member in sorted(group.members.items())])
     epoch = max([group.epoch, *[member.epoch for member in members]])
-    return Group(0, None, group.name, _STATES[group.state], epoch, epoch, ASSIGNOR, members, operations)
+    return Group(0, None, group.name, _STATES[group.state], epoch, epoch, group.assignor, members, operations)
 
 
 def _member(call: Call[Request], name: str, member: Member) -> DescribedMember:
     epoch, host = (0, "") if member.epochs is None else (member.epochs.epoch, member.epochs.host)
     stored = member.stored
     return DescribedMember(
-        name, stored.instance or None, None, epoch, stored.client, host, stored.topics, None,
+        name, stored.instance or None, None, epoch, stored.client, host, stored.named_topics, stored.pattern or None,
         _assignment(call, member.shown), _assignment(call, member.due),
     )  # fmt: skip
 

@@ -1,20 +1,21 @@
 """ConsumerGroupHeartbeat (68), versions 0 and 1: a consumer joins a group, and hears which partitions are its own.
 
-The members of such a group are members of Corgi's own groups, and partitions move as there (docs/adr/0008). Topics are
-named one by one: the node matches no patterns.
+The members of such a group are members of Corgi's own consumer groups, and partitions move in the same way (ADR 8).
 """
 
 from __future__ import annotations
 
+from functools import partial
 from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
-from corgi.broker.consumers.consumer_members import INTERVAL_MS, Beat, Heard
+from corgi.base.errors import BY_CODE, CorgiError
+from corgi.broker.consumers.assignment import ASSIGNORS
+from corgi.broker.consumers.consumer_members import INTERVAL_MS, ConsumerHeartbeat, ConsumerHeartbeatResult
+from corgi.broker.consumers.topic_patterns import compile_pattern
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Since, Uuid
 from corgi.kafka.errors import Code, consumer_group_code_of
-
-ASSIGNOR = "uniform"
 
 
 class Places(Body, frozen=True):
@@ -56,8 +57,10 @@ def handle(call: Call[Request]) -> None:
         call.answer(refused)
         return
 
-    def heard(told: Heard) -> None:
+    def heard(told: ConsumerHeartbeatResult) -> None:
         code = consumer_group_code_of(told.error)
+        if told.error == BY_CODE["unsupported-version"].number:  # the cluster is below feature level 3
+            code = Code.INVALID_REGULAR_EXPRESSION if said.pattern else Code.UNSUPPORTED_ASSIGNOR
         assignment = None if told.assignment is None else _assignment(call, told)
         call.answer(Response(0, code, told.text or None, told.member or None, told.epoch, told.interval_ms, assignment))
 
@@ -65,9 +68,9 @@ def handle(call: Call[Request]) -> None:
     if said.owned is not None:
         known = [(call.context.topic_of(one.topic_id), one.partitions) for one in said.owned]
         owned = [(topic.topic, at) for topic, partitions in known if topic is not None for at in partitions]
-    beat = Beat(
+    beat = ConsumerHeartbeat(
         said.member, said.epoch, said.instance, said.rebalance_ms, said.topics, owned, call.client_id,
-        call.host,
+        call.host, said.pattern, said.assignor, partial(call.may, Operation.DESCRIBE, Kind.TOPIC),
     )  # fmt: skip
     members = call.context.services.consumer_members
     members.heartbeat(
@@ -83,17 +86,17 @@ def _refusal(call: Call[Request]) -> Response | None:
     if code:
         return Response(error=code)
     if said.pattern:
-        text = (
-            "topics are not found by a pattern here: name them, or have the client match them (java.util.regex.Pattern)"
-        )
-        return Response(error=Code.INVALID_REGULAR_EXPRESSION, message=text)
-    if said.assignor not in (None, "", ASSIGNOR):
-        text = f"partitions are assigned by {ASSIGNOR!r} here, not by {said.assignor!r}"
+        try:
+            compile_pattern(said.pattern)
+        except CorgiError as error:
+            return Response(error=Code.INVALID_REGULAR_EXPRESSION, message=error.message)
+    if said.assignor and said.assignor not in ASSIGNORS:
+        text = f"unknown assignor {said.assignor[:100]!r}; use {' or '.join(ASSIGNORS)}"
         return Response(error=Code.UNSUPPORTED_ASSIGNOR, message=text)
     return None
 
 
-def _assignment(call: Call[Request], told: Heard) -> Assignment:
+def _assignment(call: Call[Request], told: ConsumerHeartbeatResult) -> Assignment:
     by_topic: dict[bytes, list[int]] = {}
     for topic, partition, _ in told.assignment or ():
         by_topic.setdefault(call.context.uuid_of(topic), []).append(partition)

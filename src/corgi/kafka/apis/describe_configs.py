@@ -10,8 +10,8 @@ from collections.abc import Mapping
 from typing import Annotated
 
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
-from corgi.broker.consumers.share_groups import Stored
-from corgi.broker.service.share_settings import SETTINGS
+from corgi.broker.consumers.group_configs import StoredSettings
+from corgi.broker.service.group_settings import BOOLEANS, SETTINGS, Setting
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.broker_config import broker_told
 from corgi.kafka.codec import Body, Int8, Int16, Int32, Repeated, Since
@@ -70,16 +70,16 @@ def handle(call: Call[Request]) -> None:
     """Answered when the topics and the groups are confirmed."""
     names = [one.name for one in call.request.resources[:THINGS_MAX] if one.kind == GROUP]
 
-    def told(unconfirmed: int, stored: Stored) -> None:
+    def told(unconfirmed: int, stored: StoredSettings) -> None:
         if unconfirmed or not any(resource.kind == TOPIC for resource in call.request.resources):
             _answer(call, unconfirmed, stored)
         else:
             with_topics(call, lambda error: _answer(call, error, stored))
 
-    call.context.services.share_groups.ask_stored(call.session, names, told)
+    call.context.services.group_configs.describe(call.session, names, told)
 
 
-def _answer(call: Call[Request], unconfirmed: int, stored: Stored) -> None:
+def _answer(call: Call[Request], unconfirmed: int, stored: StoredSettings) -> None:
     resources = call.request.resources
     excess = too_many(len(resources))
     if excess is not None:
@@ -99,7 +99,7 @@ _Alike = dict[tuple[frozenset[tuple[str, str]], tuple[str, ...] | None], tuple[C
 """What is told of topics with the same settings, by these and the keys asked for."""
 
 
-def _result(call: Call[Request], wanted: Resource, unconfirmed: int, alike: _Alike, stored: Stored) -> Result:
+def _result(call: Call[Request], wanted: Resource, unconfirmed: int, alike: _Alike, stored: StoredSettings) -> Result:
     context = call.context
 
     def refused(code: Code, why: str) -> Result:
@@ -144,10 +144,16 @@ def _group_told(stored: Mapping[str, str]) -> list[Told]:
     return [
         Told(
             key, stored.get(key, setting.default), False, Source.GROUP if key in stored else Source.DEFAULT,
-            ValueKind.STRING if setting.words else ValueKind.LONG, setting.what, default=setting.default,
+            _value_kind(setting), setting.description, default=setting.default,
         )
         for key, setting in SETTINGS.items()
     ]  # fmt: skip
+
+
+def _value_kind(setting: Setting) -> ValueKind:
+    if not setting.choices:
+        return ValueKind.INT
+    return ValueKind.BOOLEAN if setting.choices == BOOLEANS else ValueKind.STRING
 
 
 def _configs(request: Request, wanted: Resource, told: list[Told]) -> tuple[Config, ...]:

@@ -10,7 +10,7 @@ from corgi.base.errors import CorgiError
 from corgi.broker.queues.share_sessions import SharePart, ShareRequest
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Since, Uuid
-from corgi.kafka.errors import share_code_of
+from corgi.kafka.errors import Code, share_code_of
 from corgi.kafka.share import AnsweredTopic, Leader, Node, asked_parts, by_topic, codes_of, leader_of, nodes_of
 
 
@@ -48,6 +48,8 @@ def handle(call: Call[Request]) -> None:
     said, context = call.request, call.context
     group = said.group or ""
     refused = call.refusal(Operation.READ, Kind.GROUP, group)
+    if said.epoch == 0:  # only ShareFetch opens a session
+        refused = refused or Code.INVALID_SHARE_SESSION_EPOCH
     if refused:
         call.answer(Response(error=refused))
         return

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corgi.auth.access import Kind, Operation
-from corgi.broker.consumers.share_groups import INTERVAL_MS, Beat, Heard
+from corgi.broker.consumers.share_groups import DEFAULT_INTERVAL_MS, ShareHeartbeat, ShareHeartbeatResult
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Uuid
 from corgi.kafka.errors import share_group_code_of
@@ -32,18 +32,20 @@ class Response(Body, frozen=True):
     message: str | None = None
     member: str | None = None
     epoch: Int32 = 0
-    interval_ms: Int32 = INTERVAL_MS
+    interval_ms: Int32 = DEFAULT_INTERVAL_MS
     assignment: Assignment | None = None
 
 
 def handle(call: Call[Request]) -> None:
     said = call.request
     refused = call.refusal(Operation.READ, Kind.GROUP, said.group)
+    for topic in said.topics or ():
+        refused = refused or call.refusal(Operation.DESCRIBE, Kind.TOPIC, topic)
     if refused:
         call.answer(Response(error=refused))
         return
 
-    def heard(told: Heard) -> None:
+    def heard(told: ShareHeartbeatResult) -> None:
         assignment = None
         if told.assignment is not None:
             assignment = Assignment(
@@ -55,9 +57,9 @@ def handle(call: Call[Request]) -> None:
                 )
             )
         code = share_group_code_of(told.error)
-        call.answer(Response(0, code, told.text or None, said.member, told.epoch, INTERVAL_MS, assignment))
+        call.answer(Response(0, code, told.text or None, said.member, told.epoch, told.interval_ms, assignment))
 
-    beat = Beat(said.member, said.epoch, said.topics, call.client_id, call.host)
+    beat = ShareHeartbeat(said.member, said.epoch, said.topics, call.client_id, call.host)
     call.context.services.share_groups.heartbeat(call.session, said.group, beat, heard)
 
 

@@ -13,8 +13,16 @@ from typing import Any, NamedTuple
 from corgi.base import errors
 from corgi.base.errors import CorgiError
 from corgi.base.records import read_batch
-from corgi.broker.queues.share_sessions import ACCEPT, REJECT, RELEASE, Answers, AskedPart, SharePart, ShareRequest
-from corgi.broker.service.share_settings import ATTEMPTS, LOCK, START
+from corgi.broker.queues.share_sessions import (
+    ACCEPT,
+    REJECT,
+    RELEASE,
+    Acknowledgements,
+    RequestedPartition,
+    SharePart,
+    ShareRequest,
+)
+from corgi.broker.service.group_settings import ATTEMPTS, LOCK, START
 from corgi.history.model import Violation
 from corgi.sim.checks.queues import Place, QueueHistory
 from corgi.sim.clients.client import Client
@@ -199,7 +207,7 @@ class ShareMember(Client):
 
         self._asking = True
         session.consult(
-            lambda node, done: node.services.share_groups.configure(
+            lambda node, done: node.services.group_configs.configure(
                 SHARE_GROUP, settings, lambda error, _text: done(error)
             ),
             self._only(told),
@@ -220,8 +228,8 @@ class ShareMember(Client):
     def _request(self, kinds: dict[int, int], epoch: int) -> None:
         session = self.session
         assert session is not None, "it is connected"
-        answers = [Answers(offset, offset, (kind,)) for offset, kind in kinds.items()]
-        part = AskedPart(self.group.topic.topic, self.partition, answers)
+        answers = [Acknowledgements(offset, offset, (kind,)) for offset, kind in kinds.items()]
+        part = RequestedPartition(self.group.topic.topic, self.partition, answers)
         most = self.chance.choice((1, 5, 50))
         request = ShareRequest(SHARE_GROUP, self.identity, epoch, (part,), (), epoch >= 0, most, 1 << 16, WAIT_S)
         asked_at = self.world.now
@@ -263,8 +271,8 @@ class ShareMember(Client):
             self.lost()
             return
         for part in told:
-            if part.error or part.judged:
-                self.world.note(self.name, [errors.BY_NUMBER[one].code for one in (part.error, part.judged) if one])
+            if part.error or part.ack_error:
+                self.world.note(self.name, [errors.BY_NUMBER[one].code for one in (part.error, part.ack_error) if one])
                 self.change_node()
                 return
             for offset, kind in kinds.items():

@@ -133,8 +133,6 @@ class ClassicGroups(Service):
             refuse(error.kind.number)
 
         try:
-            if not 1 <= len(name) <= NAME_MAX:
-                raise CorgiError("invalid-argument", f"a group is named by 1 to {NAME_MAX} characters")
             self._terms.attend(name, client, go, told)
         except CorgiError as error:
             told(error)

@@ -1,0 +1,172 @@
+"""Storage of group settings in `__groups`.
+
+A share group has no other state there, so its settings are its record. The record of a consumer group belongs to its
+coordinator, which rewrites it whenever the members change. The ``consumer.*`` settings therefore have a record of their
+own, in the same Paxos group (``records.settings_key``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Mapping
+from math import inf
+
+from corgi.base import levels
+from corgi.base.command import Buffer, CommandKind, encode_data
+from corgi.base.errors import OK, CorgiError
+from corgi.base.ids import GROUPS, GroupId, TopicId
+from corgi.base.levels import Level
+from corgi.base.ports import ClientSession
+from corgi.broker.consumers.questions import SHARES, ShareRecord
+from corgi.broker.consumers.records import StoredShare, check_group_name, encode_record, kept_in, settings_key
+from corgi.broker.consumers.terms import SUBMIT_TIMEOUT_S
+from corgi.broker.service.group_settings import (
+    CONSUMER,
+    MemberTiming,
+    ShareSettings,
+    check_combination,
+    check_setting,
+    needs_level_3,
+    settings_of,
+    timing_of,
+)
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.recent import Recent
+from corgi.state.commands import guard_group_at
+from corgi.state.consumer_groups import ABSENT, encode_group
+
+REFRESH_S = 1.0  # how long settings are cached when another node hosts their Paxos group
+
+_DEFAULTS = settings_of({})
+
+StoredSettings = Mapping[str, Mapping[str, str]]  # by group, then by Kafka's key
+Changes = Mapping[str, str | None]  # None restores the default
+
+
+class GroupConfigs:
+    """Reads and changes group settings, on any node.
+
+    ``target_level`` returns the feature level that the cluster has, or is being raised to.
+    """
+
+    def __init__(self, host: ServiceHost, questions: Questions, target_level: Callable[[], Level]) -> None:
+        self._host = host
+        self._questions = questions
+        self._target_level = target_level
+        self._cached: Recent[str, tuple[int, ShareSettings]] = Recent(host.clock, inf)  # with the record's version
+        self._requested: Recent[str, bool] = Recent(host.clock, REFRESH_S)
+
+    def share_settings(self, name: str) -> ShareSettings:
+        """Return a share group's settings as far as this node knows them. Call ``load`` first."""
+        home = self._host.groups[self._home(name)]
+        cached = self._cached.get(name)
+        if not home.held:
+            if not self._requested.get(name):
+                self.load(name, lambda _: None)
+        elif cached is None or cached[0] != home.machine.consumer_groups.version(name):
+            return self._cache(name, next(iter(SHARES.rows(home, [name]))))
+        return _DEFAULTS if cached is None else cached[1]
+
+    def consumer_timing(self, name: str) -> MemberTiming:
+        """Return a consumer group's timing. Only for its coordinator, which hosts the record."""
+        record = next(iter(SHARES.rows(self._host.groups[self._home(name)], [settings_key(name)])))
+        return timing_of({} if record is None else record.settings or {}, CONSUMER)
+
+    def load(self, name: str, then: Callable[[int], None]) -> None:
+        """Call ``then`` with 0 once ``share_settings`` knows this group, or with the number of an error."""
+        if self._host.groups[self._home(name)].held:
+            self.share_settings(name)  # cache them now, in case the Paxos group moves away
+            then(OK)
+            return
+
+        def answered(error: int, record: ShareRecord | None) -> None:
+            if not error:
+                self._cache(name, record)
+            then(error)
+
+        self._requested.put(name, True)
+        self._questions.ask_one(SHARES, self._home(name), [name], SUBMIT_TIMEOUT_S, answered, current=False)
+
+    def describe(
+        self, client: ClientSession | None, names: Iterable[str], then: Callable[[int, StoredSettings], None]
+    ) -> None:
+        """Call ``then`` with an error number or 0, and the settings of these groups. Raises CorgiError "overloaded"."""
+        groups = list(names)
+        keys: dict[GroupId, list[str]] = {}
+        for name in groups:
+            keys.setdefault(self._home(name), []).extend((name, settings_key(name)))
+
+        def answered(found: Told[ShareRecord]) -> None:
+            rows = {row.name: row.settings or {} for row in found.all()}
+            merged = {name: rows.get(name, {}) | rows.get(settings_key(name), {}) for name in groups}
+            then(found.error, {name: settings for name, settings in merged.items() if settings})
+
+        self._questions.ask(client, SHARES, keys, SUBMIT_TIMEOUT_S, answered)
+
+    def configure(
+        self, name: str, changes: Changes, done: Callable[[int, str], None], *, validate_only: bool = False
+    ) -> None:
+        """Apply all of the changes or none. ``done`` receives an error number or 0, and a message."""
+        home = self._home(name)
+
+        def answered(found: Told[ShareRecord]) -> None:
+            try:
+                found.check()
+                body = self._command(name, changes, {row.name: row for row in found.all()})
+            except CorgiError as error:
+                done(error.kind.number, error.message)
+                return
+            if validate_only or body is None:
+                done(OK, "")
+                return
+            self._host.submit(
+                home, CommandKind.DATA, body, lambda end: done(end.error, end.detail), timeout_s=SUBMIT_TIMEOUT_S
+            )
+
+        try:
+            check_group_name(name)
+            self._questions.ask(None, SHARES, {home: [name, settings_key(name)]}, SUBMIT_TIMEOUT_S, answered)
+        except CorgiError as error:
+            done(error.kind.number, error.message)
+
+    def require_level_3(self, name: str, feature: str) -> None:
+        """Raise "unsupported-version" unless the group may use ``feature``; "unsettled" if it soon may."""
+        if self._host.groups[self._home(name)].level >= levels.GROUP_SETTINGS:
+            return
+        if self._target_level() >= levels.GROUP_SETTINGS:
+            raise CorgiError("unsettled", f"the cluster is being raised to the feature level that {feature} needs")
+        raise CorgiError("unsupported-version", f"{feature} needs feature level 3; see: corgi cluster level")
+
+    def _command(self, name: str, changes: Changes, records: Mapping[str, ShareRecord]) -> bytes | None:
+        """Return the command that stores the changes, or None if they change nothing. Raises CorgiError."""
+        appends: list[tuple[TopicId, int, Buffer]] = []
+        guards: list[tuple[int, bytes]] = []
+        for key, of_consumers in ((name, False), (settings_key(name), True)):
+            record = records.get(key)
+            before = {} if record is None else record.settings or {}
+            mine = {one: value for one, value in changes.items() if one.startswith(CONSUMER) == of_consumers}
+            after = self._checked(name, {**before, **mine})
+            if after == before:
+                continue
+            if record is not None and record.settings is None:
+                raise CorgiError("inconsistent-protocol", f"{name!r} is a consumer group, not a share group")
+            body = None if of_consumers and not after else encode_record(StoredShare(after))
+            appends.append((GROUPS, int(self._home(name)), encode_group(key, body, self._host.wall_ms())))
+            guards.append(guard_group_at(key, ABSENT if record is None else record.version))
+        return encode_data(appends, guards) if appends else None
+
+    def _checked(self, name: str, settings: Changes) -> dict[str, str]:
+        stored = {key: check_setting(key, value) for key, value in settings.items() if value is not None}
+        check_combination(stored)
+        for key, value in stored.items():
+            if needs_level_3(key, value):
+                self.require_level_3(name, f"{key}={value}")
+        return stored
+
+    def _cache(self, name: str, record: ShareRecord | None) -> ShareSettings:
+        cached = (ABSENT, _DEFAULTS) if record is None else (record.version, settings_of(record.settings or {}))
+        self._cached.put(name, cached)
+        return cached[1]
+
+    def _home(self, name: str) -> GroupId:
+        return kept_in(name, self._host.options.groups)
