@@ -186,7 +186,7 @@ def test_a_pattern_matches_whole_names_and_follows_the_catalog(client: KafkaClie
     node = client.world.node
     for name in ("eu.orders", "eu.orders.old", "named", "other"):
         node.create(name, 1)
-    consumer = Consumer(client, "m", topics=("named",), pattern=r"(?i)\pL+\.ORDERS")
+    consumer = Consumer(client, "m", topics=("named",), pattern=r"(?i)[[:alpha:]]+\.ORDERS")
     settle(consumer)
     assert set(consumer.held) == {"eu.orders", "named"}
     node.create("us.orders", 2)
@@ -194,7 +194,7 @@ def test_a_pattern_matches_whole_names_and_follows_the_catalog(client: KafkaClie
     settle(consumer)
     assert consumer.held == {"named": [0], "us.orders": [0, 1]}
     [member] = described(client).members
-    assert (member.topics, member.pattern) == (("named",), r"(?i)\pL+\.ORDERS")
+    assert (member.topics, member.pattern) == (("named",), r"(?i)[[:alpha:]]+\.ORDERS")
     consumer.beat(pattern="")
     settle(consumer)
     assert set(consumer.held) == {"named"}
@@ -226,7 +226,7 @@ def test_a_pattern_leaves_out_topics_that_the_user_may_not_describe() -> None:
 
 @pytest.mark.parametrize(
     "pattern",
-    ["(", r"(a)\1", "(?=a)", "a{1001}", "(a{1000}){1000}", ".{1000}" * 3, "a" * 5_000],
+    ["(", r"(a)\1", "(?=a)", "a{1001}", "(a{1000}){1000}", ".{1000}" * 3, "a" * 5_000, r"(?i)[\pL\pN]", r"\pL" * 9],
     ids=lambda text: text[:20],
 )
 def test_an_invalid_or_huge_pattern_is_refused(client: KafkaClient, pattern: str) -> None:

@@ -193,6 +193,7 @@ class Services:
             self.limits,
             self.hot_queues,
             self.shares,
+            self.group_configs,
             self.share_groups,
             DelayRequests(node, self.router, self.questions, lambda: node.levels.noted),
             Release(node, self.delivering.values),

@@ -6,6 +6,7 @@ import pytest
 from tests.broker.queues.share_world import TOPIC, Member, World
 
 from corgi.base import dead_letters as d
+from corgi.base.levels import Level
 from corgi.base.records import encode_batch
 from corgi.broker.queues.share_acquisition import response_limit
 from corgi.broker.queues.share_sessions import ACCEPT, REJECT, RENEW, Acknowledgements, RequestedPartition
@@ -133,3 +134,15 @@ def test_malformed_acknowledgements_are_refused(ranges: list[tuple[int, int]]) -
     world.nodes[world.leader()].services.shares.exchange(member.client, request, member.answered.append)  # type: ignore[arg-type]
     assert member.taken() == "invalid-argument"
     assert world.left() == [0, 1]
+
+
+def test_a_change_waits_for_a_new_cluster_to_reach_its_feature_level(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World()
+    node, errors = world.nodes[world.leader()], list[int]()
+    with monkeypatch.context() as patched:
+        patched.setattr(node.groups[0].machine, "level", Level(2))
+        node.services.group_configs.configure("app", {LOCKS_MAX: "5"}, lambda error, _: errors.append(error))
+        world.run(0.2)
+        assert errors == []
+    world.run(0.2)
+    assert (errors, node.services.group_configs.share_settings("app").locks_max) == ([0], 5)

@@ -8,11 +8,12 @@ own, in the same Paxos group (``records.settings_key``).
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
+from functools import partial
 from math import inf
 
 from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind, encode_data
-from corgi.base.errors import OK, CorgiError
+from corgi.base.errors import OK, UNSETTLED, CorgiError
 from corgi.base.ids import GROUPS, GroupId, TopicId
 from corgi.base.levels import Level
 from corgi.base.ports import ClientSession
@@ -32,10 +33,13 @@ from corgi.broker.service.group_settings import (
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.questions import Questions, Told
 from corgi.broker.service.recent import Recent
+from corgi.broker.service.service import Service
 from corgi.state.commands import guard_group_at
 from corgi.state.consumer_groups import ABSENT, encode_group
 
 REFRESH_S = 1.0  # how long settings are cached when another node hosts their Paxos group
+RETRY_S = 0.05
+RETRY_FOR_S = 10.0
 
 _DEFAULTS = settings_of({})
 
@@ -43,7 +47,7 @@ StoredSettings = Mapping[str, Mapping[str, str]]  # by group, then by Kafka's ke
 Changes = Mapping[str, str | None]  # None restores the default
 
 
-class GroupConfigs:
+class GroupConfigs(Service):
     """Reads and changes group settings, on any node.
 
     ``target_level`` returns the feature level that the cluster has, or is being raised to.
@@ -55,6 +59,8 @@ class GroupConfigs:
         self._target_level = target_level
         self._cached: Recent[str, tuple[int, ShareSettings]] = Recent(host.clock, inf)  # with the record's version
         self._requested: Recent[str, bool] = Recent(host.clock, REFRESH_S)
+        self._retries: list[Callable[[], None]] = []
+        self._retry_at = 0.0
 
     def share_settings(self, name: str) -> ShareSettings:
         """Return a share group's settings as far as this node knows them. Call ``load`` first."""
@@ -106,7 +112,32 @@ class GroupConfigs:
     def configure(
         self, name: str, changes: Changes, done: Callable[[int, str], None], *, validate_only: bool = False
     ) -> None:
-        """Apply all of the changes or none. ``done`` receives an error number or 0, and a message."""
+        """Apply all of the changes or none. ``done`` receives an error number or 0, and a message.
+
+        Retries while another change gets in first, or while the cluster is being raised to the level that is needed.
+        """
+        deadline = self._host.clock.now() + RETRY_FOR_S
+
+        def ended(error: int, text: str) -> None:
+            if error == UNSETTLED and self._host.clock.now() < deadline:
+                self._retries.append(attempt)
+            else:
+                done(error, text)
+
+        attempt = partial(self._attempt, name, changes, ended, validate_only=validate_only)
+        attempt()
+
+    def advance(self, now: float) -> None:
+        if self._retries and now >= self._retry_at:
+            self._retry_at = now + RETRY_S
+            retries, self._retries = self._retries, []
+            for attempt in retries:
+                attempt()
+
+    def next_deadline(self) -> float | None:
+        return self._retry_at if self._retries else None
+
+    def _attempt(self, name: str, changes: Changes, done: Callable[[int, str], None], *, validate_only: bool) -> None:
         home = self._home(name)
 
         def answered(found: Told[ShareRecord]) -> None:

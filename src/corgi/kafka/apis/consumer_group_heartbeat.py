@@ -51,6 +51,13 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
+    if call.request.pattern:  # compiling takes milliseconds at worst, so only a few are compiled per iteration
+        call.in_steps((), lambda _: None, partial(_handle, call))
+    else:
+        _handle(call)
+
+
+def _handle(call: Call[Request]) -> None:
     said = call.request
     refused = _refusal(call)
     if refused is not None:
