@@ -32,7 +32,7 @@ from corgi.cli import main, output
 
 signal.signal(signal.SIGALRM, lambda *_: None)
 signal.setitimer(signal.ITIMER_REAL, 0.001, 0.001)
-main._ready_streams()
+main._prepare_streams()
 output.print_json("x" * 5_000_000)
 signal.setitimer(signal.ITIMER_REAL, 0)
 """
@@ -135,14 +135,17 @@ def test_every_command_has_long_help_with_examples(command: str, capsys: pytest.
         (["errors", "-o", "yaml"], "see: corgi errors --help"),
         (["errors", "no-quorom"], "did you mean no-quorum?"),
         (["dev", "--nodes", "three"], "see: corgi dev --help"),
-        (["topic", "ls"], "see: corgi topic --help"),
-        (["topic", "ls", "--help"], "see: corgi topic --help"),
+        (["topic", "show"], "see: corgi topic --help"),
+        (["topic", "show", "--help"], "see: corgi topic --help"),
         (["consume", "t"], "did you mean: corgi sub?"),
         (["ls"], "did you mean: corgi topic list?"),
-        (["sub", "t", "--from-beginning"], "here it is --start earliest; see: corgi sub --help"),
-        (["sub", "t", "--bootstrap-server=x:1"], "here it is --cluster HOST:PORT; see: corgi sub --help"),
-        (["pub", "t", "-m", "hi"], "messages are the lines of a file or of stdin: echo TEXT | corgi pub TOPIC; see: "),
-        (["pub", "t", "hi there"], "check the path, or, if it is the message: echo 'hi there' | corgi pub t"),
+        (["sub", "t", "--from-beginning"], "use --start earliest; see: corgi sub --help"),
+        (["sub", "t", "--bootstrap-server=x:1"], "use --cluster HOST:PORT; see: corgi sub --help"),
+        (
+            ["pub", "t", "-m", "hi"],
+            "messages are read from a file or stdin, one per line: echo TEXT | corgi pub TOPIC; see: ",
+        ),
+        (["pub", "t", "hi there"], "check the path; to publish this text, use: echo 'hi there' | corgi pub t"),
     ],
 )
 def test_usage_errors_end_with_a_hint(words: list[str], told: str, capsys: pytest.CaptureFixture[str]) -> None:
@@ -155,7 +158,7 @@ def test_usage_errors_end_with_a_hint(words: list[str], told: str, capsys: pytes
 
 def test_more_words_than_a_command_takes_are_named(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["sub", "t", "u", "v"]) == Exit.USAGE
-    assert capsys.readouterr().err.startswith("error: nothing more is expected here: u v [invalid-argument]\n")
+    assert capsys.readouterr().err.startswith("error: unexpected arguments: u v [invalid-argument]\n")
 
 
 def test_what_commands_of_other_brokers_are_called_here_exists() -> None:
@@ -179,7 +182,7 @@ def test_what_all_commands_take_may_stand_first(words: list[str], capsys: pytest
 @pytest.mark.parametrize("words", [["-o"], ["-o", "json"], ["--cluster=x:1"]])
 def test_options_alone_are_no_command(words: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     assert main(words) == Exit.USAGE
-    assert "error: there is no command [invalid-argument]\nhint: see: corgi --help" in capsys.readouterr().err
+    assert "error: a command is required [invalid-argument]\nhint: see: corgi --help" in capsys.readouterr().err
 
 
 def test_every_error_code_is_explained(capsys: pytest.CaptureFixture[str]) -> None:
@@ -215,7 +218,7 @@ def test_no_traceback_reaches_a_user(monkeypatch: pytest.MonkeyPatch, capsys: py
     monkeypatch.setattr(errors_command, "_find", fails)
     assert main(["errors", "x"]) == Exit.FAILURE
     err = capsys.readouterr().err
-    assert err.startswith("error: ZeroDivisionError: a\\x1b[2J fault\nhint: this is a fault of corgi")
+    assert err.startswith("error: ZeroDivisionError: a\\x1b[2J fault\nhint: this is a bug in Corgi")
     monkeypatch.setenv("CORGI_TRACEBACK", "1")
     assert main(["errors", "x"]) == Exit.FAILURE
     assert "Traceback" in capsys.readouterr().err

@@ -17,7 +17,7 @@ from corgi.base.ids import GroupId, NodeId
 from corgi.cli import connection
 from corgi.cli.connection import addresses_of
 from corgi.cli.exit_codes import Exit
-from corgi.cli.main import main
+from corgi.cli.main import build, main
 from corgi.cli.status import survey
 from corgi.cli.sub import start_of
 from corgi.client.blocking.corgi import connect as connect_sync
@@ -78,6 +78,45 @@ def strict(shared_broker: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
     return Shell(capsys)
 
 
+@pytest.mark.parametrize("command", ["topic", "group", "tx", "node", "queue", "dlq"])
+def test_ls_is_an_alias_of_list(strict: Shell, command: str) -> None:
+    code, text, _ = strict(command, "list", "--help")
+    assert code == Exit.OK
+    assert text.startswith(f"Usage: corgi {command} list")
+    assert strict(command, "ls", "--help")[1].splitlines()[1:] == text.splitlines()[1:]
+
+
+@pytest.mark.parametrize(
+    ("words", "old", "new", "value"),
+    [
+        (["server"], "--word", "--token", ["secret"]),
+        (["node", "drain", "2"], "--stay", "--cancel", []),
+        (["trace", "t"], "--most", "--limit", ["7"]),
+        (["queue", "list", "t", "--group", "g"], "--most", "--limit", ["7"]),
+        (["queue", "top", "t"], "--most", "--limit", ["7"]),
+        (["queue", "peek", "t", "k", "--group", "g"], "--most", "--limit", ["7"]),
+    ],
+)
+def test_released_flags_are_aliases_of_the_standard_ones(
+    words: list[str], old: str, new: str, value: list[str]
+) -> None:
+    def parsed(*flags: str) -> dict[str, Any]:
+        return dict(build(words[0]).parse_args([*words, *flags])[1].arguments)
+
+    assert parsed(old, *value) == parsed(new, *value) != parsed()
+
+
+def test_a_join_token_also_has_its_released_json_name(corgi: Shell) -> None:
+    invitation = corgi.json("node", "invite")
+    assert invitation["token"] == invitation["word"] != ""
+
+
+def test_cleanup_groups_are_set_by_flags(corgi: Shell) -> None:
+    flags = ("--cleanup", "settled", "--cleanup-group", "a")
+    assert corgi.json("topic", "create", "jobs", "--queues", *flags)["config"]["cleanup_groups"] == "a"
+    assert corgi.json("topic", "alter", "jobs", *flags, "--cleanup-group", "b")["config"]["cleanup_groups"] == "a,b"
+
+
 def test_a_topic_from_its_creation_to_its_end(corgi: Shell) -> None:
     assert corgi("topic", "list")[2].startswith("there are no topics")
     made = corgi.json("topic", "create", "orders", "--partitions", "3", "--config", "max_batch_bytes=65536")
@@ -122,7 +161,7 @@ def test_a_topic_from_its_creation_to_its_end(corgi: Shell) -> None:
         (("create", "u", "--config", "nonsense"), Exit.USAGE, "is not KEY=VALUE"),
         (("create", "u", "--config", "timeout=1"), Exit.USAGE, "no setting 'timeout'"),
         (("create", "u", "--colocate-with", "nobody"), Exit.FAILURE, "[unknown-topic]"),
-        (("alter", "u"), Exit.USAGE, "nothing is to be changed"),
+        (("alter", "u"), Exit.USAGE, "no change was requested"),
         (("alter", "u", "--partitions", "2"), Exit.FAILURE, "[unknown-topic]"),
         (("delete", "u"), Exit.FAILURE, "[unknown-topic]\nhint: list the topics: corgi topic list"),
     ],
@@ -260,10 +299,10 @@ def test_at_a_terminal_a_person_is_told_what_is_waited_for(corgi: Shell) -> None
 
     reader, reading = at_terminal("sub", "t", "--count", "1")
     try:
-        read_until(reading, b"waiting for new messages; those that are there already: --start earliest")
+        read_until(reading, b"waiting for new messages; to read stored messages, use --start earliest")
         writer, writing = at_terminal("pub", "t")
         try:
-            read_until(writing, b"each line that you type is a message; Ctrl-D ends")
+            read_until(writing, b"type one message per line; press Ctrl-D to finish")
             os.write(writing, b"typed\n\x04")
             read_until(writing, b"published 1 message in ")
             assert writer.wait(PATIENCE_S) == 0
@@ -316,8 +355,8 @@ def test_who_looks_where_nothing_is_hears_so(corgi: Shell) -> None:
     for words, told in (
         (("queue", "peek", "inbox", "user-17", "--group", "push"), "push has done all messages of user-17"),
         (("dlq", "list", "inbox", "push"), "push has given up no message of inbox"),
-        (("events", "inbox", "--until-end", "--start", "1h"), "nothing of this has happened since"),
-        (("events", "plain", "--until-end", "--start", "1h"), "plain has no queues: only share groups"),
+        (("events", "inbox", "--until-end", "--start", "1h"), "no matching events"),
+        (("events", "plain", "--until-end", "--start", "1h"), "plain has no queues: except in share groups"),
     ):
         code, out, err = corgi(*words)
         assert (code, out) == (Exit.OK, ""), words
@@ -337,7 +376,7 @@ def test_what_is_missing_or_misspelt_is_named(corgi: Shell) -> None:
         (("dlq", "list", "inbx", "push"), Exit.FAILURE, "did you mean 'inbox'?"),
         (("dlq", "list", "inbox", "nobody"), Exit.FAILURE, "there is no consumer group 'nobody' [unknown-group]"),
         (("trace", "inbox", "--at", "7@0"), Exit.FAILURE, "error: inbox has partitions 0 to 0, not 7"),
-        (("trace", "inbox", "--at", "0@7"), Exit.FAILURE, "hint: see what it holds: corgi topic describe inbox"),
+        (("trace", "inbox", "--at", "0@7"), Exit.FAILURE, "hint: see: corgi topic describe inbox"),
     ):
         code, out, err = corgi(*words)
         assert (code, out) == (exit_code, ""), words
@@ -373,11 +412,11 @@ def test_an_interrupted_subscription_ends_quietly(
         (("pub", "t", str(FLIGHTS), "--partition", "7"), Exit.FAILURE, "[unknown-partition]"),
         (("pub", "t", str(FLIGHTS), "--partition", "-1"), Exit.FAILURE, "[unknown-partition]"),
         (("pub", "t", str(FLIGHTS), "--header", "x"), Exit.USAGE, "is not NAME=VALUE"),
-        (("sub", "t", "--start", "yesterday"), Exit.USAGE, "no place to start"),
+        (("sub", "t", "--start", "yesterday"), Exit.USAGE, "not a valid position"),
         (("sub", "t", "--start", "2026-01-01"), Exit.USAGE, "has no time zone"),
         (("sub", "t", "--count", "-1"), Exit.USAGE, "expected 0 or more"),
         (("sub", "t", "--start", str(2**63)), Exit.USAGE, "[invalid-argument]"),
-        (("sub", "t", "--format", "%q"), Exit.USAGE, "'%q' is not known"),
+        (("sub", "t", "--format", "%q"), Exit.USAGE, "unknown placeholder '%q'"),
         (("sub", "t", "--partition", "7"), Exit.FAILURE, "[unknown-partition]"),
         (("sub", "t", "--partition", "7", "--until-end"), Exit.FAILURE, "[unknown-partition]"),
     ],
@@ -468,7 +507,7 @@ def test_a_name_of_no_cluster_may_be_that_of_a_host(
     assert addresses_of("node-1") == "127.0.0.1:1"
     (tmp_path / "clusters.toml").write_text('both = "node-1,node-2:7000"\nodd = ["node-1:7450"]\n')
     assert addresses_of("both") == "node-1:7450,node-2:7000"
-    with pytest.raises(CorgiError, match=r"odd in .* is no text such as"):
+    with pytest.raises(CorgiError, match=r"odd in .* must be a string such as"):
         addresses_of("odd")
 
 
@@ -481,7 +520,7 @@ def test_clusters_can_have_names(
     assert addresses_of("home") == "127.0.0.1:1,127.0.0.1:2"
     code, _, err = Shell(capsys)("status", "--cluster", "hoem")
     assert code == Exit.USAGE
-    assert "no cluster named 'hoem', and no host of that name" in err
+    assert "no cluster named 'hoem', and it does not resolve" in err
     assert "known names are home" in err
     path.write_text("home = ")
     with pytest.raises(CorgiError, match="cannot be read"):

@@ -17,7 +17,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.cli.input_files import CHUNK_BYTES
 from corgi.cli.input_lines import Record, key_reader, read_chunks
-from corgi.cli.message_format import PLACES, as_json, compile_format, harmless, iso
+from corgi.cli.message_format import PLACEHOLDERS, as_json, compile_format, harmless, iso
 
 
 class Message(NamedTuple):
@@ -73,7 +73,7 @@ def test_bytes_that_are_no_text_stay_as_they_are() -> None:
         (b"a:b\nc", {"separator": ":"}, "line 2 has no separator"),
         (b"a", {"separator": ""}, "must not be empty"),
         (b"a", {"column": "a", "separator": "::"}, "one character"),
-        (b"a", {"key": "k", "separator": ":"}, "excludes"),
+        (b"a", {"key": "k", "separator": ":"}, "cannot be combined"),
     ],
 )
 def test_a_line_without_its_key_is_named(text: bytes, how: dict[str, str], words: str) -> None:
@@ -134,7 +134,7 @@ def test_a_row_of_csv_goes_on_behind_a_line_break_in_quotes(tmp_path: Path, text
 def test_a_quote_without_an_end_is_named(tmp_path: Path) -> None:
     path = tmp_path / "rows.csv"
     path.write_bytes(b'a,b\n\n1,"x\n2,y\n')
-    with pytest.raises(CorgiError, match="the quote that begins in line 3 has no end"):
+    with pytest.raises(CorgiError, match="the quote opened in line 3 is never closed"):
         lines(path, ",")
 
 
@@ -201,7 +201,7 @@ def test_a_format_shows_a_message(text: str, expected: bytes) -> None:
 def test_an_unknown_place_is_refused_and_all_are_listed(text: str) -> None:
     with pytest.raises(CorgiError) as caught:
         compile_format(text)
-    assert all(f"%{letter} " in caught.value.hint for letter in PLACES)
+    assert all(f"%{letter} " in caught.value.hint for letter in PLACEHOLDERS)
 
 
 def test_absent_keys_and_values_are_empty() -> None:

@@ -8,7 +8,8 @@ import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.server.address import Address, is_loopback, parse_address
-from corgi.server.config import KEYS, UNSAFE_PHRASE, check, load, parse_members
+from corgi.server.config import KEYS, NESTED, UNSAFE_PHRASE, ServerConfig, check, load, parse_members
+from corgi.server.config_keys import describe_keys
 from corgi.server.example import example_config
 
 LEAST: dict[str, Any] = {"node": 1, "data": "somewhere"}
@@ -36,6 +37,12 @@ def test_the_example_has_every_key_and_loads(tmp_path: Path) -> None:
     assert [member.label for member in config.everyone] == ["host-a", "host-b", "host-c"]
     assert len(config.cluster_id) == 32
     assert not [key for key in KEYS if key not in path.read_text()]
+
+
+def test_every_key_has_a_description() -> None:
+    keys = [key for struct in (ServerConfig, *NESTED.values()) for key in describe_keys(struct).values()]
+    assert not [key.name for key in keys if not key.description], "add it to Attributes in the struct's docstring"
+    assert UNSAFE_PHRASE in describe_keys(ServerConfig)["listen_without_authentication"].description
 
 
 def test_two_examples_are_two_clusters() -> None:
@@ -105,12 +112,13 @@ def test_a_listener_that_others_reach_needs_the_phrase(listen: str) -> None:
         assert error.code == "invalid-configuration"
     allowed = {**LEAST, "listen": listen, "members": THREE, "listen_without_authentication": UNSAFE_PHRASE}
     assert check(allowed).listen == listen
+    assert check({**allowed, "listen_without_authentication": "yes, anybody may read and write"}).listen == listen
 
 
 @pytest.mark.parametrize("listen", ["0.0.0.0:7450", "[::]:7450"])
 def test_a_wildcard_is_no_address_to_tell_others(listen: str) -> None:
     error = refusal({**LEAST, "listen": listen, "listen_without_authentication": UNSAFE_PHRASE})
-    assert "nobody can connect" in error.message
+    assert "is a wildcard address" in error.message
 
 
 @pytest.mark.parametrize("host", ["localhost", "127.0.0.1", "127.9.9.9", "::1"])
@@ -126,7 +134,7 @@ def test_an_ipv6_address_needs_brackets_and_is_shown_with_them() -> None:
 @pytest.mark.parametrize(
     ("members", "words"),
     [
-        (THREE[1:], "node 1, which is this one"),
+        (THREE[1:], "this node (1) is not among"),
         ([*THREE, {"node": 2, "address": "127.0.0.1:1"}], "node 2 is listed twice"),
         ([*THREE, {"node": 4, "address": "127.0.0.1:7450"}], "127.0.0.1:7450 is listed twice"),
         ([*THREE, {"node": 4, "address": "nowhere"}], "expected host:port"),
@@ -174,7 +182,7 @@ def test_a_bad_variable_is_named(text: str) -> None:
 
 def test_a_strange_variable_is_a_warning_only() -> None:
     _, warnings = load(None, {"CORGI_NODE": "1", "CORGI_DATA": "d", "CORGI_SERVICE_HOST": "10.0.0.1"})
-    assert warnings == ["the variable CORGI_SERVICE_HOST is no configuration key and is ignored"]
+    assert warnings == ["the variable CORGI_SERVICE_HOST is not a configuration key and is ignored"]
 
 
 def test_the_clients_own_variable_is_none_of_the_servers_business() -> None:
@@ -266,4 +274,4 @@ def test_a_kafka_listener_that_strangers_reach_is_refused() -> None:
 def test_a_node_whose_own_entry_is_not_where_it_listens_is_warned(listen: str, own: str, fits: bool) -> None:
     phrase = {"listen_without_authentication": UNSAFE_PHRASE}
     _, warnings = load(None, {}, {**LEAST, **phrase, "listen": listen, "members": [{"node": 1, "address": own}]})
-    assert warnings == [] if fits else f"node 1 at {own}, and it listens at {listen}" in warnings[0]
+    assert warnings == [] if fits else f"node 1 at {own}, but it listens at {listen}" in warnings[0]

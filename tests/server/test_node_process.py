@@ -11,16 +11,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from prometheus_client.parser import text_string_to_metric_families
 
 from corgi.cli.main import main
 from corgi.server.example import new_cluster_id
+from corgi.server.metric_catalog import METRICS
 from corgi.server.ports import reserve_free
 
 PATIENCE_S = 30.0
 CLUSTER = new_cluster_id()
-DOCS = Path(__file__).resolve().parents[2] / "docs/reference/configuration.md"
-METRICS = DOCS.read_text(encoding="utf-8").partition("## Metrics")[2].partition("\n## ")[0]
-PEER_METRICS = {"peer_connected", "peer_silent_seconds", "peer_clock_offset_seconds"}  # of a node that has peers
+CONDITIONAL_METRICS = {name for name in METRICS if name.startswith(("peer_", "consumer_"))}  # need peers or consumers
 
 
 @pytest.fixture
@@ -167,7 +167,7 @@ def test_a_folder_belongs_to_its_cluster_and_node(tmp_path: Path, port: int) -> 
     [
         (("--listen", "0.0.0.0:7450"), 4, "[unsafe-listener]"),
         (("--listen", "nonsense"), 2, "listen = 'nonsense'"),
-        (("--bootstrap", "--rejoin"), 2, "exclude each other"),
+        (("--bootstrap", "--rejoin"), 2, "mutually exclusive"),
         (("--config", "nowhere.toml"), 2, "nowhere.toml"),
         (("--members", "2=127.0.0.1:7451"), 2, "not among the members"),
     ],
@@ -192,9 +192,12 @@ def test_the_example_can_be_checked_and_a_typo_is_found(tmp_path: Path, capsys: 
     assert main(["server", "--example-config"]) == 0
     example = capsys.readouterr().out
     path = tmp_path / "node-1.toml"
-    path.write_text(example)
-    assert main(["server", "--config", str(path), "--check-config"]) == 0
-    assert "node 1 can be used" in capsys.readouterr().out
+    with reserve_free(3) as free:  # the check connects to the other members
+        path.write_text(
+            re.sub(r"127\.0\.0\.1:745(\d)", lambda found: f"127.0.0.1:{free.ports[int(found[1])]}", example)
+        )
+        assert main(["server", "--config", str(path), "--check-config"]) == 0
+    assert "node 1 is valid" in capsys.readouterr().out
     path.write_text(example.replace("suspicion_ms", "suspicon_ms"))
     assert main(["server", "--config", str(path), "--check-config"]) == 2
     assert "did you mean 'suspicion_ms'?" in capsys.readouterr().err
@@ -223,7 +226,11 @@ def test_numbers_can_be_scraped(tmp_path: Path, port: int) -> None:
         with socket.create_connection(("127.0.0.1", free.ports[0]), timeout=PATIENCE_S) as scrape:
             scrape.sendall(b"GET /metrics HTTP/1.1\r\n\r\n")
             answer = b"".join(iter(lambda: scrape.recv(65536), b""))
-        names = set(re.findall(r"^corgi_(\w+?)(?:\{| )", answer.decode(), re.MULTILINE))
-        described = set(re.findall(r"`([a-z_]+)(?:\{\w+\})?`", METRICS)) - {"corgi_"}
-        assert names - PEER_METRICS == described - PEER_METRICS
+        families = list(text_string_to_metric_families(answer.decode().partition("\r\n\r\n")[2]))
+        scraped = {
+            family.name.removeprefix("corgi_"): (family.documentation, tuple(sample.labels), family.type == "counter")
+            for family in families
+            for sample in family.samples
+        }
+        assert scraped == {name: info for name, info in METRICS.items() if name not in CONDITIONAL_METRICS}
         assert node.end() == 0

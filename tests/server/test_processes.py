@@ -63,8 +63,8 @@ def test_processes_are_started_again_replaced_and_stopped(tmp_path: Path, capsys
             assert command("cluster", "replicas", "2") == {"replicas": 2}
             assert command("cluster", "plan", "--drain", "2")["groups"][0]["goal"] == [1]
 
-            word = command("node", "replace", "2")["word"]
-            with server(log, "--join", first, "--word", word, "--listen", third, "--data", str(tmp_path / "b")) as new:
+            word = command("node", "replace", "2")["token"]
+            with server(log, "--join", first, "--token", word, "--listen", third, "--data", str(tmp_path / "b")) as new:
                 assert ready(new)["node"] == 3
                 wait_until(lambda: "node 2 was removed from the cluster" in log.read_text())
                 wait_until(lambda: not command("cluster", "plan")["moves"])

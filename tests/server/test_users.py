@@ -84,7 +84,7 @@ def test_users_without_a_listener_do_no_harm() -> None:
         ({"users": [{**ALICE, "credentials": ["secret"]}]}, "'alice', a credential cannot be used"),
         ({"users": [{**ALICE, "credentials": [7]}]}, "users[0].credentials[0]"),
         ({"users": [{**ALICE, "credentials": [CREDENTIAL, CREDENTIAL]}]}, "credential 2 is a second one"),
-        ({"users": [{**ALICE, "password": "secret"}]}, "unknown key 'password' of one of the users"),
+        ({"users": [{**ALICE, "password": "secret"}]}, "unknown key 'password' in an entry of users"),
         ({"users": [{**ALICE, "name": ""}]}, "users[0].name"),
         ({"users": [{**ALICE, "name": "a\nb"}]}, "cannot be a user's name"),
         ({"users": [{**ALICE, "name": ANONYMOUS}]}, "cannot be a user's name"),
@@ -98,9 +98,12 @@ def test_users_without_a_listener_do_no_harm() -> None:
         ({"users": [ALICE], "acls": [{**RULE, "resource": "moon"}]}, "acls[0].resource"),
         ({"users": [ALICE], "acls": [{**RULE, "resource": "group", "operations": ["write"]}]}, "'write'"),
         ({"users": [ALICE], "acls": [{**RULE, "operations": ["read", "idempotent_write"]}]}, "'idempotent_write'"),
-        ({"users": [ALICE], "acls": [{**RULE, "resource": "transactional_id"}]}, "does not apply to a transactional_id"),
+        (
+            {"users": [ALICE], "acls": [{**RULE, "resource": "transactional_id"}]},
+            "does not apply to a transactional_id",
+        ),
         ({"users": [ALICE], "acls": [{**RULE, "resource": "cluster"}]}, "the cluster resource takes no name"),
-        ({"users": [ALICE], "acls": [{**RULE, "operation": "read"}]}, "unknown key 'operation' of one of the acls"),
+        ({"users": [ALICE], "acls": [{**RULE, "operation": "read"}]}, "unknown key 'operation' in an entry of acls"),
         ({"users": [ALICE], "acls": 7}, "acls"),
     ],
 )
@@ -154,17 +157,17 @@ def test_a_node_with_users_says_loudly_what_it_does_not_ask(tmp_path: Path) -> N
 
     assert warnings("") == []
     (native,) = warnings('kafka_listen = "127.0.0.1:9092"')
-    assert "whoever reaches 127.0.0.1:7450 reads and writes everything" in native
+    assert "anyone who can reach 127.0.0.1:7450 can read and write all data" in native
     assert warnings('kafka_listen = "127.0.0.1:9092"\nkafka_security = "plaintext"') == []
     told = warnings('kafka_listen = "10.0.0.1:9092"\nkafka_mechanisms = "PLAIN"')
     assert len(told) == 2
-    assert "passwords cross the network" in told[1]
+    assert "receives passwords unencrypted" in told[1]
 
 
 def test_users_do_not_stand_in_the_environment() -> None:
     with pytest.raises(CorgiError) as caught:
         load(None, {"CORGI_NODE": "1", "CORGI_DATA": "x", "CORGI_USERS": "alice:secret"})
-    assert "users stand in the file" in caught.value.message
+    assert "users can be set only in the configuration file" in caught.value.message
     assert "secret" not in str(caught.value)
 
 

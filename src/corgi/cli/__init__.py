@@ -1,1 +1,1 @@
-"""The command line: data goes to stdout, words to stderr, outcomes to exit codes."""
+"""The command line. Data goes to stdout, messages to stderr, and the outcome to the exit code."""

@@ -1,4 +1,4 @@
-"""``corgi chaos``: a cluster of real processes under faults, and whether it kept its promises."""
+"""``corgi chaos``: fault injection against a cluster of real processes."""
 
 from __future__ import annotations
 
@@ -41,66 +41,56 @@ def chaos(
     dir: Path | None = None,
     output: OutputOption = "table",
 ) -> int:
-    """Start a cluster, break it in every way, and check what its clients saw.
+    """Start a local cluster, inject faults, and verify the client history.
 
-    Node processes of its own on this machine, producers, readers and
-    administrators in processes of their own, faults by a schedule that the seed
-    draws: killed and stopped processes, broken and slow links, damaged and lost
-    disks. Then everything heals, every node is read back, and the history is
-    verified as by corgi check. Ctrl-C ends the faults early, heals and reports.
+    Nodes, producers, consumers and admin clients run as separate processes. The
+    seed determines a schedule of faults: killed and paused processes, broken and
+    slow links, corrupt and lost disks. Afterwards the faults are healed, every
+    node is read back, and the history is verified as by corgi check. Ctrl-C ends
+    the faults early and still reports.
 
     Examples:
 
     corgi chaos
-
     corgi chaos --minutes 10 --seed 7
-
     corgi chaos --seconds 30 --faults kill,isolate,one-way
-
     corgi chaos --network namespaces --faults lossy-links,one-way
 
-    JSON: {"ok", "seed", "seconds", "nodes", "network": "namespaces" or "proxies",
-    "network_reason": why, if another was wanted, "operations", "acknowledged",
-    "least_rate", "publishes": {status: count}, "checks": [as corgi check],
-    "faults": [{"kind", "target", "began_s", "ended_s", "gap_ms", "detail"}],
-    "kinds": [{"kind", "times", "gap_ms_median", "gap_ms_max",
-    "leadership_changes"}], "write_gaps_ms", "leadership_changes",
-    "interrupted", "dir"}
+    JSON: {"ok", "seed", "seconds", "nodes", "network", "network_reason",
+    "operations", "acknowledged", "least_rate", "publishes": {status: count},
+    "checks": as in corgi check, "faults": [{"kind", "target", "began_s",
+    "ended_s", "gap_ms", "detail"}], "kinds": [{"kind", "times", "gap_ms_median",
+    "gap_ms_max", "leadership_changes"}], "write_gaps_ms", "leadership_changes",
+    "interrupted", "dir"}. network_reason explains a fallback to proxies.
 
-    Exit code 0 if every check is clean, 1 if not.
+    The exit code is 0 if every check is clean, and 1 otherwise.
 
     Parameters
     ----------
     seed
-        Draws kinds, targets and times of the faults; by default chosen by
-        chance, and told. The machine's timing is no part of it.
+        Determines the kinds, targets and times of faults, but not the machine's timing. Default: random.
     minutes
-        How long faults go on.
+        How long to inject faults, in minutes.
     seconds
-        The same, in seconds; by default 60.
+        How long to inject faults, in seconds. Default: 60.
     faults
-        Only these kinds, separated by commas; docs/internals/chaos.md lists them.
+        Comma-separated fault kinds; see docs/internals/chaos.md. Default: all.
     nodes
-        How many, 1 to 9.
+        The number of nodes, 1 to 9.
     partitions
-        Of the topic that is written to.
+        The number of partitions of the test topic.
     rate
-        Publishes per second to each partition; with fewer than 50 write gaps
-        are measured coarsely.
+        Publishes per second to each partition. Below 50, write gaps are measured coarsely.
     write_gap_ms
-        The longest time that a publish may wait for its acknowledgement; by
-        default no limit.
+        Longest allowed wait for a publish acknowledgement. Default: no limit.
     network
-        What nodes and clients meet through. namespaces: each node has a network
-        namespace of its own, and packets are lost; needs Linux and root. proxies:
-        bytes pass through links of the run's own, or wait there. auto: namespaces
-        where they can be made, else proxies.
+        namespaces: one network namespace per node, with real packet loss (needs Linux and root).
+        proxies: TCP proxies that can hold back bytes. auto: namespaces if available.
     dir
-        An empty folder for history, report, picture and logs; by default
-        corgi-chaos-SEED.
+        An empty folder for the history, report, timeline and logs. Default: corgi-chaos-SEED.
     """
     if minutes is not None and seconds is not None:
-        raise CorgiError("invalid-argument", "--minutes and --seconds are both given", hint="name one of them")
+        raise CorgiError("invalid-argument", "--minutes and --seconds are mutually exclusive", hint="use one of them")
     drawn = secrets.randbelow(SEEDS) if seed is None else seed
     if not 0 <= drawn < 2**63:
         raise CorgiError("invalid-argument", f"--seed {drawn}: expected 0 to 2^63 - 1")
@@ -145,7 +135,7 @@ async def _run(options: ChaosOptions) -> Run:
 
 @contextlib.contextmanager
 def _signals(stop: asyncio.Event) -> Iterator[None]:
-    """The first signal ends the faults, a second one the run."""
+    """Make the first signal end the faults, and the second cancel the run."""
     import asyncio
 
     loop = asyncio.get_running_loop()
@@ -156,7 +146,7 @@ def _signals(stop: asyncio.Event) -> Iterator[None]:
         if stop.is_set():
             task.cancel()
         else:
-            say("no more faults: healing, and then the verdict; once more to end at once")
+            say("stopping the faults, then healing and verifying; interrupt again to exit immediately")
             stop.set()
 
     numbers = (signal.SIGINT, signal.SIGTERM)
@@ -174,18 +164,18 @@ def _report(run: Run, output: str) -> int:
     from corgi.chaos.report import described, figures
     from corgi.chaos.timeline import timeline
 
-    told = described(run)
+    report = described(run)
     folder = run.options.folder
-    (folder / "report.json").write_text(json.dumps(told, indent=1) + "\n", encoding="utf-8")
+    (folder / "report.json").write_text(json.dumps(report, indent=1) + "\n", encoding="utf-8")
     verdict = "every promise was kept" if run.ok else "a promise was broken"
     title = f"Corgi under faults: {verdict}"
-    about = f"seed {told['seed']}, {told['nodes']} nodes, {told['seconds']:.0f} s, {told['operations']:,} operations"
-    page = timeline(run.history, run.verdicts, title, f"{about}, {len(told['faults'])} faults")
+    about = "seed {seed}, {nodes} nodes, {seconds:.0f} s, {operations:,} operations".format_map(report)
+    page = timeline(run.history, run.verdicts, title, f"{about}, {len(report['faults'])} faults")
     (folder / "timeline.html").write_text(page, encoding="utf-8")
     if run.ok:
         remove_data(folder)
     if output == "json":
-        print_json(told)
+        print_json(report)
     else:
         _show(run, figures(run))
     return Exit.OK if run.ok else Exit.FAILURE
@@ -199,11 +189,11 @@ def _show(run: Run, kinds: list[KindFigures]) -> None:
     from corgi.cli.check import show
 
     print_table(
-        ("fault", ">times", ">write gap ms", ">longest", ">leaderships", ">rejoined in s", ">MB got"),
+        ("fault", ">times", ">write gap ms", ">longest", ">leaderships", ">rejoined in s", ">MB received"),
         [
             (k.kind, k.times, k.gap_ms_median, k.gap_ms_max, k.leadership_changes, k.rejoin_s_max or "", _mb(k))
             for k in kinds
         ],
     )
     show(run.history, run.verdicts)
-    say(f"history, report and picture are in {printable(str(run.options.folder))}; again: --seed {run.options.seed}")
+    say(f"history and report are in {printable(str(run.options.folder))}; to repeat: --seed {run.options.seed}")

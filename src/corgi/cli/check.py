@@ -1,4 +1,4 @@
-"""``corgi check``: verify a history that was recorded, of Corgi or of another broker."""
+"""``corgi check``: verification of a recorded history."""
 
 from __future__ import annotations
 
@@ -28,38 +28,34 @@ def check(
     skip: str = "",
     output: OutputOption = "table",
 ) -> int:
-    """Verify a recorded history: is anything lost, doubled, out of order, stuck?
+    """Check a recorded history for lost, duplicated, reordered or stuck messages.
 
-    HISTORY is a file of JSON lines, by default stdin. docs/internals/histories.md
-    describes the format, so that clients of any broker can write it.
+    HISTORY is a JSON Lines file. docs/internals/histories.md describes the format,
+    which clients of any broker can write.
 
     Examples:
 
     corgi check history.jsonl
-
     corgi check history.jsonl --write-gap-ms 500 --skip duplicate
 
     JSON: {"ok", "operations", "partitions", "faults", "checks": [{"name",
-    "status": "clean", "broken", "undecided", "idle" (nothing to look at) or
-    "skipped", "looked_at", "count", "first": [{"detail", "time_s"}]}],
-    "write_gaps_ms": {"topic/partition": ms}}
+    "status", "looked_at", "count", "first": [{"detail", "time_s"}]}],
+    "write_gaps_ms": {"topic/partition": ms}}. The status is clean, broken,
+    undecided, idle (no relevant operations) or skipped.
 
-    Exit code 0 if every check is clean, 1 if one is broken or undecided, 2 if
-    the history cannot be read.
+    The exit code is 0 if every check is clean, 1 if one is broken or undecided,
+    and 2 if the history cannot be read.
 
     Parameters
     ----------
     history
-        The file, plain or compressed; by default stdin, as "-" is.
+        A plain or compressed file. Default, or "-": stdin.
     write_gap_ms
-        The longest time that a publish may wait for its acknowledgement; by
-        default no limit.
+        Longest allowed wait for a publish acknowledgement. Default: no limit.
     settle
-        Seconds within which every operation has to end after the last fault; by
-        default no limit.
+        Seconds after the last fault within which every operation must finish. Default: no limit.
     skip
-        Checks to leave out, separated by commas: those of what the broker never
-        promised.
+        Comma-separated checks to skip, for guarantees that the broker does not make.
     """
     from corgi.history.loading import read_history, without_collector
     from corgi.history.model import Limits
@@ -68,20 +64,20 @@ def check(
     for name, value in (("--write-gap-ms", write_gap_ms), ("--settle", settle)):
         if value is not None and not 0 < value <= 86_400_000:
             raise CorgiError("invalid-argument", f"{name} {value}: expected more than 0, and at most a day")
-    left_out = [name.strip() for name in skip.split(",") if name.strip()]
+    skipped = [name.strip() for name in skip.split(",") if name.strip()]
     with without_collector(), open_source(str(history or "-")) as file:
-        told = read_history(file, Progress())
-        told.limits = Limits(write_gap_ms / 1000 if write_gap_ms else None, settle)
-        verdicts = verify(told, left_out)
+        recorded = read_history(file, Progress())
+        recorded.limits = Limits(write_gap_ms / 1000 if write_gap_ms else None, settle)
+        verdicts = verify(recorded, skipped)
     if output == "json":
-        print_json(described(told, verdicts))
+        print_json(described(recorded, verdicts))
     else:
-        show(told, verdicts)
+        show(recorded, verdicts)
     return Exit.OK if all(verdict.good for verdict in verdicts) else Exit.FAILURE
 
 
 def described(history: History, verdicts: list[Verdict]) -> dict[str, Any]:
-    """What --output json prints."""
+    """Build the JSON report."""
     from corgi.history.gaps import partition_gaps
 
     return {
@@ -104,9 +100,9 @@ def described(history: History, verdicts: list[Verdict]) -> dict[str, Any]:
 
 
 def show(history: History, verdicts: list[Verdict]) -> None:
-    """The table of verdicts on stdout; then what was found, each with its time."""
+    """Print the table of verdicts, followed by the violations and their times."""
     print_table(
-        ("check", "verdict", ">looked at", ">found"),
+        ("check", "verdict", ">checked", ">found"),
         [(v.name, v.status, f"{v.looked_at:,}", f"{v.count:,}" if v.count else "") for v in verdicts],
     )
     for verdict in verdicts:
@@ -115,12 +111,15 @@ def show(history: History, verdicts: list[Verdict]) -> None:
         if verdict.count > len(verdict.first):
             print(f"{verdict.name}: {verdict.count - len(verdict.first):,} more")
     bad = [verdict.name for verdict in verdicts if not verdict.good]
-    what = f"{history.operations():,} operations on {len(history.partitions())} partitions"
-    say(f"{what}, {len(history.faults)} faults: " + (f"not clean: {', '.join(bad)}" if bad else "every check is clean"))
+    summary = f"{history.operations():,} operations on {len(history.partitions())} partitions"
+    say(
+        f"{summary}, {len(history.faults)} faults: "
+        + (f"not clean: {', '.join(bad)}" if bad else "every check is clean")
+    )
 
 
 class Progress:
-    """Tells on stderr how far reading has come, if it takes long."""
+    """Reports progress on stderr while a large history is read."""
 
     def __init__(self) -> None:
         self._next = time.monotonic() + PROGRESS_S

@@ -1,4 +1,4 @@
-"""``corgi completion``: what a shell needs to complete commands and options."""
+"""``corgi completion``: shell completion scripts."""
 
 from __future__ import annotations
 
@@ -8,12 +8,12 @@ from typing import Literal
 def completion(shell: Literal["bash", "zsh", "fish"], /) -> None:
     """Print a completion script.
 
-    Example, for bash: corgi completion bash > ~/.local/share/bash-completion/completions/corgi
+    Example: corgi completion bash > ~/.local/share/bash-completion/completions/corgi
 
     Parameters
     ----------
     shell
-        The shell that is to read the script.
+        The target shell.
     """
     from corgi.cli.main import build
 

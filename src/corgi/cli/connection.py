@@ -1,4 +1,4 @@
-"""What the commands that talk to a cluster share: which cluster, and how to reach it."""
+"""Cluster selection and connection handling, shared by the client commands."""
 
 from __future__ import annotations
 
@@ -31,27 +31,27 @@ ClusterOption = Annotated[
     Parameter(
         name=("--cluster", "-c"),
         show_default=False,
-        help=f"HOST[:PORT],… or a name in clusters.toml; by default {CLUSTER_VARIABLE}, or that of `corgi dev`.",
+        help=f"HOST[:PORT],… or a name in clusters.toml. Default: {CLUSTER_VARIABLE}, then the `corgi dev` cluster.",
     ),
 ]
 
 
 def addresses_of(cluster: str | None) -> str:
-    """``host:port,…`` of the cluster that was meant: a name of clusters.toml wins over a host's of the same name.
+    """Resolve ``--cluster`` to ``host:port,…``. A name in clusters.toml takes precedence over a host name.
 
-    Raises CorgiError "invalid-argument" for a name that is neither: it is never taken for a default.
+    Raises CorgiError "invalid-argument" for an unknown name; it never falls back to the default cluster.
     """
-    meant = cluster if cluster is not None else os.environ.get(CLUSTER_VARIABLE, DEFAULT_CLUSTER)
-    parts = [part.strip() for part in meant.split(",") if part.strip()]
+    selected = cluster if cluster is not None else os.environ.get(CLUSTER_VARIABLE, DEFAULT_CLUSTER)
+    parts = [part.strip() for part in selected.split(",") if part.strip()]
     if not parts:
-        raise CorgiError("invalid-argument", "the cluster is empty", hint="name it: --cluster HOST:PORT")
-    if len(parts) == 1 and ":" not in meant:
+        raise CorgiError("invalid-argument", "the cluster address is empty", hint="use --cluster HOST:PORT")
+    if len(parts) == 1 and ":" not in selected:
         return _named(parts[0])
     return ",".join(_address(part, "--cluster") for part in parts)
 
 
 def clusters_file() -> Path:
-    """Where names of clusters are kept: CORGI_CLUSTERS, or corgi/clusters.toml in the user's configuration folder."""
+    """Return the path of the named clusters: CORGI_CLUSTERS, or corgi/clusters.toml under XDG_CONFIG_HOME."""
     if given := os.environ.get(CLUSTERS_VARIABLE):
         return Path(given)
     home = os.environ.get("XDG_CONFIG_HOME") or "~/.config"
@@ -72,32 +72,34 @@ def _named(name: str) -> str:
     if addresses is not None:
         parts = [part.strip() for part in addresses.split(",")] if isinstance(addresses, str) else []
         if not any(parts):
-            what = f'{name} in {path} is no text such as "10.0.0.1:7450,10.0.0.2:7450"'
-            raise CorgiError("invalid-configuration", what)
+            message = f'{name} in {path} must be a string such as "10.0.0.1:7450,10.0.0.2:7450"'
+            raise CorgiError("invalid-configuration", message)
         return ",".join(_address(part, f"{name} in {path}") for part in parts if part)
-    return _host(name, f"known names are {', '.join(sorted(known))}" if known else f"name it in {path}")
+    return _host(name, f"known names are {', '.join(sorted(known))}" if known else f"define the name in {path}")
 
 
-def _address(part: str, what: str) -> str:
-    return str(parse_address(part, what=what)) if ":" in part else _host(part)
+def _address(part: str, source: str) -> str:
+    return str(parse_address(part, what=source)) if ":" in part else _host(part)
 
 
 def _host(name: str, hint: str = "") -> str:
-    """``name:port`` of a host, at the port where nodes listen by default."""
+    """Return ``name:port`` with the default port, after checking that the host name resolves."""
     import socket
 
     try:
         socket.getaddrinfo(name, NATIVE_PORT, type=socket.SOCK_STREAM)
     except (OSError, UnicodeError):
-        what = f"there is no cluster named {name!r}, and no host of that name can be found"
-        raise CorgiError("invalid-argument", what, hint=f"give HOST:PORT{hint and ', or '}{hint}") from None
+        message = f"there is no cluster named {name!r}, and it does not resolve as a host name"
+        raise CorgiError("invalid-argument", message, hint=f"use HOST:PORT{hint and ', or '}{hint}") from None
     return f"{name}:{NATIVE_PORT}"
 
 
 @contextlib.asynccontextmanager
 async def connected(cluster: str | None, **options: Any) -> AsyncIterator[Corgi]:
-    """A connection to the cluster that was meant: ``async with connected(cluster) as mq``. Where every address refuses,
-    it says so at once: a person would rather know than wait. Who misspells a topic is told which there is."""
+    """Connect to the selected cluster: ``async with connected(cluster) as mq``.
+
+    Fails immediately if every address refuses the connection. Adds a spelling suggestion to "unknown-topic" errors.
+    """
     from corgi.client import corgi
     from corgi.client.core.options import ClientOptions
 
@@ -110,7 +112,7 @@ async def connected(cluster: str | None, **options: Any) -> AsyncIterator[Corgi]
 
 
 async def _with_near_topic(mq: Corgi, error: CorgiError) -> CorgiError:
-    """The error; if a topic does not exist, with one in its hint that is spelt nearly so."""
+    """Add the most similar existing topic to the hint of an "unknown-topic" error."""
     named = re.search("'([^']+)'", error.message)
     if error.code != "unknown-topic" or named is None:
         return error
@@ -125,9 +127,9 @@ async def _with_near_topic(mq: Corgi, error: CorgiError) -> CorgiError:
 
 
 def run(work: Coroutine[Any, Any, T], *, until_terminated: bool = False) -> T:
-    """Run a command's coroutine to its end, on the fast event loop.
+    """Run a command's coroutine on uvloop.
 
-    ``until_terminated``: SIGTERM cancels it, and TerminatedError is raised when it has ended in good order.
+    With ``until_terminated``, SIGTERM cancels the coroutine, and TerminatedError is raised after it has shut down.
     """
     import asyncio
 

@@ -1,4 +1,4 @@
-"""``corgi dev``: a whole cluster in the foreground, for trying things out and for tests of other programs."""
+"""``corgi dev``: a local cluster for development and tests."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ if TYPE_CHECKING:
     from corgi.server.local import LocalCluster, LocalOptions
 
 REPLICAS = 3
-WATCH_S = 0.5  # how often a node that ended by itself is looked for
+WATCH_S = 0.5  # interval between checks for exited nodes
 
 
 def dev(
@@ -38,41 +38,42 @@ def dev(
     suspicion_ms: int = 150,
     output: OutputOption = "table",
 ) -> int:
-    """Run a local cluster in the foreground; Ctrl-C stops it.
+    """Run a local cluster in the foreground, until Ctrl-C.
 
-    Each node is a process of its own on the loopback. Kill one and watch:
-    nothing is restarted by itself.
+    Each node is a separate process on the loopback interface. A node that exits
+    is reported, but not restarted.
 
     Examples:
 
     corgi dev
-
     corgi dev --nodes 1 --port 0
 
-    corgi dev --dir ./cluster      (kept, and continued the next time)
+    # Keep the data between runs
+    corgi dev --dir ./cluster
 
-    corgi dev --dir ./cluster --nodes 5      (it grows, or shrinks, to five)
+    # Grow or shrink that cluster to five nodes
+    corgi dev --dir ./cluster --nodes 5
 
-    JSON, one line when the cluster serves: {"native": "host:port,…",
-    "kafka": "host:port,…", "cluster", "nodes": [{"id", "pid", "native",
-    "kafka", "dir", "log"}]}
+    JSON, one line when the cluster is ready: {"native": "host:port,…", "kafka":
+    "host:port,…", "cluster", "nodes": [{"id", "pid", "native", "kafka", "dir",
+    "log"}]}
 
     Parameters
     ----------
     nodes
-        How many, 1 to 9; each Paxos group lies on three of them. Without it a
-        cluster in --dir keeps its nodes.
+        The number of nodes, 1 to 9, with up to three replicas per Paxos group.
+        An existing cluster in --dir keeps its size by default.
+        Shrinking drains the newest nodes and deletes their folders.
     dir
-        Folder for the data; by default a temporary one, removed at the end.
+        The data folder. Default: a temporary folder that is removed on exit.
     port
-        Port of the first node, the others follow; 0: free ones. By default
-        7450, or free ones where it is taken.
+        The first node's port; the others use the following ports. 0 picks free ports. Default: 7450 if it is free.
     kafka_port
-        The same for Kafka's clients; by default 9092, or free ones.
+        Like --port, for Kafka clients. Default: 9092 if it is free.
     groups
-        Paxos groups.
+        The number of Paxos groups.
     suspicion_ms
-        Silence after which a node is suspected by the others.
+        How long a node may be silent before the others suspect that it has failed.
     """
     from corgi.server.local import LocalOptions, stored
 
@@ -93,7 +94,7 @@ def dev(
             say(
                 "starting a cluster …"
                 if before in (0, nodes)
-                else f"taking the cluster from {before} to {nodes} nodes …"
+                else f"resizing the cluster from {before} to {nodes} nodes …"
             )
         try:
             cluster = _start(options, port, kafka_port)
@@ -111,7 +112,7 @@ def dev(
 
 
 def _start(options: LocalOptions, port: int | None, kafka_port: int | None) -> LocalCluster:
-    """Start on the default ports when none were asked for, with free ones instead of those that are taken."""
+    """Start the cluster. If no ports were given, use the default ports or, if they are taken, free ones."""
     from corgi.server.local import LocalCluster
 
     natives = (NATIVE_PORT, 0) if port is None else (port,)
@@ -136,18 +137,18 @@ def _start(options: LocalOptions, port: int | None, kafka_port: int | None) -> L
 
 
 class _Stop(threading.Event):
-    """Set by a signal, which interrupts whatever goes on as long as nobody waits for it."""
+    """The stop event. Until ``awaited`` is set, a signal raises KeyboardInterrupt instead of setting it."""
 
     awaited = False
 
 
 def _watch(cluster: LocalCluster, stop: threading.Event) -> int:
-    """Until a signal comes or no node is left."""
+    """Report nodes that exit, until a signal arrives or no node is left."""
     while not stop.wait(WATCH_S):
         for node, code in cluster.ended():
             how = f"signal {-code}" if code < 0 else f"exit code {code}"
             if not code and cluster.drop_if_removed(node):
-                say(f"node {node.node} was removed from the cluster; its folder is left: {node.folder}")
+                say(f"node {node.node} was removed from the cluster; its folder remains: {node.folder}")
                 continue
             say(f"node {node.node} ended ({how}); start it again: corgi server --config {node.config}")
         if not cluster.runs():
@@ -156,7 +157,7 @@ def _watch(cluster: LocalCluster, stop: threading.Event) -> int:
 
 
 def _welcome(cluster: LocalCluster, *, kept: bool) -> None:
-    """Words for a person, so on stderr."""
+    """Print the node table and first steps to stderr."""
     from rich.panel import Panel
     from rich.table import Table
 
@@ -174,12 +175,12 @@ def _welcome(cluster: LocalCluster, *, kept: bool) -> None:
     say(f"  echo world | corgi pub hello{there}")
     if len(cluster.nodes) > 2:
         say(f"  kill -9 {cluster.nodes[0].pid}      and see that nothing is lost")
-    say(f"Ctrl-C stops it; {'the data stays' if kept else 'the data goes with it'}.")
+    say(f"Ctrl-C stops the cluster; {'the data is kept' if kept else 'the data is deleted'}.")
 
 
 @contextlib.contextmanager
 def _folder(given: Path | None) -> Iterator[Path]:
-    """The folder that was given, or a temporary one that is removed at the end."""
+    """Yield the given folder, or a temporary one that is removed afterwards."""
     if given is not None:
         yield given.absolute()
         return
@@ -192,7 +193,7 @@ def _folder(given: Path | None) -> Iterator[Path]:
 
 @contextlib.contextmanager
 def _stop_signals() -> Iterator[_Stop]:
-    """An event that SIGINT, SIGTERM and SIGHUP set; a second one interrupts whatever is still going on."""
+    """Yield an event that SIGINT, SIGTERM and SIGHUP set. A second signal interrupts the shutdown."""
     stop = _Stop()
 
     def on_signal(number: int, frame: object) -> None:

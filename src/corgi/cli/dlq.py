@@ -34,7 +34,7 @@ corgi dlq retry inbox push""",
 REPLAY = "replay"  # the consumer group that remembers what was put back
 
 
-@app.command(name="list", help_epilogue="")
+@app.command(name="list", alias="ls", help_epilogue="")
 def list_(topic: str, group: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """List the dead messages of a topic that were not put back yet.
 

@@ -1,4 +1,4 @@
-"""``corgi errors``: the dictionary of error codes."""
+"""``corgi errors``: look up error codes."""
 
 from __future__ import annotations
 
@@ -9,17 +9,16 @@ from corgi.cli.output import OutputOption, print_json, print_table
 
 
 def errors(code: str = "", /, *, output: OutputOption = "table") -> None:
-    """Explain an error code; without one, list them all.
+    """Explain an error code, or list all codes.
 
     Example: corgi errors no-quorum
 
-    JSON: {"code", "number", "retryable", "meaning", "hint"}, or a list of
-    them.
+    JSON: {"code", "number", "retryable", "meaning", "hint"}, or a list of them.
 
     Parameters
     ----------
     code
-        The code in brackets behind an error, or its number in the protocol.
+        The code shown in brackets after an error message, or its protocol number.
     """
     if not code:
         rows = [BY_CODE[name] for name in sorted(BY_CODE)]
@@ -44,5 +43,5 @@ def _find(code: str) -> ErrorKind:
     if row is None:
         near = difflib.get_close_matches(code, BY_CODE, n=1)
         hint = f"did you mean {near[0]}?" if near else "list them all: corgi errors"
-        raise CorgiError("invalid-argument", f"there is no error code {code!r}", hint=hint)
+        raise CorgiError("invalid-argument", f"unknown error code {code!r}", hint=hint)
     return row

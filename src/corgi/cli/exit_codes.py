@@ -1,4 +1,4 @@
-"""How a command ends: the exit codes that scripts rely on, and which error leads to which."""
+"""Exit codes, and the mapping from error codes to exit codes."""
 
 from __future__ import annotations
 
@@ -11,19 +11,19 @@ class Exit(IntEnum):
     """Documented in docs/reference/cli.md; never renumbered."""
 
     OK = 0
-    FAILURE = 1  # it was tried and did not work
-    USAGE = 2  # the command line or the configuration makes no sense
-    UNHEALTHY = 3  # the answer came, and something is not well
+    FAILURE = 1  # the operation failed
+    USAGE = 2  # invalid arguments or configuration
+    UNHEALTHY = 3  # the cluster replied, but is unhealthy
     DENIED = 4  # not allowed
     UNREACHABLE = 5  # no node answered
 
 
-INTERRUPTED = 130  # as shells count SIGINT
-TERMINATED = 143  # and SIGTERM
+INTERRUPTED = 130  # 128 + SIGINT, as in shells
+TERMINATED = 143  # 128 + SIGTERM
 
 
 class TerminatedError(KeyboardInterrupt):
-    """SIGTERM came: a command that waits for it ends in good order, as with Ctrl-C."""
+    """Raised after SIGTERM has stopped a command gracefully, as Ctrl-C would."""
 
 
 _EXIT_OF_CODE = {
@@ -40,5 +40,5 @@ _EXIT_OF_CODE = {
 
 
 def exit_of(error: CorgiError) -> Exit:
-    """The exit code of a command that ended with ``error``."""
+    """Return the exit code for a command that failed with ``error``."""
     return _EXIT_OF_CODE.get(error.code, Exit.FAILURE)

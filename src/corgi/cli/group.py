@@ -1,4 +1,4 @@
-"""``corgi group``: consumer groups, who holds what in them, how far they are; set them back, forget them."""
+"""``corgi group``: list, describe, reset and delete consumer groups."""
 
 from __future__ import annotations
 
@@ -29,19 +29,18 @@ corgi group describe billing
 corgi group reset billing flights --to earliest""",
     help_format="plaintext",
 )
-MEMBER_SHOWN = 12  # characters of a member's name in a table: enough to tell members apart
+MEMBER_SHOWN = 12  # characters of a member's name shown in a table
 
 
-@app.command(name="list", help_epilogue="")
+@app.command(name="list", alias="ls", help_epilogue="")
 def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
     """List the consumer groups.
 
     Example: corgi group list -o json
 
-    JSON: [{"group", "kind", "members", "topics", "slices", "coordinator"}]; the
-    kind is native, queues where messages of queues are settled one by one, or
-    classic or share for Kafka clients; the coordinator is a node, 0 if none
-    leads at the moment.
+    JSON: [{"group", "kind", "members", "topics", "slices", "coordinator"}]. The
+    kind is native, queues (a consumer group on a queue topic), classic or share
+    (Kafka clients). The coordinator is a node id, or 0 during an election.
     """
 
     async def work() -> list[GroupSummary]:
@@ -75,21 +74,23 @@ def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> i
 
 @app.command(help_epilogue="")
 def describe(group: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Show a consumer group: its members, what each holds and how far it is, and
-    whether the nodes push to it.
+    """Show a consumer group's members, assignments, committed offsets and lag.
 
-    A member at the end of a partition is pushed to as messages arrive; one
-    that is behind pulls large pieces with its credit.
+    A member at the end of a partition is in push mode. A member that lags is in
+    pull mode and fetches large batches.
 
     Example: corgi group describe billing
 
-    JSON: {"group", "kind", "state", "epoch", "slices", "lag", "members": [{"member",
-    "instance", "client", "topics", "silent_ms"}], "units": [{"topic",
+    JSON: {"group", "kind", "state", "epoch", "slices", "lag", "members":
+    [{"member", "instance", "client", "topics", "silent_ms"}], "units": [{"topic",
     "partition", "slice", "member", "owner_epoch", "checkpoint", "ahead",
     "start", "end", "lag", "metadata", "committed_ms"}], "deliveries": [{"node",
     "member", "topic", "partition", "mode", "offset", "behind", "credit",
-    "batches", "bytes", "switches"}], "behind_s", "ready_in_s"}; checkpoint is -1
-    before the first commit, ready_in_s null if the group does not catch up.
+    "batches", "bytes", "switches"}], "behind_s", "ready_in_s"}
+
+    A unit is a partition, or a key slice of one. checkpoint is the committed
+    offset, or -1 before the first commit. ahead counts acknowledged messages after
+    it. ready_in_s is null if the consumer group is not catching up.
 
     Parameters
     ----------
@@ -149,15 +150,14 @@ def reset(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Set where a consumer group goes on in a topic, back or ahead.
+    """Move a consumer group's committed offsets in a topic, backward or forward.
 
-    Its consumers may run meanwhile: they lose the partitions for a moment and
-    get them again at the new place. Kafka clients have to be stopped first.
+    Corgi consumers can keep running: their partitions are revoked briefly and
+    reassigned at the new position. Stop Kafka consumers first.
 
     Examples:
 
     corgi group reset billing flights --to earliest
-
     corgi group reset billing flights --to 2h --partition 3
 
     JSON: {"group", "topic", "offsets": {"0": 41}}
@@ -167,12 +167,11 @@ def reset(
     group
         The consumer group.
     topic
-        One of its topics.
+        A topic that it consumes.
     to
-        earliest, latest, an offset, a time with its zone
-        (2026-01-31T12:00:00Z), or how long ago (30s, 10m, 2h, 7d).
+        earliest, latest, an offset, a time with a zone (2026-01-31T12:00:00Z), or an age (30s, 10m, 2h, 7d).
     partition
-        Only this one; may be given several times.
+        Reset only this partition. Repeatable.
     """
 
     async def work() -> dict[int, int]:
@@ -183,7 +182,7 @@ def reset(
     if output == "json":
         print_json({"group": group, "topic": topic, "offsets": {str(number): at for number, at in offsets.items()}})
     else:
-        say(f"{group} goes on in {topic} at " + ", ".join(f"{number}/{at}" for number, at in offsets.items()))
+        say(f"{group} resumes {topic} at " + ", ".join(f"{number}/{at}" for number, at in offsets.items()))
     return Exit.OK
 
 
@@ -196,7 +195,7 @@ def delete(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Forget a consumer group and how far it was; it must have no members.
+    """Delete a consumer group and its committed offsets. It must have no members.
 
     Example: corgi group delete billing
 
@@ -207,9 +206,9 @@ def delete(
     group
         The consumer group.
     yes
-        Do not ask; a script is never asked.
+        Do not ask for confirmation. The command asks only on a terminal.
     """
-    if not yes and sys.stdin.isatty() and sys.stderr.isatty() and not _sure(group):
+    if not yes and sys.stdin.isatty() and sys.stderr.isatty() and not _confirm(group):
         say("nothing was deleted")
         return Exit.FAILURE
 
@@ -226,7 +225,7 @@ def delete(
 
 
 def document(group: GroupDescription) -> dict[str, Any]:
-    """A group as JSON shows it."""
+    """Build the JSON form of a consumer group."""
     import msgspec
 
     found: dict[str, Any] = msgspec.to_builtins(group)
@@ -245,7 +244,7 @@ def _short(member: str) -> str:
     return member if len(member) <= MEMBER_SHOWN else member[: MEMBER_SHOWN - 1] + "…"
 
 
-def _sure(name: str) -> bool:
-    sys.stderr.write(f"forget {name} and how far it was? [y/N] ")
+def _confirm(name: str) -> bool:
+    sys.stderr.write(f"delete {name} and its committed offsets? [y/N] ")
     sys.stderr.flush()
     return sys.stdin.readline().strip().lower() in ("y", "yes")

@@ -1,6 +1,6 @@
-"""Files and stdin as people save and pipe them: compressed or not, in whichever encoding; here they become UTF-8 bytes.
+"""Input from files and stdin, decompressed and converted to UTF-8.
 
-Bytes that are no text in a known encoding stay as they are. What arrives is handed on at once.
+Bytes that are not text in a recognized encoding pass through unchanged. Input is streamed as it arrives.
 """
 
 from __future__ import annotations
@@ -24,37 +24,39 @@ if TYPE_CHECKING:
     from _typeshed import WriteableBuffer
 
 CHUNK_BYTES = 64 * 1024
-STDIN = ("-", "/dev/stdin")  # as a default, and as the command line names it
-_BOMS = {  # the longer ones first: one begins as a shorter one does
+STDIN = ("-", "/dev/stdin")  # the default, and the name that main.py substitutes for "-"
+_BOMS = {  # longest first: the UTF-32 LE mark starts with the UTF-16 LE mark
     codecs.BOM_UTF32_LE: "utf-32-le",
     codecs.BOM_UTF32_BE: "utf-32-be",
     codecs.BOM_UTF8: "",
     codecs.BOM_UTF16_LE: "utf-16-le",
     codecs.BOM_UTF16_BE: "utf-16-be",
 }
-_GUESS_BYTES = 64  # so much without a mark looks like UTF-16, or is not taken for it
+_GUESS_BYTES = 64  # examined to detect UTF-16 without a byte order mark
 
 
 def open_source(path: str) -> io.BufferedReader:
-    """The content of a file, or of stdin for "-". Raises CorgiError "invalid-argument", also while it is read."""
+    """Open a file, or stdin for "-". Opening and reading both raise CorgiError "invalid-argument"."""
     try:
         raw = io.FileIO(0, closefd=False) if path in STDIN else io.FileIO(path)
     except OSError as error:
         raise unreadable(path, error) from None
-    return io.BufferedReader(_Joined(_named(path, _as_utf8(_unpacked(_arriving(raw)))), raw), CHUNK_BYTES)
+    return io.BufferedReader(
+        _ChunkReader(_with_file_errors(path, _as_utf8(_unpacked(_read_chunks(raw)))), raw), CHUNK_BYTES
+    )
 
 
 def unreadable(path: str, error: Exception) -> CorgiError:
-    """A file that cannot be read, and why."""
+    """Build the error for a file that cannot be read."""
     why = error.strerror if isinstance(error, OSError) and error.strerror else str(error)
     if isinstance(error, UnicodeError):
-        why = f"it begins as {getattr(error, 'encoding', 'text')} and does not go on so"
-    what = "stdin" if path in STDIN else f"the file {path!r}"
-    return CorgiError("invalid-argument", f"{what} cannot be read: {why}", hint="check the path and the file")
+        why = f"it starts as {getattr(error, 'encoding', 'text')} but contains invalid data"
+    name = "stdin" if path in STDIN else f"the file {path!r}"
+    return CorgiError("invalid-argument", f"{name} cannot be read: {why}", hint="check the path and the file")
 
 
-class _Joined(io.RawIOBase):
-    """Pieces of bytes as a file; closes what they come from."""
+class _ChunkReader(io.RawIOBase):
+    """A file object over an iterator of byte chunks. Closing it closes the source."""
 
     def __init__(self, pieces: Iterator[bytes], source: io.RawIOBase | None = None) -> None:
         self._pieces = pieces
@@ -82,23 +84,23 @@ class _Joined(io.RawIOBase):
         super().close()
 
 
-def _named(path: str, pieces: Iterator[bytes]) -> Iterator[bytes]:
-    """Have whatever is wrong with the content name the file."""
+def _with_file_errors(path: str, pieces: Iterator[bytes]) -> Iterator[bytes]:
+    """Convert read and decode errors into errors that name the file."""
     try:
         yield from pieces
     except (OSError, EOFError, UnicodeError, ValueError, zlib.error, lzma.LZMAError) as error:
         raise unreadable(path, error) from None
 
 
-def _arriving(stream: io.RawIOBase | io.BufferedIOBase | IO[bytes]) -> Iterator[bytes]:
-    """Pieces as they come."""
+def _read_chunks(stream: io.RawIOBase | io.BufferedIOBase | IO[bytes]) -> Iterator[bytes]:
+    """Yield chunks as soon as they are available."""
     read = cast("Callable[[int], bytes]", getattr(stream, "read1", stream.read))
     while piece := read(CHUNK_BYTES):
         yield piece
 
 
-def _begin(pieces: Iterator[bytes], marks: tuple[bytes, ...]) -> tuple[bytes, Iterator[bytes]]:
-    """Enough of the beginning to tell which mark it is, and all of the pieces."""
+def _peek(pieces: Iterator[bytes], marks: tuple[bytes, ...]) -> tuple[bytes, Iterator[bytes]]:
+    """Read enough to recognize one of the signatures ``marks``. Return that head and all the chunks."""
     head = b""
     while any(mark.startswith(head) and len(head) < len(mark) for mark in marks):
         piece = next(pieces, None)
@@ -109,17 +111,17 @@ def _begin(pieces: Iterator[bytes], marks: tuple[bytes, ...]) -> tuple[bytes, It
 
 
 def _unpacked(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    head, pieces = _begin(pieces, tuple(_PACKED))
+    head, pieces = _peek(pieces, tuple(_PACKED))
     opener = next((opener for mark, opener in _PACKED.items() if head.startswith(mark)), None)
     if opener is None:
         yield from pieces
         return
-    with opener(io.BufferedReader(_Joined(pieces), CHUNK_BYTES)) as stream:
-        yield from _arriving(stream)
+    with opener(io.BufferedReader(_ChunkReader(pieces), CHUNK_BYTES)) as stream:
+        yield from _read_chunks(stream)
 
 
 def _open_zstd(packed: io.BufferedReader) -> IO[bytes]:
-    """By way of files, whatever its size: the library takes whole frames only."""
+    """Decompress through temporary files, because the library accepts only whole frames."""
     import cramjam
 
     with tempfile.TemporaryDirectory(prefix="corgi-") as folder:
@@ -130,20 +132,20 @@ def _open_zstd(packed: io.BufferedReader) -> IO[bytes]:
         try:
             cramjam.zstd.decompress_into(cramjam.File(str(source)), cramjam.File(str(plain)))
         except cramjam.DecompressionError as error:
-            raise ValueError(f"it is damaged or cut short ({error})") from None
-        return plain.open("rb")  # its name may go
+            raise ValueError(f"it is corrupt or truncated ({error})") from None
+        return plain.open("rb")  # stays readable after the folder is removed
 
 
 _PACKED: dict[bytes, Callable[[io.BufferedReader], IO[bytes]]] = {
     b"\x1f\x8b": lambda packed: cast("IO[bytes]", gzip.GzipFile(fileobj=packed)),
     b"BZh": lambda packed: cast("IO[bytes]", bz2.BZ2File(packed)),
-    b"\xfd7zXZ\x00": lambda packed: cast("IO[bytes]", lzma.LZMAFile(packed)),  # noqa: SIM115 - who opens it closes it
+    b"\xfd7zXZ\x00": lambda packed: cast("IO[bytes]", lzma.LZMAFile(packed)),  # noqa: SIM115 - the caller closes it
     b"\x28\xb5\x2f\xfd": _open_zstd,
 }
 
 
 def _as_utf8(pieces: Iterator[bytes]) -> Iterator[bytes]:
-    head, pieces = _begin(pieces, tuple(_BOMS))
+    head, pieces = _peek(pieces, tuple(_BOMS))
     mark = next((mark for mark in _BOMS if head.startswith(mark)), b"")
     encoding = _BOMS[mark] if mark else _guess(head)
     first = next(pieces, b"")[len(mark) :]
@@ -160,7 +162,7 @@ def _as_utf8(pieces: Iterator[bytes]) -> Iterator[bytes]:
 
 
 def _guess(head: bytes) -> str:
-    """UTF-16 without a mark, in which every other byte of Latin text is zero."""
+    """Detect UTF-16 without a byte order mark: in Latin text, every other byte is zero."""
     head = head[:_GUESS_BYTES]
     even, odd = head[::2], head[1::2]
     if len(head) < 4:

@@ -1,4 +1,4 @@
-"""Lines to publish, and which part of a line is its key."""
+"""Splitting of input into lines or CSV rows, and extraction of message keys."""
 
 from __future__ import annotations
 
@@ -14,20 +14,21 @@ KeyOf = Callable[[bytes], Record | None]
 
 
 def read_chunks(path: str, *, quoted: str | None = None) -> Iterator[list[bytes]]:
-    """The lines of a file (``-``: stdin) without their ends, as they arrive, empty ones too.
+    """Yield the lines of a file (``-`` for stdin) as they arrive, including empty ones, without line endings.
 
-    Lines end as on Unix, Windows or old Macs. ``quoted``: they are rows of CSV whose columns end at this character, and
-    a row goes on behind a line break in quotes, which becomes ``\\n``.
-    Raises CorgiError "invalid-argument" when the file cannot be read or a quote never ends, "record-too-large" when a
-    line never ends.
+    LF, CRLF and CR line endings are accepted. If ``quoted`` is given, the input is CSV with that separator, and a line
+    break inside quotes becomes ``\\n`` within the row.
+
+    Raises CorgiError "invalid-argument" for an unreadable file or an unclosed quote, and "record-too-large" for a line
+    that exceeds the batch limit.
     """
     lines = _lines(path)
     yield from lines if quoted is None else _rows(lines, quoted.encode())
 
 
 def _lines(path: str) -> Iterator[list[bytes]]:
-    rest, ended = b"", False  # whether a line has ended by \\n: else \\r may be what ends them
-    number = 1  # of the line that has not ended
+    rest, ended = b"", False  # until an LF is seen, CR may be the line ending
+    number = 1  # of the incomplete line
     with open_source(path) as stream:
         while chunk := stream.read1(CHUNK_BYTES):
             *lines, rest = (rest + chunk).split(b"\n")
@@ -45,8 +46,8 @@ def _lines(path: str) -> Iterator[list[bytes]]:
 
 
 def _rows(lines: Iterator[list[bytes]], separator: bytes) -> Iterator[list[bytes]]:
-    """Put together what a line break in quotes has parted."""
-    row: list[bytes] = []  # the lines of one that has not ended
+    """Join lines that belong to one CSV row because of a quoted line break."""
+    row: list[bytes] = []  # the lines of the incomplete row
     number = began = size = 0
     for some in lines:
         rows = []
@@ -68,12 +69,12 @@ def _rows(lines: Iterator[list[bytes]], separator: bytes) -> Iterator[list[bytes
 
 
 def _open_quote(number: int) -> CorgiError:
-    hint = "close it, or, where quotes mean nothing, use --separator without --key-column"
-    return CorgiError("invalid-argument", f"the quote that begins in line {number} has no end", hint=hint)
+    hint = "close the quote; if the input is not CSV, use --separator without --key-column"
+    return CorgiError("invalid-argument", f"the quote opened in line {number} is never closed", hint=hint)
 
 
 def _ends_in_quotes(line: bytes, separator: bytes, *, inside: bool) -> bool:
-    """Whether a row of CSV goes on in the next line; ``inside``: a quoted column has begun in an earlier one."""
+    """Return whether a CSV row continues on the next line. ``inside``: this line starts inside quotes."""
     at = 0
     if not inside and line.startswith(b'"'):
         inside, at = True, 1
@@ -83,23 +84,29 @@ def _ends_in_quotes(line: bytes, separator: bytes, *, inside: bool) -> bool:
             return inside
         if not inside:
             inside, at = True, at + 2
-        elif line[at + 1 : at + 2] == b'"':  # a quote in the text
+        elif line[at + 1 : at + 2] == b'"':  # an escaped quote
             at += 2
         else:
             inside, at = False, at + 1
 
 
 def key_reader(*, key: str | None = None, column: str | None = None, separator: str | None = None) -> KeyOf:
-    """What makes (key, value) of a line, called for each line in order; None for what is not published: a header, and
-    empty lines.
+    """Return a function that turns each line, in order, into (key, value), or None for a header or empty line.
 
-    ``key``: the same for all. ``column``: a number (from 1), or a name in the first line, which is then the header;
-    columns end at ``separator`` (default a comma; quotes count as in CSV), and the value is the whole line.
-    ``separator`` alone: the key stands before its first occurrence, the value behind.
-    Raises CorgiError "invalid-argument", also when called, then naming the line.
+    Args:
+        key: A fixed key for all lines.
+        column: The CSV column that holds the key: a 1-based number, or a name in the header line. The value is the
+            whole line.
+        separator: The column separator (default: a comma). Without ``column``, the line is split into key and value
+            at its first occurrence.
+
+    Raises:
+        CorgiError: "invalid-argument". The returned function also raises it, with the line number.
     """
     if key is not None and (column is not None or separator is not None):
-        raise CorgiError("invalid-argument", "--key excludes --key-column and --separator", hint="choose one")
+        raise CorgiError(
+            "invalid-argument", "--key cannot be combined with --key-column or --separator", hint="choose one"
+        )
     if separator == "":
         raise CorgiError("invalid-argument", "--separator must not be empty", hint="for a tab: --separator $'\\t'")
     if column is not None:
@@ -129,14 +136,16 @@ class _ByColumn:
     def __init__(self, column: str, separator: str) -> None:
         if len(separator) != 1:
             raise CorgiError(
-                "invalid-argument", f"--separator {separator!r}: columns end at one character", hint="choose one"
+                "invalid-argument", f"--separator {separator!r}: expected one character", hint="for example: ';'"
             )
         self._name = column
         self._separator = separator
         self._index = int(column) - 1 if column.isascii() and column.isdigit() else -1
         self._number = 1  # of the next line
         if column.isascii() and column.isdigit() and self._index < 0:
-            raise CorgiError("invalid-argument", "--key-column counts from 1", hint="or name it as the first line does")
+            raise CorgiError(
+                "invalid-argument", "--key-column counts from 1", hint="or use a name from the header line"
+            )
 
     def __call__(self, line: bytes) -> Record | None:
         number = self._number
@@ -168,5 +177,5 @@ def _columns(line: bytes, separator: str) -> list[str]:
     return next(csv.reader([text], delimiter=separator), [])
 
 
-def _line_error(number: int, what: str) -> CorgiError:
-    return CorgiError("invalid-argument", f"line {number} {what}", hint="nothing from this line on was published")
+def _line_error(number: int, problem: str) -> CorgiError:
+    return CorgiError("invalid-argument", f"line {number} {problem}", hint="nothing from this line on was published")

@@ -1,6 +1,6 @@
-"""The ``corgi`` command: its subcommands, loaded when used, and the one place where errors become words.
+"""The ``corgi`` entry point: lazy loading of subcommands, and conversion of errors to messages and exit codes.
 
-No traceback ever reaches a user unless CORGI_TRACEBACK is set.
+Tracebacks are shown only if CORGI_TRACEBACK is set.
 """
 
 from __future__ import annotations
@@ -26,27 +26,27 @@ COMMANDS = {
     "topic": ("corgi.cli.topic:app", "Create, list, describe, alter, trim and delete topics."),
     "pub": ("corgi.cli.pub:pub", "Publish lines from stdin or a file."),
     "sub": ("corgi.cli.sub:sub", "Print messages as they arrive."),
-    "queue": ("corgi.cli.queue:app", "List, show, peek into and purge the queues of a topic."),
-    "timer": ("corgi.cli.timer:app", "List and cancel messages that are published later."),
-    "trace": ("corgi.cli.trace:trace", "Show what became of messages."),
-    "events": ("corgi.cli.events:events", "Print what consumer groups do with messages of queues, as it happens."),
+    "queue": ("corgi.cli.queue:app", "Inspect and manage the queues of a topic."),
+    "timer": ("corgi.cli.timer:app", "List and cancel delayed messages."),
+    "trace": ("corgi.cli.trace:trace", "Show the processing history of messages."),
+    "events": ("corgi.cli.events:events", "Stream delivery, failure and dead-letter events."),
     "group": ("corgi.cli.group:app", "List, describe, reset and delete consumer groups."),
-    "tx": ("corgi.cli.tx:app", "List transactions and prepared messages; settle those left behind."),
-    "dlq": ("corgi.cli.dlq:app", "See, replay, retry and drop the messages that a consumer group gave up."),
-    "user": ("corgi.cli.user:app", "Make the credentials of users of the Kafka listeners."),
+    "tx": ("corgi.cli.tx:app", "List open transactions; commit or roll back prepared messages."),
+    "dlq": ("corgi.cli.dlq:app", "List, replay, retry and drop dead letters."),
+    "user": ("corgi.cli.user:app", "Create credentials for users of the Kafka listeners."),
     "node": ("corgi.cli.node:app", "List, invite, drain, remove and replace the nodes of a cluster."),
-    "cluster": ("corgi.cli.cluster:app", "Plan and pause moves, set replicas, raise the feature level."),
-    "status": ("corgi.cli.status:status", "Show nodes, groups, leaders and lag in one look."),
+    "cluster": ("corgi.cli.cluster:app", "Manage replica moves, the replication factor and the feature level."),
+    "status": ("corgi.cli.status:status", "Show the health of the nodes and Paxos groups."),
     "bench": ("corgi.cli.bench.commands:app", "Measure throughput, latency, failover and memory."),
-    "sim": ("corgi.cli.sim:sim", "Run whole clusters in the simulator, from seeds."),
-    "chaos": ("corgi.cli.chaos:chaos", "Break a cluster of real processes, and check what its clients saw."),
-    "check": ("corgi.cli.check:check", "Verify a recorded history, of Corgi or another broker."),
+    "sim": ("corgi.cli.sim:sim", "Run clusters in the deterministic simulator."),
+    "chaos": ("corgi.cli.chaos:chaos", "Inject faults into a local cluster and verify the client history."),
+    "check": ("corgi.cli.check:check", "Verify a recorded history of Corgi or another broker."),
     "errors": ("corgi.cli.errors:errors", "Explain an error code."),
     "completion": ("corgi.cli.completion:completion", "Print a completion script for your shell."),
     "version": ("corgi.cli.version:version", "Show the version."),
 }
 
-_GROUPS = ("topic", "queue", "timer", "group", "tx", "dlq", "user", "node", "cluster", "bench")  # of commands
+_GROUPS = ("topic", "queue", "timer", "group", "tx", "dlq", "user", "node", "cluster", "bench")
 STDIN = "/dev/stdin"
 _COMMON = ("-o", "--output", "-c", "--cluster")
 _UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EBADF)
@@ -57,23 +57,23 @@ Corgi, a replicated message broker.
 Usage: corgi COMMAND [OPTIONS]
 
 First steps:
-  corgi dev                                    a cluster of three nodes, in this terminal
-  corgi topic create flights --partitions 8    and in another one
+  corgi dev                                    start a local three-node cluster
+  corgi topic create flights --partitions 8    then, in another terminal
   echo hello | corgi pub flights
   corgi sub flights --start earliest
 
 Commands:
 {commands}
 
-Every command has --help with examples, and --output json. Data goes to stdout, words to stderr.
-The cluster is named by --cluster HOST:PORT,… or CORGI_CLUSTER; by default it is the one of `corgi dev`.
+Use COMMAND --help for examples, and --output json for scripts. Data goes to stdout, messages to stderr.
+Select a cluster with --cluster HOST:PORT,… or CORGI_CLUSTER. The default is the `corgi dev` cluster.
 Exit codes: 0 ok, 1 failure, 2 usage, 3 unhealthy, 4 denied, 5 unreachable."""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code."""
     words = _command_first(list(sys.argv[1:] if arguments is None else arguments))
-    _ready_streams()
+    _prepare_streams()
     try:
         code = _run(words)
         sys.stdout.flush()
@@ -82,13 +82,13 @@ def main(arguments: Sequence[str] | None = None) -> int:
         return Exit.OK
     except KeyboardInterrupt as interrupt:
         return TERMINATED if isinstance(interrupt, TerminatedError) else INTERRUPTED
-    except Exception as error:  # noqa: BLE001 - the last resort: a sentence instead of a traceback
-        return _traced(_told(_output_error(_first(error)), words))
+    except Exception as error:  # noqa: BLE001 - print a message instead of a traceback
+        return _with_traceback(_report(_output_error(_first(error)), words))
     return code
 
 
 def build(first: str = "") -> App:
-    """The command line as cyclopts sees it; only the command ``first`` is loaded, with its whole help; all if empty."""
+    """Build the cyclopts application. Only the command ``first`` is loaded, or all commands if it is empty."""
     from cyclopts import App
 
     app = App(
@@ -112,7 +112,7 @@ def build(first: str = "") -> App:
 
 
 def _command_first(words: list[str]) -> list[str]:
-    """What every command takes may also stand before it: it goes to the end, or before "--"."""
+    """Move global options that precede the command to the end, or to just before "--"."""
     early: list[str] = []
     while words and words[0].partition("=")[0] in _COMMON:
         taken = 1 if "=" in words[0] else 2
@@ -132,7 +132,7 @@ def _run(words: list[str]) -> int:
     if words[0] == "--version":
         words[0] = "version"
     if words[0].partition("=")[0] in _COMMON:
-        raise CorgiError("invalid-argument", "there is no command", hint="see: corgi --help")
+        raise CorgiError("invalid-argument", "a command is required", hint="see: corgi --help")
     if words[0] not in COMMANDS:
         raise _unknown_command(words[0])
     words = _stdin_named(words)
@@ -147,7 +147,7 @@ def _run(words: list[str]) -> int:
 
 
 def _stdin_named(words: list[str]) -> list[str]:
-    """With a name for "-" where it stands for a file: cyclopts takes it for an option without a name."""
+    """Replace a file argument "-" with /dev/stdin, because cyclopts would parse it as an option."""
     end = words.index("--") if "--" in words else len(words)
     before = ("", *words)
     return [
@@ -156,7 +156,7 @@ def _stdin_named(words: list[str]) -> list[str]:
     ]
 
 
-def _help_of(words: Sequence[str]) -> str:
+def _help_hint(words: Sequence[str]) -> str:
     grouped = words[0] in _GROUPS and len(words) > 1 and words[1].isalpha()
     return f"see: corgi {' '.join(words[: 2 if grouped else 1])} --help"
 
@@ -164,39 +164,39 @@ def _help_of(words: Sequence[str]) -> str:
 def _usage_error(error: CycloptsError, words: Sequence[str]) -> CorgiError:
     from cyclopts import MissingArgumentError, UnknownCommandError, UnknownOptionError, UnusedCliTokensError
 
-    from corgi.cli.suggestions import hint_of
+    from corgi.cli.suggestions import suggest_option
 
-    told, hint = str(error).strip(), _help_of(words)
+    message, hint = str(error).strip(), _help_hint(words)
     if isinstance(error, UnknownCommandError):
-        hint = _help_of(words[:1])
+        hint = _help_hint(words[:1])
     elif isinstance(error, UnknownOptionError):
-        hint = "; ".join(filter(None, (hint_of(words), hint)))
+        hint = "; ".join(filter(None, (suggest_option(words), hint)))
     elif isinstance(error, MissingArgumentError) and error.argument is not None and not error.argument.tokens:
-        told = told if error.keyword else f"{error.argument.name} is missing"
+        message = message if error.keyword else f"{error.argument.name} is missing"
     elif isinstance(error, UnusedCliTokensError):
-        told = f"nothing more is expected here: {' '.join(error.unused_tokens or ())}"
-    return CorgiError("invalid-argument", told, hint=hint)
+        message = f"unexpected arguments: {' '.join(error.unused_tokens or ())}"
+    return CorgiError("invalid-argument", message, hint=hint)
 
 
 def _unknown_command(word: str) -> CorgiError:
     import difflib
 
-    from corgi.cli.suggestions import command_of
+    from corgi.cli.suggestions import suggest_command
 
-    near = command_of(word) or next(iter(difflib.get_close_matches(word, COMMANDS, n=1)), "")
+    near = suggest_command(word) or next(iter(difflib.get_close_matches(word, COMMANDS, n=1)), "")
     hint = f"did you mean: corgi {near}?" if near else "see: corgi --help"
-    return CorgiError("invalid-argument", f"there is no command {word!r}", hint=hint)
+    return CorgiError("invalid-argument", f"unknown command {word!r}", hint=hint)
 
 
 def _print_help(stream: TextIO) -> int:
-    """Without cyclopts and rich: in 50 ms. Asked for, it is data; otherwise it is a hint."""
+    """Print the top-level help without importing cyclopts or rich, which keeps it fast."""
     commands = "\n".join(f"  {name:<11} {summary}" for name, (_, summary) in COMMANDS.items())
     stream.write(_ABOUT.format(commands=commands) + "\n")
     return Exit.OK if stream is sys.stdout else Exit.USAGE
 
 
 def _print_version() -> int:
-    """Likewise."""
+    """Print the version without importing cyclopts or rich."""
     from corgi.cli.version_info import release_line
 
     print(release_line())
@@ -204,24 +204,24 @@ def _print_version() -> int:
 
 
 def _first(error: Exception) -> Exception:
-    """The error itself; of a group of them the first."""
+    """Return the error itself, or the first error of an exception group."""
     while isinstance(error, ExceptionGroup):
         error = error.exceptions[0]
     return error
 
 
-def _told(error: Exception, words: Sequence[str]) -> Exit:
+def _report(error: Exception, words: Sequence[str]) -> Exit:
     if isinstance(error, CorgiError):
         if error.code == "invalid-argument" and error.hint == error.kind.hint and words[0] in COMMANDS:
-            error = CorgiError(error.code, error.message, hint=_help_of(words))
+            error = CorgiError(error.code, error.message, hint=_help_hint(words))
         print_error(error)
         return exit_of(error)
     say(f"error: {type(error).__name__}: {printable(str(error))}")
-    say("hint: this is a fault of corgi; run it again with CORGI_TRACEBACK=1 and report what it shows")
+    say("hint: this is a bug in Corgi; rerun the command with CORGI_TRACEBACK=1 and report the traceback")
     return Exit.FAILURE
 
 
-def _traced(code: Exit) -> Exit:
+def _with_traceback(code: Exit) -> Exit:
     if os.environ.get("CORGI_TRACEBACK"):
         import traceback
 
@@ -229,20 +229,23 @@ def _traced(code: Exit) -> Exit:
     return code
 
 
-def _ready_streams() -> None:
-    """Where stdout or stderr was closed, what is written to stdout fails, and words go nowhere. An unbuffered stdout
-    would lose the rest of what a pipe does not take at once."""
+def _prepare_streams() -> None:
+    """Replace closed or unbuffered standard streams.
+
+    Writes to a closed stdout must fail, while messages to a closed stderr are dropped. An unbuffered stdout would lose
+    data after a partial write to a pipe.
+    """
     if sys.stdout is None:
-        sys.stdout = open(os.open(os.devnull, os.O_RDONLY), "w", encoding="utf-8")  # noqa: SIM115 - until the end
+        sys.stdout = open(os.open(os.devnull, os.O_RDONLY), "w", encoding="utf-8")  # noqa: SIM115 - open until exit
     elif isinstance(raw := getattr(sys.stdout, "buffer", None), io.FileIO) and raw.fileno() == 1:  # PYTHONUNBUFFERED
         whole = io.BufferedWriter(io.FileIO(1, "w", closefd=False))
         sys.stdout = io.TextIOWrapper(whole, sys.stdout.encoding, sys.stdout.errors, line_buffering=True)
     if sys.stderr is None:
-        sys.stderr = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115 - until the end
+        sys.stderr = open(os.devnull, "w", encoding="utf-8")  # noqa: SIM115 - open until exit
 
 
 def _output_error(error: Exception) -> Exception:
-    """What is written to does not take it: stdout, or a report's file (an error in opening would name the file)."""
+    """Convert a failed write to stdout or a report file into "output-failed". A failed open names its file."""
     if isinstance(error, OSError) and error.filename is None and error.errno in _UNWRITABLE:
         discard_output(sys.stdout)
         return CorgiError("output-failed", f"the output cannot be written: {error.strerror}")

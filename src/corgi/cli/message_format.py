@@ -1,4 +1,4 @@
-"""How a message is shown: a format such as ``%t/%p/%o %k %v``, or a JSON object a line."""
+"""Message output for ``corgi sub``: a format string such as ``%t/%p/%o %k %v``, or one JSON object per line."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from corgi.base.errors import CorgiError
 
 
 class Shown(Protocol):
-    """The parts of a message that can be shown. ``timestamp``: ms since 1970."""
+    """The message fields available for output. ``timestamp`` is in milliseconds since the epoch."""
 
     @property
     def topic(self) -> str: ...
@@ -32,7 +32,7 @@ class Shown(Protocol):
 
 Part = Callable[[Shown], bytes]
 
-PLACES: dict[str, tuple[str, Part]] = {
+PLACEHOLDERS: dict[str, tuple[str, Part]] = {
     "t": ("topic", lambda m: m.topic.encode()),
     "p": ("partition", lambda m: b"%d" % m.partition),
     "o": ("offset", lambda m: b"%d" % m.offset),
@@ -48,19 +48,17 @@ _ESCAPES = {"n": "\n", "t": "\t", "\\": "\\", "0": "\0"}
 
 
 def compile_format(text: str) -> Callable[[Shown], bytes]:
-    """The function that shows a message, without a line end. Raises CorgiError "invalid-argument" for an unknown
-    place.
-    """
+    """Compile a format string. Raises CorgiError "invalid-argument" for an unknown placeholder."""
     parts: list[Part] = []
     literal = ""
     at = 0
     while at < len(text):
         pair = text[at : at + 2]
         if pair[0] == "%":
-            if pair[1:] not in PLACES:
-                known = ", ".join(f"%{letter} {what}" for letter, (what, _) in PLACES.items())
-                raise CorgiError("invalid-argument", f"--format: {pair!r} is not known", hint=f"there are {known}")
-            parts += [_constant(literal), PLACES[pair[1]][1]]
+            if pair[1:] not in PLACEHOLDERS:
+                known = ", ".join(f"%{letter} {meaning}" for letter, (meaning, _) in PLACEHOLDERS.items())
+                raise CorgiError("invalid-argument", f"--format: unknown placeholder {pair!r}", hint=f"use {known}")
+            parts += [_constant(literal), PLACEHOLDERS[pair[1]][1]]
             literal = ""
         elif pair[0] == "\\" and pair[1:] in _ESCAPES:
             literal += _ESCAPES[pair[1]]
@@ -74,7 +72,7 @@ def compile_format(text: str) -> Callable[[Shown], bytes]:
 
 
 def as_json(message: Shown) -> bytes:
-    """One object: bytes that are not UTF-8 go into ``key_base64`` and ``value_base64``."""
+    """Encode a message as JSON. Bytes that are not UTF-8 use ``key_base64`` and ``value_base64``."""
     document: dict[str, Any] = {
         "topic": message.topic,
         "partition": message.partition,
@@ -88,7 +86,7 @@ def as_json(message: Shown) -> bytes:
 
 
 def iso(timestamp: int) -> str:
-    """Milliseconds since 1970 as UTC; a time that no calendar has is shown as its number."""
+    """Format milliseconds since the epoch as UTC. An out-of-range timestamp is shown as a number."""
     try:
         moment = datetime.fromtimestamp(timestamp / 1000, UTC)
     except (ValueError, OverflowError, OSError):
@@ -97,7 +95,7 @@ def iso(timestamp: int) -> str:
 
 
 def harmless(line: bytes) -> bytes:
-    """For a terminal: control characters escaped, so that a message cannot rewrite the screen."""
+    """Escape control characters, so that a message cannot rewrite the terminal."""
     text = line.decode("utf-8", "backslashreplace")
     return "".join(c if c.isprintable() or c in "\n\t" else f"\\x{ord(c):02x}" for c in text).encode()
 

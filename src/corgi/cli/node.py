@@ -1,4 +1,4 @@
-"""``corgi node``: the nodes of a cluster: which there are, letting one in, and having one leave."""
+"""``corgi node``: list, add, drain, remove and replace nodes."""
 
 from __future__ import annotations
 
@@ -23,23 +23,23 @@ app = App(
     help="List, invite, drain, remove and replace the nodes of a cluster.",
     help_epilogue="""Examples:
 
-corgi node ls
+corgi node list
 
-corgi node invite        (prints the word that lets a new machine in)
+corgi node invite
 
 corgi node drain 2 && corgi node remove 2""",
     help_format="plaintext",
 )
 
 
-@app.command(help_epilogue="")
-def ls(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """List the nodes, and what lies on them.
+@app.command(name="list", alias="ls", help_epilogue="")
+def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """List the nodes and the number of Paxos groups on each.
 
-    Example: corgi node ls
+    Example: corgi node list
 
-    JSON, a list: {"node", "address", "label", "connected", "leaving", "groups",
-    "leads", "coming", "going"}; the last four count Paxos groups.
+    JSON: [{"node", "address", "label", "connected", "leaving", "groups", "leads",
+    "coming", "going"}]. The last four fields count Paxos groups.
     """
 
     async def work() -> tuple[ClusterNode, ...]:
@@ -58,8 +58,8 @@ def ls(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
 
 
 def _state(node: ClusterNode) -> str:
-    leaving = "leaving" if node.coming or node.groups else "has left"
-    return ", ".join(filter(None, ["" if node.connected else "away", leaving if node.leaving else ""])) or "ok"
+    leaving = "draining" if node.coming or node.groups else "drained"
+    return ", ".join(filter(None, ["" if node.connected else "unreachable", leaving if node.leaving else ""])) or "ok"
 
 
 def _moving(node: ClusterNode) -> str:
@@ -68,62 +68,62 @@ def _moving(node: ClusterNode) -> str:
 
 @app.command(help_epilogue="")
 def invite(*, count: int = 1, valid: str = "1h", cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Print a word that lets new nodes in.
+    """Print a join token that lets new nodes join the cluster.
 
     Example: corgi node invite
 
-    On the new machine, which gets its id and its share by itself:
+    Then, on the new machine, which is assigned an id and replicas automatically:
 
-    corgi server --join HOST:PORT --word WORD --listen HOST:PORT --data FOLDER
+    corgi server --join HOST:PORT --token TOKEN --listen HOST:PORT --data FOLDER
 
-    JSON: {"word"}
+    JSON: {"token"}
 
     Parameters
     ----------
     count
-        How many nodes it lets in; corgi server --processes 4 is four.
+        How many nodes can join with the token. corgi server --processes 4 counts as four.
     valid
-        For how long the word may be used, as 30m or 2d; 30 days at most.
+        How long the token is valid, such as 30m or 2d. At most 30 days.
     """
 
     async def work() -> str:
         async with connected(cluster) as mq:
             return await mq.nodes.invite(valid=valid, count=count)
 
-    return _print_word(run(work()), output)
+    return _print_token(run(work()), output)
 
 
 @app.command(help_epilogue="")
 def replace(node: int, /, *, valid: str = "1h", cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Print a word that lets a new node in, in the place of another one.
+    """Print a join token for a node that replaces an existing one.
 
-    When the new one has joined, the old one is drained and removed, whether it
-    runs or not. The new one has its label, unless it names another.
+    When the new node has joined, the old one is drained and removed, whether or
+    not it is running. The new node inherits its label unless it sets --label.
 
     Example: corgi node replace 2
 
-    JSON: {"word"}
+    JSON: {"token"}
 
     Parameters
     ----------
     node
-        The id of the old one, as corgi node ls shows it.
+        The id of the node to replace, as shown by corgi node list.
     valid
-        For how long the word may be used, as 30m or 2d; 30 days at most.
+        How long the token is valid, such as 30m or 2d. At most 30 days.
     """
 
     async def work() -> str:
         async with connected(cluster) as mq:
             return await mq.nodes.replace(node, valid=valid)
 
-    return _print_word(run(work()), output)
+    return _print_token(run(work()), output)
 
 
-def _print_word(word: str, output: str) -> int:
+def _print_token(token: str, output: str) -> int:
     if output == "json":
-        print_json({"word": word})
+        print_json({"token": token, "word": token})  # "word" is the field's name in release 0.2.0
     else:
-        print(word)
+        print(token)
     return Exit.OK
 
 
@@ -132,13 +132,15 @@ def drain(
     node: int,
     /,
     *,
-    stay: Annotated[bool, Parameter(negative=())] = False,
+    cancel: Annotated[bool, Parameter(name=("--cancel", "--stay"), negative=())] = False,
     force: Annotated[bool, Parameter(negative=())] = False,
     timeout: str = "10m",
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Move everything from a node to others, and wait until nothing lies on it.
+    """Move all replicas off a node and wait until it is empty.
+
+    Drain a node, then remove it, to decommission it.
 
     Example: corgi node drain 2
 
@@ -147,13 +149,13 @@ def drain(
     Parameters
     ----------
     node
-        Its id, as corgi node ls shows it.
-    stay
-        The other way round: it is to hold its share again.
+        The node id, as shown by corgi node list.
+    cancel
+        Cancel a drain, so that the node receives replicas again.
     force
-        Also if fewer nodes are left than replicas are wanted.
+        Drain even if fewer nodes than the replication factor remain.
     timeout
-        How long to wait; the nodes go on by themselves.
+        How long to wait. The moves continue after a timeout.
     """
     from corgi.client.arguments import seconds
 
@@ -163,25 +165,25 @@ def drain(
         import asyncio
 
         async with connected(cluster) as mq:
-            await mq.nodes.drain(node, stay=stay, force=force)
-            if not stay and (await mq.nodes.plan()).paused:
-                say("moves are paused; this waits for: corgi cluster resume")
+            await mq.nodes.drain(node, cancel=cancel, force=force)
+            if not cancel and (await mq.nodes.plan()).paused:
+                say("moves are paused; the drain is waiting for: corgi cluster resume")
             while True:
                 found = next((one for one in await mq.nodes.list() if one.node == node), None)
-                if found is None or stay or not found.groups:
+                if found is None or cancel or not found.groups:
                     return found.groups if found is not None else 0
                 if time.monotonic() > until:
-                    what = f"{found.groups} groups still lie on node {node}; they go on moving"
-                    raise CorgiError("timeout", what, hint="see: corgi cluster plan")
+                    message = f"node {node} still hosts {found.groups} Paxos groups; the drain continues"
+                    raise CorgiError("timeout", message, hint="see: corgi cluster plan")
                 await asyncio.sleep(POLL_S)
 
     left = run(work())
     if output == "json":
         print_json({"node": node, "groups": left})
-    elif stay:
-        say(f"node {node} gets its share again")
+    elif cancel:
+        say(f"the drain of node {node} is cancelled")
     else:
-        say(f"nothing lies on node {node} any more; it may be removed: corgi node remove {node}")
+        say(f"node {node} is drained; to remove it: corgi node remove {node}")
     return Exit.OK
 
 
@@ -194,7 +196,7 @@ def remove(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Forget a node on which nothing lies. Its id is never given again.
+    """Remove a drained node from the cluster. Its id is never reused.
 
     Example: corgi node remove 2
 
@@ -203,9 +205,9 @@ def remove(
     Parameters
     ----------
     node
-        Its id, as corgi node ls shows it.
+        The node id, as shown by corgi node list.
     force
-        Also if messages wait in its spool.
+        Remove the node even if its spool holds messages.
     """
 
     async def work() -> int | None:
@@ -214,10 +216,10 @@ def remove(
 
     spooled = run(work())
     if spooled != 0:
-        what = "did not answer, and may have" if spooled is None else "has"
-        say(f"node {node} {what} spooled messages: copy spool/ from its data folder to that of a stopped node")
+        verb = "did not answer, and may have" if spooled is None else "has"
+        say(f"node {node} {verb} spooled messages: copy spool/ from its data folder to that of a stopped node")
     if output == "json":
         print_json({"removed": node})
     else:
-        say(f"node {node} is no longer a part of the cluster")
+        say(f"node {node} was removed from the cluster")
     return Exit.OK

@@ -1,7 +1,6 @@
-"""What a command prints: data on stdout, as a table or as JSON.
+"""Command output on stdout, as tables or JSON.
 
-Colour turns itself off when nobody watches. rich is imported late, so that scripts that ask for JSON do not
-pay for it.
+Colour is disabled when stdout is not a terminal. rich is imported lazily, so JSON output does not pay for it.
 """
 
 from __future__ import annotations
@@ -21,19 +20,20 @@ if TYPE_CHECKING:
     from rich.table import Table
 
 Form = Literal["table", "json"]
-OutputOption = Annotated[Form, Parameter(name=("--output", "-o"), help="table for people, json for programs.")]
+OutputOption = Annotated[Form, Parameter(name=("--output", "-o"), help="Output format.")]
+LimitOption = Annotated[int, Parameter(name=("--limit", "--most"))]  # --most is the name in release 0.2.0
 
-WIDTH_WHEN_PIPED = 200  # columns: nothing is cut because the output is not a terminal
+WIDTH_WHEN_PIPED = 200  # columns; wide enough that piped output is not truncated
 
 
 def print_json(document: object) -> None:
-    """One JSON document on one line of stdout, flushed, so that a reader of a pipe sees it at once."""
+    """Print one JSON document on one line and flush it, so that a pipe's reader receives it immediately."""
     sys.stdout.write(json.dumps(document, ensure_ascii=False) + "\n")
     sys.stdout.flush()
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, title: str = "") -> None:
-    """A table on stdout. A column whose name begins with ">" is aligned to the right."""
+    """Print a table. Columns whose name starts with ">" are right-aligned."""
     from rich.text import Text
 
     console = stdout_console()
@@ -44,7 +44,7 @@ def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]], *, tit
 
 @contextmanager
 def table_in_place() -> Iterator[Callable[[Sequence[str], Iterable[Sequence[object]], str], None]]:
-    """Tables on a terminal, each in the place of the one before; the last one stays. Call it as ``print_table``."""
+    """Yield a function that redraws a table in place on the terminal. The last table stays visible."""
     from rich.console import Group
     from rich.live import Live
     from rich.text import Text
@@ -68,14 +68,14 @@ def _table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> Table:
 
 
 def stdout_console() -> Console:
-    """For data."""
+    """Return the console for data."""
     from rich.console import Console
 
     return Console(width=None if sys.stdout.isatty() else WIDTH_WHEN_PIPED, highlight=False)
 
 
 def stderr_console() -> Console:
-    """For words and progress."""
+    """Return the console for messages and progress."""
     from rich.console import Console
 
     return Console(stderr=True, highlight=False)

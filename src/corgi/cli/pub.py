@@ -1,4 +1,4 @@
-"""``corgi pub``: lines become messages."""
+"""``corgi pub``: publish lines as messages."""
 
 from __future__ import annotations
 
@@ -31,11 +31,11 @@ if TYPE_CHECKING:
 
 Acks = Literal["quorum", "leader", "none"]
 Codec = Literal["none", "lz4", "zstd", "gzip", "snappy"]
-LATER_MAX = 1_000  # messages with a delay that are on their way
-CHUNKS_AHEAD = 2  # read before they are published
-SETTLE_S = 2.0  # for the acknowledgements, once it has been interrupted or a message has failed
-TOLD_S = 0.5  # between two lines of progress
-OF_A_LINE = ("record-too-large", "invalid-record")  # what is wrong with it, and not with the topic or the cluster
+PENDING_TIMERS_MAX = 1_000  # delayed publishes in flight
+CHUNKS_AHEAD = 2  # read ahead of publishing
+SETTLE_S = 2.0  # wait for outstanding acknowledgements after an interrupt or a failure
+PROGRESS_S = 0.5  # between progress updates
+LINE_ERRORS = ("record-too-large", "invalid-record")  # caused by a line, not by the topic or cluster
 
 
 def pub(
@@ -54,100 +54,98 @@ def pub(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Publish each line of a file, or of stdin, as a message. Empty lines are
-    left out.
+    """Publish each non-empty line of a file or stdin as a message.
 
-    It ends when every message is acknowledged: durable on a majority of the
-    nodes. Without a majority, a topic with availability=available has them
-    spooled on one node, and that is told.
+    The command exits when every message is acknowledged. It stops at the first
+    failure and reports the line number. If a topic with availability=available
+    has no majority, the messages are spooled on one node, which is reported.
 
     Examples:
 
     echo hello | corgi pub greetings
-
-    corgi pub flights flights.csv.gz --key-column tailnum      (CSV with a
-    header; the whole line is the value)
-
-    corgi pub users --separator :      (the key stands before the first ":",
-    the value behind it)
-
     tail -F app.log | corgi pub logs --key web-1
-
     echo "Time to go" | corgi pub reminders --delay 1h30m
 
-    JSON: {"topic", "published", "bytes", "seconds"}, and if some of them were
-    spooled, "spooled": {node: messages}
+    # CSV with a header line; the whole row is the value
+    corgi pub flights flights.csv.gz --key-column tailnum
+
+    # Lines of the form KEY:VALUE
+    corgi pub users --separator :
+
+    JSON: {"topic", "published", "bytes", "seconds"}, plus "spooled": {node:
+    messages} if any were spooled.
 
     Parameters
     ----------
     topic
-        Where to.
+        The topic to publish to.
     file
-        Lines, plain or compressed (gzip, bzip2, xz, zstd), in UTF-8 or UTF-16;
-        "-" is stdin.
+        UTF-8 or UTF-16 text, plain or compressed (gzip, bzip2, xz, zstd). "-" is stdin.
     key
-        The key of all messages. Messages of one key stay in order.
+        The key of all messages. Messages with the same key stay in order.
     key_column
-        The column that holds the key: its name in the first line, or its
-        number from 1.
+        The CSV column that holds the key: a name in the header line, which is not published, or a number from 1.
+        Quoted fields may contain line breaks.
     separator
-        What ends a column; by default a comma. Without --key-column: what ends
-        the key.
+        With --key-column, the column separator (default: a comma). Alone, the text between key and value.
     partition
-        Where all messages go, whatever their key.
+        Publish all messages to this partition, regardless of their key.
     header
-        NAME=VALUE, for all messages; may be given several times.
+        NAME=VALUE, added to every message. Repeatable.
     acks
-        quorum: on the disks of a majority. leader: on one disk. none: not
-        waited for.
+        Wait for a majority of disks (quorum), for one disk (leader), or not at all (none).
     compression
-        Of the batches.
+        The compression codec for batches.
     delay
-        After which the messages are published, such as 30s or 2h; corgi timer
-        ls shows them until then.
+        Deliver the messages after this delay, such as 30s or 2h. See corgi timer list.
     """
     headers = [_header(pair) for pair in header]
-    _check_there(topic, file)
+    _check_file_exists(topic, file)
     key_of = key_reader(key=key, column=key_column, separator=separator)
     if delay is not None:
         from corgi.client.arguments import seconds
 
         seconds(delay, "--delay")
         if acks != "quorum" or compression != "none":
-            raise CorgiError("invalid-argument", "messages with a --delay are stored with acks quorum, and as they are")
-    press = _Press(topic, key_of, partition, headers, acks, delay)
+            raise CorgiError("invalid-argument", "--delay requires --acks quorum and no --compression")
+    publisher = _Publisher(topic, key_of, partition, headers, acks, delay)
 
     async def work() -> None:
         async with connected(cluster, compression=compression) as mq:
-            await press.run(mq, read_chunks(file, quoted=None if key_column is None else separator or ","))
+            await publisher.run(mq, read_chunks(file, quoted=None if key_column is None else separator or ","))
 
     if file in STDIN and sys.stdin is not None and sys.stdin.isatty():
-        say("each line that you type is a message; Ctrl-D ends")
+        say("type one message per line; press Ctrl-D to finish")
     began = time.monotonic()
     try:
         run(work())
     except (CorgiError, KeyboardInterrupt):
-        press.clear()
-        press.count_all()
-        if press.acknowledged or press.open:
-            say(press.told())
-        press.tell_spooled()
+        publisher.clear()
+        publisher.count_all()
+        if publisher.acknowledged or publisher.open:
+            say(publisher.summary())
+        publisher.report_spooled()
         raise
-    press.clear()
+    publisher.clear()
     took_s = time.monotonic() - began
     if output == "json":
-        document = {"topic": topic, "published": press.acknowledged, "bytes": press.bytes, "seconds": round(took_s, 3)}
-        spooled = {str(node): count for node, count in sorted(press.spooled.items())}
+        document = {
+            "topic": topic,
+            "published": publisher.acknowledged,
+            "bytes": publisher.bytes,
+            "seconds": round(took_s, 3),
+        }
+        spooled = {str(node): count for node, count in sorted(publisher.spooled.items())}
         print_json(document | ({"spooled": spooled} if spooled else {}))
     else:
-        what = "published" if delay is None else f"stored, to be published in {delay}:"
-        say(f"{what} {plural(press.acknowledged, 'message')} in {took_s:.1f} s")
-        press.tell_spooled()
+        verb = "published" if delay is None else f"stored, to be published in {delay}:"
+        say(f"{verb} {plural(publisher.acknowledged, 'message')} in {took_s:.1f} s")
+        publisher.report_spooled()
     return Exit.OK
 
 
-class _Press:
-    """Publishes chunks of lines while the next ones are read, and keeps count of the acknowledgements."""
+class _Publisher:
+    """Publishes chunks of lines while the next ones are being read, and counts acknowledgements."""
 
     def __init__(
         self,
@@ -166,44 +164,44 @@ class _Press:
         self._headers = headers or None
         self._acks = acks
         self._delay = delay
-        self._open: deque[tuple[PendingReceipt | _Later, int]] = deque()  # with the number of its line
+        self._open: deque[tuple[PendingReceipt | _PendingTimer, int]] = deque()  # with the number of its line
         self._more = asyncio.Event()  # lines were read, or there are no more
         self._ended = False
-        self._told_at = time.monotonic()
-        self._told = False
+        self._progress_at = time.monotonic()
+        self._progress_shown = False
         self.acknowledged = 0
         self.bytes = 0
-        self.spooled: Counter[int] = Counter()  # of those acknowledged, by node
+        self.spooled: Counter[int] = Counter()  # acknowledged messages that were spooled, by node
 
     @property
     def open(self) -> int:
-        """Messages that were published and not acknowledged."""
+        """The number of published messages that are not yet acknowledged."""
         return len(self._open)
 
-    def told(self) -> str:
-        """What became of the messages, and from which line on somebody has to look."""
-        told = f"published {plural(self.acknowledged, 'message')}, {self.open} "
-        told += "has no acknowledgement" if self.open == 1 else "have no acknowledgement"
-        return f"{told}, from line {self._open[0][1]} on" if self._open else told
+    def summary(self) -> str:
+        """Describe how many messages were acknowledged, and the first line that was not."""
+        summary = f"published {plural(self.acknowledged, 'message')}, {self.open} "
+        summary += "has no acknowledgement" if self.open == 1 else "have no acknowledgement"
+        return f"{summary}, from line {self._open[0][1]} on" if self._open else summary
 
-    def tell_spooled(self) -> None:
+    def report_spooled(self) -> None:
         for node, count in sorted(self.spooled.items()):
-            say(f"{plural(count, 'message')} spooled on node {node}: on its disk alone until a majority is back")
+            say(f"{plural(count, 'message')} spooled on node {node}: stored only on its disk until a majority returns")
 
     async def run(self, mq: Corgi, chunks: Iterator[list[bytes]]) -> None:
-        """Until the lines end. Raises the error of the first message that failed, also while no line comes."""
+        """Publish until the input ends. Raises the first publish error, even while waiting for input."""
         import asyncio
 
         reader = _Reader(chunks)
         try:
-            await self._press(mq, reader)
+            await self._publish_all(mq, reader)
         except (CorgiError, asyncio.CancelledError):
-            with contextlib.suppress(TimeoutError):  # what is on its way is known soon, and counted then
+            with contextlib.suppress(TimeoutError):  # give in-flight messages a moment, so that they are counted
                 async with asyncio.timeout(SETTLE_S):
                     await mq.flush()
             raise
 
-    async def _press(self, mq: Corgi, reader: _Reader) -> None:
+    async def _publish_all(self, mq: Corgi, reader: _Reader) -> None:
         import asyncio
 
         number = 1
@@ -216,27 +214,27 @@ class _Press:
                             await self._publish(mq, number, *record)
                         number += 1 + line.count(b"\n")
                     self._more.set()
-                    self._tell()
+                    self._show_progress()
                 self._ended = True
                 self._more.set()
         except ExceptionGroup as errors:
             raise errors.exceptions[0] from None
 
     async def _settle_all(self) -> None:
-        """Count the acknowledgements as they come."""
+        """Count acknowledgements as they arrive."""
         while self._open or not self._ended:
             if self._open:
                 try:
                     await self._open[0][0]
                 except CorgiError as error:
-                    raise _of_line(self._open[0][1], error) from None
+                    raise _with_line(self._open[0][1], error) from None
                 self._settle()
             else:
                 self._more.clear()
                 await self._more.wait()
 
     def count_all(self) -> None:
-        """Once the client is closed: count what was acknowledged behind a message that was not."""
+        """Count messages that were acknowledged after an unacknowledged one. Call after closing the client."""
         left = [(pending, number) for pending, number in self._open if not _is_stored(pending)]
         for pending, _ in self._open:
             if _is_stored(pending):
@@ -244,19 +242,19 @@ class _Press:
         self._open = deque(left)
 
     def clear(self) -> None:
-        """Wipe the line of progress off the terminal."""
-        if self._told:
+        """Erase the progress line."""
+        if self._progress_shown:
             sys.stderr.write("\r\x1b[K")
 
     async def _publish(self, mq: Corgi, number: int, key: bytes | None, value: bytes) -> None:
         if self._delay is not None:
-            if len(self._open) >= LATER_MAX:
+            if len(self._open) >= PENDING_TIMERS_MAX:
                 await self._open[0][0]
                 self._settle()
             storing = mq.publish(
                 self._topic, value, key=key, headers=self._headers, partition=self._partition, delay=self._delay
             )
-            self._open.append((_Later(storing), number))
+            self._open.append((_PendingTimer(storing), number))
             self.bytes += len(value)
             return
         while True:
@@ -266,7 +264,7 @@ class _Press:
                 )
             except CorgiError as error:
                 if error.code != "overloaded":
-                    raise _of_line(number, error) from None
+                    raise _with_line(number, error) from None
                 await mq.ready()
                 self._settle()
                 continue
@@ -275,30 +273,30 @@ class _Press:
             return
 
     def _settle(self) -> None:
-        """Take the acknowledged ones off the front; raises the error of one that failed."""
+        """Remove acknowledged messages from the front. Raises the error of a failed message."""
         try:
             while self._open and self._open[0][0].done:
                 self._count(self._open[0][0])
                 _ = self._open.popleft()
         except CorgiError as error:
-            raise _of_line(self._open[0][1], error) from None
+            raise _with_line(self._open[0][1], error) from None
 
-    def _count(self, pending: PendingReceipt | _Later) -> None:
+    def _count(self, pending: PendingReceipt | _PendingTimer) -> None:
         if node := getattr(pending.result(), "spooled_on", 0):
             self.spooled[node] += 1
         self.acknowledged += 1
 
-    def _tell(self) -> None:
+    def _show_progress(self) -> None:
         now = time.monotonic()
-        if now - self._told_at > TOLD_S and sys.stderr.isatty():
-            self._told_at = now
-            self._told = True
-            sys.stderr.write(f"\r{self.acknowledged} acknowledged, {len(self._open)} under way ")
+        if now - self._progress_at > PROGRESS_S and sys.stderr.isatty():
+            self._progress_at = now
+            self._progress_shown = True
+            sys.stderr.write(f"\r{self.acknowledged} acknowledged, {len(self._open)} in flight ")
             sys.stderr.flush()
 
 
-class _Later:
-    """A message with a delay on its way to the cluster, in the manner of a PendingReceipt."""
+class _PendingTimer:
+    """A delayed publish in flight, with the interface of PendingReceipt."""
 
     def __init__(self, storing: Coroutine[Any, Any, Timer]) -> None:
         import asyncio
@@ -316,14 +314,14 @@ class _Later:
         return self._task.__await__()
 
 
-def _of_line(number: int, error: CorgiError) -> CorgiError:
-    """The error, which names the line if that is what is wrong."""
-    if error.code not in OF_A_LINE:
+def _with_line(number: int, error: CorgiError) -> CorgiError:
+    """Add the line number to an error that the line's content caused."""
+    if error.code not in LINE_ERRORS:
         return error
     return CorgiError(error.code, f"line {number}: {error.message}", hint=error.hint)
 
 
-def _is_stored(pending: PendingReceipt | _Later) -> bool:
+def _is_stored(pending: PendingReceipt | _PendingTimer) -> bool:
     try:
         return pending.done and pending.result() is not None
     except CorgiError:
@@ -331,7 +329,7 @@ def _is_stored(pending: PendingReceipt | _Later) -> bool:
 
 
 class _Reader:
-    """Reads chunks in a thread that nobody waits for at the end: stdin may have none."""
+    """Reads chunks in a daemon thread, because a read from stdin may block forever."""
 
     def __init__(self, chunks: Iterator[list[bytes]]) -> None:
         import asyncio
@@ -339,20 +337,20 @@ class _Reader:
         self._chunks = chunks
         self._loop = asyncio.get_running_loop()
         self._read: asyncio.Queue[list[bytes] | CorgiError | None] = asyncio.Queue()
-        self._room = threading.Semaphore(CHUNKS_AHEAD)
+        self._slots = threading.Semaphore(CHUNKS_AHEAD)
         threading.Thread(target=self._run, name="corgi pub", daemon=True).start()
 
     async def next(self) -> list[bytes] | None:
-        """None at the end. Raises CorgiError where the lines cannot be read on."""
+        """Return the next chunk, or None at the end of the input. Raises CorgiError if reading fails."""
         chunk = await self._read.get()
-        self._room.release()
+        self._slots.release()
         if isinstance(chunk, CorgiError):
             raise chunk
         return chunk
 
     def _run(self) -> None:
         last: CorgiError | None = None
-        with contextlib.suppress(RuntimeError):  # the loop is closed: nobody wants more
+        with contextlib.suppress(RuntimeError):  # the event loop has closed
             try:
                 for chunk in self._chunks:
                     self._hand_over(chunk)
@@ -361,15 +359,15 @@ class _Reader:
             self._hand_over(last)
 
     def _hand_over(self, chunk: list[bytes] | CorgiError | None) -> None:
-        self._room.acquire()
+        self._slots.acquire()
         self._loop.call_soon_threadsafe(self._read.put_nowait, chunk)
 
 
-def _check_there(topic: str, file: str) -> None:
-    """Elsewhere the text of a message stands there. Raises CorgiError "invalid-argument"."""
+def _check_file_exists(topic: str, file: str) -> None:
+    """Reject a missing file, with a hint for users who passed the message text instead."""
     if file not in STDIN and not os.path.exists(file):
         error = unreadable(file, FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT)))
-        hint = f"check the path, or, if it is the message: echo {shlex.quote(file)} | corgi pub {topic}"
+        hint = f"check the path; to publish this text, use: echo {shlex.quote(file)} | corgi pub {topic}"
         raise CorgiError(error.code, error.message, hint=hint)
 
 

@@ -11,7 +11,7 @@ from cyclopts import App, Parameter
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.message_format import as_json
-from corgi.cli.output import OutputOption, print_json, print_table, table_in_place
+from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, table_in_place
 from corgi.cli.terminal import plural, printable, say
 
 if TYPE_CHECKING:
@@ -27,7 +27,7 @@ app = App(
 
 corgi topic create inbox --partitions 8 --queues
 
-corgi queue ls inbox --group app
+corgi queue list inbox --group app
 
 corgi queue peek inbox user-17 --group app""",
     help_format="plaintext",
@@ -36,13 +36,19 @@ NAME_CHARACTERS = 60
 GroupOption = Annotated[str, Parameter(name=("--group", "-g"))]
 
 
-@app.command(name="ls", help_epilogue="")
-def ls(
-    topic: str, /, *, group: GroupOption, most: int = 20, cluster: ClusterOption = None, output: OutputOption = "table"
+@app.command(name="list", alias="ls", help_epilogue="")
+def list_(
+    topic: str,
+    /,
+    *,
+    group: GroupOption,
+    limit: LimitOption = 20,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
 ) -> int:
     """List the queues with most to do.
 
-    Example: corgi queue ls inbox --group app --most 5
+    Example: corgi queue list inbox --group app --limit 5
 
     JSON: {"total", "queues": [{"key", "partition", "length", "oldest_ms",
     "attempts", "not_before_ms", "worker"}]}
@@ -53,13 +59,13 @@ def ls(
         A topic that was created with --queues.
     group
         The consumer group whose progress is meant.
-    most
+    limit
         How many to show, 1,000 at most.
     """
 
     async def work() -> QueueList:
         async with connected(cluster) as mq:
-            return await mq.queues.list(topic, group=group, most=most)
+            return await mq.queues.list(topic, group=group, most=limit)
 
     found = run(work())
     if output == "json":
@@ -67,7 +73,7 @@ def ls(
     elif found.longest:
         print_table(("queue", ">partition", ">length", "state"), [_row(one) for one in found.longest])
         if found.total > len(found.longest):
-            say(f"{found.total} queues have something to do; --most shows more")
+            say(f"{found.total} queues have something to do; --limit shows more")
     else:
         say(f"the group {group} has done all messages of {topic}")
     return Exit.OK
@@ -78,7 +84,7 @@ def top(
     topic: str,
     /,
     *,
-    most: int = 20,
+    limit: LimitOption = 20,
     every: str = "2s",
     once: Annotated[bool, Parameter(negative=())] = False,
     cluster: ClusterOption = None,
@@ -99,7 +105,7 @@ def top(
     ----------
     topic
         A topic that was created with --queues.
-    most
+    limit
         How many to show, 100 at most.
     every
         How long to wait between two looks: 500ms, 2s, 1m.
@@ -117,7 +123,7 @@ def top(
         async with connected(cluster) as mq:
             with table_in_place() if live else nullcontext(print_rates) as show:
                 while True:
-                    found = await mq.queues.top(topic, most=most)
+                    found = await mq.queues.top(topic, most=limit)
                     if output == "json":
                         print_json(_rates(found))
                     else:
@@ -146,7 +152,7 @@ def show(
 
     Example: corgi queue show inbox user-17 --group app
 
-    JSON: one queue, as corgi queue ls shows it.
+    JSON: one queue, as corgi queue list shows it.
 
     Parameters
     ----------
@@ -177,7 +183,7 @@ def peek(
     /,
     *,
     group: GroupOption,
-    most: int = 10,
+    limit: LimitOption = 10,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -195,13 +201,13 @@ def peek(
         The key of the queue's messages.
     group
         The consumer group whose progress is meant.
-    most
+    limit
         How many to show, 1,000 at most.
     """
 
     async def work() -> Sequence[Message[bytes]]:
         async with connected(cluster) as mq:
-            return await mq.queues.peek(topic, key, group=group, most=most)
+            return await mq.queues.peek(topic, key, group=group, most=limit)
 
     messages = run(work())
     if output == "json":

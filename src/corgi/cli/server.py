@@ -1,4 +1,4 @@
-"""``corgi server``: one node, as an operator runs it."""
+"""``corgi server``: run one node."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ if TYPE_CHECKING:
     from corgi.server.config import ServerConfig
     from corgi.server.joining import Entry
 
-_KEYS = Group("Configuration keys (each wins over the file and the environment)", sort_key=2)
+_KEYS = Group("Common configuration keys (flags override the file and the environment)", sort_key=2)
 Key = Parameter(group=_KEYS, show_default=False)
 
 
@@ -28,7 +28,7 @@ def server(
     bootstrap: Annotated[bool, Parameter(negative=())] = False,
     rejoin: Annotated[bool, Parameter(negative=())] = False,
     join: str | None = None,
-    word: str = "",
+    token: Annotated[str, Parameter(name=("--token", "--word"))] = "",
     label: str = "",
     advertise: str = "",
     processes: int | None = None,
@@ -54,97 +54,92 @@ def server(
     stop_with_stdin: Annotated[bool, Parameter(show=False, negative=())] = False,
     output: OutputOption = "table",
 ) -> int:
-    """Run one node of a cluster until SIGTERM or Ctrl-C.
+    """Run one node until SIGTERM or Ctrl-C.
 
-    A stopping node hands its leaderships over first; a second signal stops it
-    at once. The log goes to stderr.
+    A stopping node first hands over leadership of its Paxos groups. A second
+    signal stops it immediately. The log goes to stderr.
 
     Examples:
 
     corgi server --example-config > node-1.toml
 
-    corgi server --config node-1.toml --bootstrap       (the first time, on
-    each node)
+    # First start of each node of a new cluster
+    corgi server --config node-1.toml --bootstrap
 
-    corgi server --config node-1.toml                   (from then on)
+    # Every later start
+    corgi server --config node-1.toml
 
-    corgi server --config node-1.toml --rejoin          (its disk was lost; the
-    other nodes run)
+    # After the node's disk was lost, while the other nodes are running
+    corgi server --config node-1.toml --rejoin
 
-    corgi server --join a.example:7450 --word WORD --listen d.example:7450
-    --data /var/lib/corgi       (one more machine; corgi node invite prints the
-    word)
+    # Add a node, with a token from corgi node invite
+    corgi server --join a:7450 --token TOKEN --listen d:7450 --data /var/lib/corgi
 
-    corgi server --config node-1.toml --processes 4     (four cores)
+    # Use four cores
+    corgi server --config node-1.toml --processes 4
 
-    JSON, one line when a node listens: {"node", "pid", "native", "kafka",
+    JSON, one line when a node is listening: {"node", "pid", "native", "kafka",
     "cluster", "dir"}
 
     Parameters
     ----------
     config
-        TOML file; see docs/reference/configuration.md.
+        A TOML configuration file. See --example-config.
     bootstrap
-        Make the node of a new cluster in an empty folder. All nodes of it need
-        the same cluster id.
+        Initialize a node of a new cluster in an empty folder. All its nodes need the same cluster id.
     rejoin
-        Make a node in an empty folder that takes the place of one whose disk
-        was lost.
+        Rebuild a node whose disk was lost, in an empty folder.
     join
-        HOST:PORT of any node of a cluster that this one is to become a part of,
-        with an id and a share of its own. Later starts need it no more.
-    word
-        What corgi node invite printed.
+        Join the cluster of the node at HOST:PORT as a new node. Needed only on the first start.
+    token
+        With --join: the token from corgi node invite.
     label
-        With --join or --processes: the machine, rack or zone; replicas lie
-        under different ones.
+        With --join or --processes: the failure domain (machine, rack or zone), used to spread replicas.
     advertise
-        With --join: HOST:PORT where others reach this node, if not at --listen.
+        With --join: the HOST:PORT at which others reach this node. Default: --listen.
     processes
-        Run so many nodes, a process each: ports count up, each has a folder
-        under --data, and all have one label, by default the host's name.
+        Run this many node processes, on consecutive ports and in subfolders of --data.
+        They share one label, by default the host name.
     accept_loss
-        votes: have a node that is alone in its cluster vote again although its
-        log has lost records; what they held is given up. memory: have topics
-        with durability memory go on although a majority of the nodes has lost
-        its power, without what nobody has any more; to be told to each of these
-        nodes (votes includes it).
+        votes: let a single-node cluster vote again after its log lost records, giving up their content.
+        memory: resume topics with durability memory after a majority lost power, giving up lost messages;
+        pass it once to each affected node. votes includes memory.
     example_config
-        Print a configuration with every key explained, and exit.
+        Print a commented configuration file and exit.
     check_config
-        Check the configuration and exit.
+        Validate the configuration and exit.
     node
         This node's id, 1 to 65535.
     data
-        The folder of its identity and log.
+        The data folder.
     listen
-        HOST:PORT for clients and nodes.
+        HOST:PORT for clients and other nodes.
     members
-        All nodes: 1=HOST:PORT,2=HOST:PORT/LABEL,…
+        The initial nodes: 1=HOST:PORT,2=HOST:PORT/LABEL,…
     cluster_id
-        32 hex digits; needed with --bootstrap and --rejoin.
+        32 hex digits. Required with --bootstrap and --rejoin.
     cluster_name
-        A name for people, shown in the log.
+        A display name for the log.
     groups
-        Paxos groups of a new cluster.
+        The number of Paxos groups of a new cluster.
     memory_groups
-        More of them, for topics with durability memory; 0: no such topics.
+        Additional Paxos groups for topics with durability memory. 0 disables such topics.
     suspicion_ms
-        Silence after which another node is suspected.
+        How long another node may be silent before it is suspected to have failed.
     stop_timeout_ms
-        How long a stopping node waits for its leaderships to be handed over.
+        How long a stopping node waits to hand over leadership.
     tail_bytes
-        Recent messages kept in memory.
+        The size of the cache of recent messages.
     log_level
         debug, info, warning or error.
     log_format
         text or json.
     metrics_listen
-        HOST:PORT for Prometheus.
+        HOST:PORT for Prometheus metrics.
     kafka_listen
-        HOST:PORT for Kafka's clients.
+        HOST:PORT for Kafka clients.
     listen_without_authentication
-        The phrase that allows a listener off the loopback.
+        Set to "allow anyone to read and write" to permit unauthenticated listeners off the loopback.
     """
     if example_config:
         from corgi.server.example import example_config as example
@@ -175,7 +170,7 @@ def server(
     from corgi.server.processes import Machine, run_processes
     from corgi.server.run import run_node
 
-    entry = Entry(bootstrap, join, word, label, advertise)
+    entry = Entry(bootstrap, join, token, label, advertise)
     _check_entry(entry, rejoin, processes)
     flags["members"] = parse_members(members) if members is not None else None
     values, warnings = gather(config, os.environ, flags)
@@ -199,16 +194,16 @@ def _check_entry(entry: Entry, rejoin: bool, processes: int | None) -> None:
     if entry.bootstrap + rejoin + (entry.seed is not None) > 1:
         raise CorgiError(
             "invalid-argument",
-            "--bootstrap, --rejoin and --join exclude each other",
-            hint="a new cluster is bootstrapped; a node that lost its disk rejoins; one more machine joins",
+            "--bootstrap, --rejoin and --join are mutually exclusive",
+            hint="use --bootstrap for a new cluster, --rejoin after a lost disk, or --join to add a node",
         )
     if rejoin and processes is not None:
-        hint = "a process whose folder is lost joins anew; see: corgi node replace"
-        raise CorgiError("invalid-argument", "--rejoin is for one node, not for --processes", hint=hint)
+        hint = "replace a process whose folder was lost; see: corgi node replace"
+        raise CorgiError("invalid-argument", "--rejoin cannot be combined with --processes", hint=hint)
 
 
 def _settings(values: dict[str, Any], entry: Entry, check_only: bool) -> ServerConfig:
-    """Of a single node, which joins first if it is to."""
+    """Return the configuration of a single node, after joining the cluster if --join was given."""
     from corgi.server.config import check
     from corgi.server.joining import check_newcomer, join, remembered
 
@@ -229,5 +224,5 @@ def _checked(settings: ServerConfig, output: str, *, joins: bool) -> int:
     if output == "json":
         print_json({"ok": True, "node": None if joins else settings.node})
     else:
-        print(f"the configuration of {'the new node' if joins else f'node {settings.node}'} can be used")
+        print(f"the configuration of {'the new node' if joins else f'node {settings.node}'} is valid")
     return Exit.OK

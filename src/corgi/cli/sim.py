@@ -1,4 +1,4 @@
-"""``corgi sim``: whole clusters in virtual time, from seeds, as many as wanted."""
+"""``corgi sim``: run seeds of the deterministic simulator."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ if TYPE_CHECKING:
     from corgi.sim.campaign import SeedOutcome, Task
 
 SEEDS_MAX = 10_000_000
-SEEDS_UNLESS_TOLD = 10
+DEFAULT_SEEDS = 10
 PROGRESS_S = 30.0
 FAILURES_SHOWN = 20  # at the end
 
@@ -50,22 +50,24 @@ def sim(
     keep_going: Annotated[bool, Parameter(negative=())] = False,
     output: OutputOption = "table",
 ) -> int:
-    """Run simulated clusters and check what their clients saw.
+    """Run clusters in the deterministic simulator and verify the client history.
 
-    Each seed is a world of its own: nodes, links, disks, clocks, faults and
-    clients, in virtual time. The same seed does the same every time. A failure
-    prints its seed, the broken rule and what led to it.
+    A seed determines the nodes, links, disks, clocks, faults and clients of one
+    run in virtual time, so every run can be reproduced. A failure prints its
+    seed, the violated invariant and the events that led to it. The exit code is
+    1 if any seed fails.
 
     Examples:
 
     corgi sim --seeds 200
 
-    corgi sim --seed 4711 --trace       (repeat one, and see everything)
+    # Reproduce one seed with its full transcript
+    corgi sim --seed 4711 --trace
 
+    # A campaign that resumes after an interruption
     corgi sim --seed 1 --seeds 10000 --jobs 2 --keep-going --journal night.jsonl
-    (the same command again goes on where it was interrupted)
 
-    JSON, one line a seed: {"seed", "ok", "violations": [{"name", "detail",
+    JSON, one line per seed: {"seed", "ok", "violations": [{"name", "detail",
     "time_s"}], "trace_hash", "virtual_s", "operations", "faults"}, with a
     "report" if it failed and a "transcript" if it was traced; at the end
     {"seeds", "failed": [seed], "virtual_s", "seconds", "coverage":
@@ -74,57 +76,51 @@ def sim(
     Parameters
     ----------
     seeds
-        How many; by default 10, or 1 when --seed is given.
+        The number of seeds. Default: 10, or 1 with --seed.
     seed
-        The first one, 0 or more; by default chosen by chance, and told.
+        The first seed. Default: random.
     jobs
-        Processes that run seeds side by side.
+        The number of parallel processes.
     journal
-        Keep outcomes in this file and do not run again what is in it.
-        Then only failures are printed.
+        Record outcomes in this file, skip the seeds already in it, and print only failures.
     nodes
-        Nodes of the cluster; by default the seed decides.
+        The number of nodes. Default: chosen by the seed.
     faults
-        Only these kinds of faults, separated by commas.
+        Comma-separated fault kinds. Default: chosen by the seed.
     rough
-        Links that lose, double and reorder messages, or --smooth ones; by
-        default the seed decides.
+        Use links that drop, duplicate and reorder messages, or reliable ones (--smooth). Default: chosen by the seed.
     groups
-        Consumer groups in every seed, or --no-groups; by default the seed
-        decides.
+        Include or exclude consumer groups. By default the seed decides this and the following workloads.
     transactions
-        The same of transactional clients.
+        Include or exclude transactional clients.
     years
-        The same of clocks that show another year.
+        Include or exclude clocks that are wrong by years.
     classic
-        The same of a consumer group of Kafka's protocol.
+        Include or exclude a classic Kafka consumer group.
     queues
-        The same of a topic with queues.
+        Include or exclude a topic with queues.
     sets
-        The same of Paxos groups that move between the nodes.
+        Include or exclude replica moves.
     available
-        The same of a topic that takes messages without a majority.
+        Include or exclude a topic that accepts messages without a majority.
     queue_features
-        What to combine the queue topic with, separated by commas, or "none";
-        by default the seed decides.
+        Comma-separated features to combine the queue topic with, or "none". Default: chosen by the seed.
     shrink
-        Shrink capacity limits in every seed, or --no-shrink; by default the
-        seed decides.
+        Shrink capacity limits, so that short runs reach them. Default: chosen by the seed.
     background
-        --no-background omits the clients of plain topics, which makes runs
-        of one workload faster.
+        --no-background omits the clients of plain topics, which makes runs of one workload faster.
     short
-        8 virtual seconds of faults in each seed instead of 24.
+        Inject faults for 8 virtual seconds instead of 24.
     mutant
-        Break the code in this way; then a run should fail.
+        Inject this named bug, which the simulator should detect.
     trace
-        Print the whole transcript.
+        Print the full transcript.
     keep_going
         Do not stop at the first failure.
     """
     from corgi.sim.campaign import Campaign
 
-    count = seeds if seeds is not None else SEEDS_UNLESS_TOLD if seed is None else 1
+    count = seeds if seeds is not None else DEFAULT_SEEDS if seed is None else 1
     first = secrets.randbelow(2**32) if seed is None else seed
     population = {"groups": groups, "transactions": transactions, "years": years, "classic": classic, "queues": queues}
     population |= {"sets": sets, "available": available, "shrink": shrink, "background": background}
@@ -134,15 +130,15 @@ def sim(
     _check(count, first, jobs)
     if seed is None:
         say(f"the first seed is {first}")
-    told = Told(count, output, quiet=journal is not None, trace=trace)
+    reporter = Reporter(count, output, quiet=journal is not None, trace=trace)
     with Campaign(task, jobs=jobs, journal=journal) as campaign:
         if campaign.known:
-            say(f"{len(campaign.known)} seeds are known from {journal}")
+            say(f"{len(campaign.known)} seeds are already recorded in {journal}")
         for outcome in campaign.outcomes(range(first, first + count)):
-            told.add(outcome, known=outcome.seed in campaign.known)
+            reporter.add(outcome, known=outcome.seed in campaign.known)
             if not outcome.ok and not keep_going:
                 break
-    return told.end()
+    return reporter.end()
 
 
 def _check(seeds: int, first: int, jobs: int) -> None:
@@ -170,7 +166,7 @@ def _queue_features(text: str) -> tuple[str, ...] | None:
 
 
 def _task(faults: str, asked: dict[str, Any], mutant: str, *, trace: bool) -> Task:
-    """What to do with each seed: the options of the mutant, if there is one, changed as far as something is asked."""
+    """Build the task for each seed: the mutant's options, or the defaults, overridden by the flags."""
     from dataclasses import replace
 
     from corgi.sim.campaign import Task
@@ -181,18 +177,18 @@ def _task(faults: str, asked: dict[str, Any], mutant: str, *, trace: bool) -> Ta
     if asked["nodes"] is not None and not 1 <= asked["nodes"] <= 9:
         raise CorgiError("invalid-argument", f"--nodes {asked['nodes']}: expected 1 to 9")
     if mutant and mutant not in MUTANTS:
-        raise CorgiError("invalid-argument", f"--mutant: {mutant!r} is none", hint="there are " + ", ".join(MUTANTS))
+        raise CorgiError("invalid-argument", f"unknown mutant {mutant!r}", hint="use one of " + ", ".join(MUTANTS))
     kinds = tuple(filter(None, (kind.strip() for kind in faults.split(","))))
     for kind in kinds:
         if kind not in KINDS:
-            raise CorgiError("invalid-argument", f"--faults: {kind!r} is no kind", hint="there are " + ", ".join(KINDS))
+            raise CorgiError("invalid-argument", f"unknown fault kind {kind!r}", hint="use one of " + ", ".join(KINDS))
     options = MUTANTS[mutant].options if mutant else Options()
     changes = {name: wanted for name, wanted in {**asked, "faults": kinds or None}.items() if wanted is not None}
     return Task(replace(options, **changes), mutant, trace)
 
 
-class Told:
-    """Tells outcomes as they come, and sums them up."""
+class Reporter:
+    """Prints outcomes as they arrive, and a summary at the end."""
 
     def __init__(self, count: int, output: str, *, quiet: bool, trace: bool) -> None:
         self._count = count
@@ -220,7 +216,7 @@ class Told:
             self._progress()
 
     def end(self) -> int:
-        """The summary, and the exit code."""
+        """Print the summary and return the exit code."""
         took = time.monotonic() - self._began
         if self._output == "json":
             print_json(
@@ -233,7 +229,7 @@ class Told:
                 }
             )
         else:
-            print_table(("happened", ">times"), sorted(self._coverage.items()))
+            print_table(("event", ">times"), sorted(self._coverage.items()))
             if len(self._failed) > 1:
                 print_table(("failed seed", "first broken rule"), sorted(self._failed.items())[:FAILURES_SHOWN])
             rate = f", {self._fresh_s / took * 60:.0f} a minute" if self._fresh_s else ""

@@ -1,4 +1,4 @@
-"""``corgi sub``: messages as they arrive."""
+"""``corgi sub``: print the messages of a topic."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from cyclopts import Parameter
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.message_format import PLACES, Shown, as_json, compile_format, harmless
+from corgi.cli.message_format import PLACEHOLDERS, Shown, as_json, compile_format, harmless
 from corgi.cli.output import OutputOption
 from corgi.cli.terminal import say
 
@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from corgi.client.corgi import Corgi
     from corgi.client.messages import Message
 
-_FORMAT_HELP = "How each message is shown: " + ", ".join(f"%{letter} {what}" for letter, (what, _) in PLACES.items())
+_FORMAT_HELP = "Placeholders: " + ", ".join(f"%{letter} {meaning}" for letter, (meaning, _) in PLACEHOLDERS.items())
 
 
 def sub(
@@ -39,51 +39,52 @@ def sub(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Print the messages of a topic as they arrive; Ctrl-C or SIGTERM ends it.
+    """Print the messages of a topic as they arrive, until Ctrl-C or SIGTERM.
 
-    Messages of one partition come in order. The nodes push them; a node that
-    is lost is replaced by another.
+    Messages of one partition are printed in order. If a node fails, the
+    subscription continues on another node.
 
     Examples:
 
-    corgi sub flights                                  (from now on)
+    # New messages only
+    corgi sub flights
 
+    # The first ten messages
     corgi sub flights --start earliest --count 10
 
-    corgi sub flights --start 10m --format "%T %p/%o %k"      (what came in the
-    last ten minutes)
+    # Starting ten minutes ago, in a custom format
+    corgi sub flights --start 10m --format "%T %p/%o %k"
 
-    corgi sub flights --group watchers                 (share the partitions with
-    the others of that group; --start is for where it has no checkpoint yet)
+    # As a member of a consumer group
+    corgi sub flights --group watchers
 
-    corgi sub flights --start 2026-01-31T12:00:00Z --until-end -o json | jq
-    .value
+    # Stored messages as JSON
+    corgi sub flights --start 2026-01-31T12:00:00Z --until-end -o json
 
-    JSON, one line a message: {"topic", "partition", "offset", "timestamp_ms",
-    "key", "value", "headers": [{"name", "value"}]}; bytes that are no text
-    come as "key_base64" and "value_base64".
+    JSON, one line per message: {"topic", "partition", "offset", "timestamp_ms",
+    "key", "value", "headers": [{"name", "value"}]}. Bytes that are not UTF-8 are
+    returned as "key_base64" and "value_base64".
 
     Parameters
     ----------
     topic
-        What to read.
+        The topic to read.
     start
-        latest, earliest, an offset, a time with its zone
-        (2026-01-31T12:00:00Z), or how long ago (30s, 10m, 2h, 7d).
+        latest, earliest, an offset, a time with a zone (2026-01-31T12:00:00Z), or an age (30s, 10m, 2h, 7d).
+        With --group, it applies only to partitions without a committed offset.
     count
-        End after so many messages.
+        Exit after this many messages.
     until_end
-        End when everything is read that was there at the start.
+        Exit after the last message that was stored when the command started.
     partition
-        Only this one; may be given several times.
+        Read only this partition. Repeatable.
     group
-        Consume as a member of this consumer group: a message that was printed
-        is acknowledged.
+        Join this consumer group, and acknowledge each message after printing it.
     concurrency
-        With --group, so many messages of different keys at a time.
+        With --group: how many messages with different keys are processed at once.
     """
     if group is not None and (partition or until_end):
-        raise CorgiError("invalid-argument", "--group does not go with --partition and --until-end")
+        raise CorgiError("invalid-argument", "--group cannot be combined with --partition or --until-end")
     if group is None and concurrency != 1:
         raise CorgiError("invalid-argument", "--concurrency needs --group")
     if count is not None and count < 0:
@@ -104,7 +105,7 @@ def sub(
 
 
 class _Reader:
-    """Writes messages to stdout until it has enough."""
+    """Writes messages to stdout until ``count`` is reached."""
 
     def __init__(self, show: Callable[[Shown], bytes], count: int | None, *, on_terminal: bool) -> None:
         self._show = show
@@ -112,7 +113,7 @@ class _Reader:
         self._on_terminal = on_terminal
 
     async def run(self, mq: Corgi, topic: str, start: StartAt, partitions: tuple[int, ...], *, until_end: bool) -> None:
-        """Until the count is reached, or the end as it was at the start."""
+        """Read without a consumer group."""
         if until_end:
             batches = await _stored(mq, topic, start, partitions)
             async for batch in batches:
@@ -122,20 +123,20 @@ class _Reader:
         async with mq.subscribe(topic, start=start, partitions=partitions or None) as subscription:
             if start == "latest" and self._on_terminal:
                 await subscription.ready()
-                say("waiting for new messages; those that are there already: --start earliest")
+                say("waiting for new messages; to read stored messages, use --start earliest")
             async for batch in subscription.batches():
                 if self._take(batch):
                     return
 
     def _take(self, batch: list[Message[bytes]]) -> bool:
-        """True when it has enough."""
+        """Print a batch and return whether ``count`` is reached."""
         self._write(batch if self._left is None else batch[: self._left])
         if self._left is not None:
             self._left -= len(batch)
         return self._left is not None and self._left <= 0
 
     async def consume(self, mq: Corgi, topic: str, start: StartAt, group: str, concurrency: int) -> None:
-        """As a member of a consumer group, until the count is reached."""
+        """Read as a member of a consumer group."""
         import asyncio
 
         stop = asyncio.Event()
@@ -163,12 +164,12 @@ class _Reader:
 async def _stored(
     mq: Corgi, topic: str, start: StartAt, partitions: tuple[int, ...]
 ) -> AsyncIterator[list[Message[bytes]]]:
-    """What there is from ``start`` on. Raises "unknown-partition"."""
+    """Return the batches stored from ``start`` to the current end. Raises CorgiError "unknown-partition"."""
     ends = await mq.topics.offsets(topic)
     for partition in partitions:
         if partition not in ends:
-            told = f"the topic {topic!r} has partitions 0 to {len(ends) - 1}, not {partition}"
-            raise CorgiError("unknown-partition", told)
+            message = f"the topic {topic!r} has partitions 0 to {len(ends) - 1}, not {partition}"
+            raise CorgiError("unknown-partition", message)
     if isinstance(start, str | datetime):
         begin = await mq.topics.offsets(topic, start)
     elif isinstance(start, int):
@@ -179,7 +180,7 @@ async def _stored(
 
 
 def start_of(text: str, option: str = "--start") -> StartAt:
-    """latest, earliest, an offset, a time, or how long ago. Raises CorgiError "invalid-argument"."""
+    """Parse a start position: latest, earliest, an offset, a time or an age."""
     if text == "latest":
         return "latest"
     if text == "earliest":
@@ -203,7 +204,7 @@ def _ago(text: str, option: str) -> datetime:
     except CorgiError:
         raise CorgiError(
             "invalid-argument",
-            f"{option} {text!r} is no place to start",
-            hint="latest, earliest, an offset, a time such as 2026-01-31T12:00:00Z, or how long ago, such as 10m",
+            f"{option} {text!r} is not a valid position",
+            hint="use latest, earliest, an offset, a time such as 2026-01-31T12:00:00Z, or an age such as 10m",
         ) from None
     return datetime.fromtimestamp(max(0.0, datetime.now(UTC).timestamp() - ago_s), UTC)

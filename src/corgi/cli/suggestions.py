@@ -1,4 +1,4 @@
-"""What people type who come from other brokers, and what it is called here. Imports nearly nothing."""
+"""Suggestions for commands and options that users know from other brokers."""
 
 from __future__ import annotations
 
@@ -12,15 +12,15 @@ COMMANDS = {
     "topic create": ("create",),
     "status": ("info", "health"),
 }
-_TOPIC = "the topic has no option, it stands behind the command"
-_CLUSTER = "here it is --cluster HOST:PORT"
-_TEXT = "messages are the lines of a file or of stdin: echo TEXT | corgi pub TOPIC"
+_TOPIC = "pass the topic as an argument after the command"
+_CLUSTER = "use --cluster HOST:PORT"
+_TEXT = "messages are read from a file or stdin, one per line: echo TEXT | corgi pub TOPIC"
 _OPTIONS = {
-    "--from-beginning": "here it is --start earliest",
-    "--offset": "here it is --start",
-    "--max-messages": "here it is --count",
-    "--consumer-group": "here it is --group",
-    "--group-id": "here it is --group",
+    "--from-beginning": "use --start earliest",
+    "--offset": "use --start",
+    "--max-messages": "use --count",
+    "--consumer-group": "use --group",
+    "--group-id": "use --group",
     "--bootstrap-server": _CLUSTER,
     "--bootstrap-servers": _CLUSTER,
     "--broker-list": _CLUSTER,
@@ -29,15 +29,15 @@ _OPTIONS = {
     "-t": _TOPIC,
     "--message": _TEXT,
     "-m": _TEXT,
-    "--replication-factor": "it is called --replicas",
+    "--replication-factor": "use --replicas",
 }
 
 
-def command_of(word: str) -> str:
-    """The command that does what ``word`` does elsewhere, or ""."""
+def suggest_command(word: str) -> str:
+    """Return Corgi's equivalent of another broker's command, or ""."""
     return next((name for name, words in COMMANDS.items() if word in words), "")
 
 
-def hint_of(words: Sequence[str]) -> str:
-    """What the first option that is known elsewhere is called here, or ""."""
+def suggest_option(words: Sequence[str]) -> str:
+    """Return a hint for the first option that belongs to another broker's tools, or ""."""
     return next((_OPTIONS[name] for word in words if (name := word.partition("=")[0]) in _OPTIONS), "")

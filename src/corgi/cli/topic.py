@@ -27,6 +27,11 @@ corgi topic describe flights""",
     help_format="plaintext",
 )
 Settings = Annotated[tuple[str, ...], Parameter(name="--config", negative=())]
+Cleanup = Literal["", "delete", "compact", "compact,delete", "settled"]
+CleanupGroups = Annotated[
+    tuple[str, ...],
+    Parameter(negative=(), help="With --cleanup settled: a consumer group to wait for. Repeatable."),
+]
 
 
 @app.command(help_epilogue="")
@@ -36,7 +41,8 @@ def create(
     *,
     partitions: int = 1,
     replicas: int | None = None,
-    cleanup: Literal["", "delete", "compact", "compact,delete"] = "",
+    cleanup: Cleanup = "",
+    cleanup_group: CleanupGroups = (),
     durability: Literal["", "fsync", "memory"] = "",
     availability: Literal["", "consistent", "available"] = "",
     queues: Annotated[bool, Parameter(negative=())] = False,
@@ -47,16 +53,14 @@ def create(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Create a topic; it can be written to when this returns.
+    """Create a topic. It accepts messages as soon as the command returns.
 
     Examples:
 
     corgi topic create flights --partitions 8
-
     corgi topic create prices --cleanup compact
-
-    corgi topic create invoices --partitions 8 --config max_batch_bytes=4194304
-    --colocate-with orders
+    corgi topic create invoices --partitions 8 --colocate-with orders
+    corgi topic create logs --config retention_ms=86400000
 
     JSON: {"name", "id", "partitions": [{"partition", "group", "leader",
     "replicas"}], "config": {}}
@@ -66,37 +70,29 @@ def create(
     name
         1 to 249 letters, digits, '.', '_' or '-'.
     partitions
-        How many; they can be added later, never taken away.
+        The number of partitions. It can be raised later, but not lowered.
     replicas
-        On how many nodes each partition lies, 3 to 8; decided for good. Without
-        it as the cluster has it: see corgi cluster replicas.
+        The replication factor, 3 to 8. It cannot be changed later. Default: the cluster's; see corgi cluster replicas.
     durability
-        When a message counts as stored: once a majority has it on disk
-        (fsync, the default), or has written it (memory: faster, and what was
-        acknowledged last is lost when a majority loses its power).
+        fsync (default): acknowledge when a majority has synced the message. memory: acknowledge before the sync;
+        the latest messages can be lost if a majority loses power.
     availability
-        What happens without a majority: messages are refused (consistent, the
-        default), or kept on the disk of the node that took them until there
-        is one (available).
+        Behaviour without a majority. consistent (default): refuse messages. available: spool them on one node's disk.
     queues
-        All messages with one key are a queue, and each is settled for itself;
-        see corgi queue. Decided for good, as is the number of partitions then.
+        Make each key a queue whose messages are acknowledged individually; see corgi queue.
+        This setting and the partition count cannot be changed later.
     delays
-        The headers corgi-deliver-at and corgi-delay-ms delay a message, for
-        Kafka's clients; corgi pub --delay works with any topic.
+        Honour the headers corgi-deliver-at and corgi-delay-ms, for Kafka clients. corgi pub --delay works on any topic.
     cleanup
-        What makes room: delete (retention, the default), compact (of each key
-        only the newest record stays), or both.
+        delete (default): apply retention. compact: keep only the newest message of each key.
+        settled (needs --queues): delete a message once every --cleanup-group has acknowledged it.
     config
-        KEY=VALUE; may be given several times: max_batch_bytes, retention_ms,
-        retention_bytes (-1: no limit), cleanup, durability, delete_retention_ms,
-        min_compaction_lag_ms, min_cleanable_dirty_ratio, queues, delays,
-        queue_messages_max, queue_age_ms, queue_dead_letters, availability.
+        A topic setting as KEY=VALUE, such as retention_ms, retention_bytes or max_batch_bytes. Repeatable.
+        All settings are listed in docs/guides/topics.md.
     colocate_with
-        A topic of as many partitions, whose partitions are to share Paxos
-        groups with these.
+        Share Paxos groups with this topic, partition by partition. The partition counts must match.
     if_not_exists
-        Succeed also if the topic exists already.
+        Succeed if the topic already exists.
     """
 
     async def work() -> TopicDescription:
@@ -104,6 +100,7 @@ def create(
             named = {"cleanup": cleanup, "durability": durability, "queues": "true" if queues else ""}
             named["delays"] = "true" if delays else ""
             named["availability"] = availability
+            named["cleanup_groups"] = ",".join(cleanup_group)
             settings = _settings(config) | {key: value for key, value in named.items() if value}
             if replicas is not None:
                 settings["replicas"] = str(replicas)
@@ -119,7 +116,7 @@ def create(
     return Exit.OK
 
 
-@app.command(name="list", help_epilogue="")
+@app.command(name="list", alias="ls", help_epilogue="")
 def list_(
     *,
     system: Annotated[bool, Parameter(negative=())] = False,
@@ -130,12 +127,12 @@ def list_(
 
     Example: corgi topic list -o json
 
-    JSON: a list of topics, as `corgi topic create` shows them.
+    JSON: a list of topics in the form that corgi topic create prints.
 
     Parameters
     ----------
     system
-        Corgi's own topics too.
+        Include Corgi's internal topics.
     """
 
     async def work() -> list[TopicDescription]:
@@ -157,14 +154,14 @@ def list_(
 
 @app.command(help_epilogue="")
 def describe(name: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Show a topic's partitions: who leads them, and what they hold.
+    """Show the leader, replicas and offsets of each partition of a topic.
 
     Example: corgi topic describe flights
 
-    JSON: as `corgi topic create`, and in each partition "start" and "end", the
-    offsets it holds; of a compacted topic also "compacted_to", the offset below
-    which of each key only the newest record is left, and "dirty_ratio", the
-    share of bytes behind it.
+    JSON: as for corgi topic create, with the offsets "start" and "end" in each
+    partition. Compacted topics add "compacted_to", the offset below which only
+    the newest message of each key remains, and "dirty_ratio", the fraction of
+    bytes after that offset.
 
     Parameters
     ----------
@@ -197,6 +194,8 @@ def alter(
     /,
     *,
     partitions: int = 0,
+    cleanup: Cleanup = "",
+    cleanup_group: CleanupGroups = (),
     availability: Literal["", "consistent", "available"] = "",
     config: Settings = (),
     cluster: ClusterOption = None,
@@ -208,26 +207,28 @@ def alter(
 
     corgi topic alter flights --partitions 16
 
-    corgi topic alter flights --config max_batch_bytes=        (back to the
-    default)
+    # Restore a default
+    corgi topic alter flights --config max_batch_bytes=
 
-    JSON: as `corgi topic create`.
+    JSON: as for corgi topic create.
 
     Parameters
     ----------
     name
         The topic.
     partitions
-        How many there are to be; keys go to other partitions from then on.
+        The new partition count. Changing it maps keys to different partitions.
+    cleanup
+        How messages are deleted; see corgi topic create.
     availability
-        Whether messages are taken without a majority; see corgi topic create.
+        Whether messages are accepted without a majority; see corgi topic create.
     config
-        KEY=VALUE, or KEY= for the default; may be given several times.
+        KEY=VALUE, or KEY= to restore the default. Repeatable.
     """
-    if availability:
-        config = (*config, f"availability={availability}")
+    named = {"availability": availability, "cleanup": cleanup, "cleanup_groups": ",".join(cleanup_group)}
+    config = (*config, *(f"{key}={value}" for key, value in named.items() if value))
     if not partitions and not config:
-        raise CorgiError("invalid-argument", "nothing is to be changed", hint="give --partitions or --config")
+        raise CorgiError("invalid-argument", "no change was requested", hint="use --partitions or --config")
 
     async def work() -> TopicDescription:
         async with connected(cluster) as mq:
@@ -251,29 +252,30 @@ def trim(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Forget the beginning of a topic's partitions, for ever.
+    """Permanently delete the oldest messages of a topic.
 
     Examples:
 
     corgi topic trim flights --before 1200 --partition 3
 
-    corgi topic trim flights --before latest        (all that is there now)
+    # Delete all stored messages
+    corgi topic trim flights --before latest
 
-    JSON: {"topic", "starts": {"0": first offset that is left}}
+    JSON: {"topic", "starts": {"0": first remaining offset}}
 
     Parameters
     ----------
     name
         The topic.
     before
-        An offset, which stays; or latest.
+        The first offset to keep, or latest.
     partition
-        Which one; without it "latest" is meant of all.
+        The partition to trim. Required with an offset; with latest, the default is all partitions.
     """
     if before != "latest" and not (before.isascii() and before.isdigit() and partition >= 0):
         raise CorgiError(
             "invalid-argument",
-            f"--before {before!r} is neither an offset of one partition nor latest",
+            f"--before {before!r} must be latest, or an offset of one partition",
             hint="an offset needs --partition",
         )
 
@@ -303,7 +305,7 @@ def delete(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Delete a topic with everything in it.
+    """Delete a topic and all its messages.
 
     Example: corgi topic delete flights
 
@@ -314,9 +316,9 @@ def delete(
     name
         The topic.
     yes
-        Do not ask; a script is never asked.
+        Do not ask for confirmation. The command asks only on a terminal.
     """
-    if not yes and sys.stdin.isatty() and sys.stderr.isatty() and not _sure(name):
+    if not yes and sys.stdin.isatty() and sys.stderr.isatty() and not _confirm(name):
         say("nothing was deleted")
         return Exit.FAILURE
 
@@ -333,7 +335,7 @@ def delete(
 
 
 def document(topic: TopicDescription, *, offsets: bool = False) -> dict[str, Any]:
-    """A topic as JSON shows it."""
+    """Build the JSON form of a topic."""
     partitions = []
     for p in topic.partitions:
         row: dict[str, Any] = {
@@ -351,7 +353,7 @@ def document(topic: TopicDescription, *, offsets: bool = False) -> dict[str, Any
 
 
 def _held(partition: PartitionDescription) -> tuple[object, ...]:
-    """What a partition holds: so many records, or, where offsets have holes, how far compaction has come."""
+    """Return a partition's record count, or its compaction progress if offsets may have gaps."""
     if partition.compacted_to < 0:
         return (partition.end - partition.start,)
     return partition.compacted_to, f"{partition.dirty_ratio:.0%}"
@@ -362,7 +364,7 @@ def _compacted(topic: TopicDescription) -> bool:
 
 
 def _settings(pairs: tuple[str, ...]) -> dict[str, Any]:
-    """KEY=VALUE → settings; an empty value stands for the default."""
+    """Parse KEY=VALUE pairs. An empty value restores the default."""
     settings: dict[str, Any] = {}
     for pair in pairs:
         key, equals, value = pair.partition("=")
@@ -374,7 +376,7 @@ def _settings(pairs: tuple[str, ...]) -> dict[str, Any]:
     return settings
 
 
-def _sure(name: str) -> bool:
+def _confirm(name: str) -> bool:
     sys.stderr.write(f"delete {name} and everything in it? [y/N] ")
     sys.stderr.flush()
     return sys.stdin.readline().strip().lower() in ("y", "yes")

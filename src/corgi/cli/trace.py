@@ -12,7 +12,7 @@ from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.message_format import as_json
-from corgi.cli.output import OutputOption, print_json
+from corgi.cli.output import LimitOption, OutputOption, print_json
 from corgi.cli.terminal import one_line, say
 
 if TYPE_CHECKING:
@@ -32,10 +32,9 @@ def trace(
     timer: str | None = None,
     since: str = "1h",
     until: str | None = None,
-    limit: int = 10,
+    limit: LimitOption = 10,
     include_deleted: Annotated[bool, Parameter(negative=())] = False,
     include_timers: Annotated[bool, Parameter(negative=())] = False,
-    most: Annotated[int | None, Parameter(show=False)] = None,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -89,7 +88,7 @@ def trace(
         async with connected(cluster) as mq:
             return await mq.trace(
                 topic, at=place, key=key, header=(name, text) if name else None, timer=timer, since=begin, until=end,
-                limit=limit, include_deleted=include_deleted, include_timers=include_timers, most=most,
+                limit=limit, include_deleted=include_deleted, include_timers=include_timers,
             )  # fmt: skip
 
     found = run(work())

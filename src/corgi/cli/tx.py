@@ -1,4 +1,4 @@
-"""``corgi tx``: transactions and prepared messages that have not ended; settle one whose producer is gone."""
+"""``corgi tx``: list open transactions, and settle prepared messages whose producer is gone."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 
 app = App(
     name="tx",
-    help="List transactions and prepared messages, and settle those left behind.",
+    help="List open transactions; commit or roll back prepared messages.",
     help_epilogue="""Examples:
 
 corgi tx list
@@ -28,15 +28,15 @@ corgi tx settle 5f0c8e --commit""",
 NAME_SHOWN = 32
 
 
-@app.command(name="list", help_epilogue="")
+@app.command(name="list", alias="ls", help_epilogue="")
 def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """List what has not ended: open transactions, and prepared messages.
+    """List open transactions and prepared messages.
 
     Example: corgi tx list -o json
 
     JSON: [{"name", "state", "age_ms", "life_ms", "partitions": [{"topic",
-    "partition"}], "id"}]; state is open, committing, aborting or prepared. Of a
-    prepared message name is its producer's, and id its own.
+    "partition"}], "id"}]. The state is open, committing, aborting or prepared.
+    For a prepared message, name is the producer and id identifies the message.
     """
 
     async def work() -> tuple[list[OpenTransaction], dict[int, str]]:
@@ -71,7 +71,7 @@ def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> i
         ]
         print_table(("transaction", "state", ">age", "partitions", "producer"), rows)
     else:
-        say("nothing is open")
+        say("there are no open transactions or prepared messages")
     return Exit.OK
 
 
@@ -83,18 +83,18 @@ def settle(
     commit: Annotated[bool, Parameter(negative="--rollback")],
     cluster: ClusterOption = None,
 ) -> int:
-    """Commit a prepared message, or roll it back, in its producer's place.
+    """Commit or roll back a prepared message on behalf of its producer.
 
-    Only whoever knows what became of what it was prepared for should do so.
+    Check the outcome of the producer's external transaction first.
 
     Example: corgi tx settle 5f0c8e --rollback
 
     Parameters
     ----------
     id_
-        The message's id, or its beginning, as corgi tx list shows it.
+        The message id, or a unique prefix of it, as shown by corgi tx list.
     commit
-        Let it be seen, or (--rollback) drop it.
+        Make the message visible (--commit) or discard it (--rollback).
     """
 
     async def work() -> str:

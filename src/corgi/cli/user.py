@@ -1,4 +1,4 @@
-"""``corgi user``: the entry of a user of the Kafka listeners, made of a password that is not kept."""
+"""``corgi user``: credentials for users of the Kafka listeners."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from corgi.cli.output import OutputOption, print_json
 
 app = App(
     name="user",
-    help="Make the credentials of users of the Kafka listeners.",
+    help="Create credentials for users of the Kafka listeners.",
     help_epilogue="""Examples:
 
 corgi user entry alice >> node-1.toml
@@ -48,35 +48,34 @@ def entry(
     superuser: Annotated[bool, Parameter(negative=())] = False,
     output: OutputOption = "table",
 ) -> int:
-    """Print a user's entry for the configuration file of every node.
+    """Print a [[users]] entry for the configuration file of every node.
 
-    The password is asked for twice at a terminal; otherwise it is the first
-    line of stdin. What is printed lets nodes check it, and nobody know it.
+    On a terminal, the command prompts for the password twice. Otherwise it reads
+    the first line of stdin. The entry holds salted SCRAM keys, not the password.
 
     Examples:
 
     corgi user entry alice >> node-1.toml
-
     corgi user entry admin --superuser < password.txt
 
-    JSON: {"name", "credentials": ["SCRAM-SHA-256$ITERATIONS:SALT$KEY:KEY",
-    …], "superuser"}
+    JSON: {"name", "credentials": ["SCRAM-SHA-256$ITERATIONS:SALT$KEY:KEY", …],
+    "superuser"}
 
     Parameters
     ----------
     name
-        As clients will say it.
+        The user name that clients authenticate with.
     mechanism
-        Only for this mechanism; otherwise for both.
+        Create credentials for this mechanism only. Default: both.
     iterations
-        What a guess costs; 4096 to 200000.
+        Key derivation iterations, 4096 to 200000. More make guessing slower.
     superuser
-        The user may do everything, whatever the rules say.
+        Exempt the user from ACLs.
     """
     check_user_name(name)
     if not ITERATIONS_MIN <= iterations <= ITERATIONS_MAX:
-        told = f"--iterations {iterations}: expected {ITERATIONS_MIN} to {ITERATIONS_MAX}"
-        raise CorgiError("invalid-argument", told)
+        message = f"--iterations {iterations}: expected {ITERATIONS_MIN} to {ITERATIONS_MAX}"
+        raise CorgiError("invalid-argument", message)
     password = _password()
     credentials = [str(_credential(one, password, iterations)) for one in ((mechanism,) if mechanism else _BOTH)]
     if output == "json":
@@ -94,15 +93,15 @@ def _password() -> bytes:
         from getpass import getpass
 
         password = getpass("password: ", stream=sys.stderr).encode(errors="surrogateescape")
-        if getpass("once more: ", stream=sys.stderr).encode(errors="surrogateescape") != password:
-            raise CorgiError("invalid-argument", "the two are not the same", hint="type it again")
-    else:  # bytes as they are, whatever the locale
+        if getpass("repeat password: ", stream=sys.stderr).encode(errors="surrogateescape") != password:
+            raise CorgiError("invalid-argument", "the passwords do not match", hint="run the command again")
+    else:  # raw bytes, independent of the locale
         password = b"" if sys.stdin is None else sys.stdin.buffer.readline(2 * PASSWORD_BYTES_MAX).rstrip(b"\r\n")
     if not password or b"\0" in password or len(password) > PASSWORD_BYTES_MAX:
         raise CorgiError(
             "invalid-argument",
-            f"a password has 1 to {PASSWORD_BYTES_MAX} bytes and no NUL",
-            hint="it is the first line of stdin",
+            f"a password must have 1 to {PASSWORD_BYTES_MAX} bytes and no NUL",
+            hint="pass the password as the first line of stdin",
         )
     return password
 

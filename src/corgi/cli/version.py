@@ -8,9 +8,9 @@ from corgi.cli.version_info import python_version, release_line
 
 
 def version(*, output: OutputOption = "table") -> None:
-    """Show the version of Corgi and of the Python that runs it.
+    """Show the versions of Corgi and Python.
 
-    JSON: {"corgi": "0.2.0", "python": "3.11.7"}
+    JSON: {"corgi": "0.3.0", "python": "3.11.7"}
     """
     if output == "json":
         print_json({"corgi": corgi.__version__, "python": python_version()})

@@ -1,4 +1,4 @@
-"""Which release this is; known without loading what commands need."""
+"""Version strings, available without loading the command machinery."""
 
 from __future__ import annotations
 
@@ -8,10 +8,10 @@ import corgi
 
 
 def python_version() -> str:
-    """As in "3.11.7"; ``platform`` tells the same, and takes as long as the rest of the command."""
+    """Return a version such as "3.11.7". Importing ``platform`` would double the command's run time."""
     return ".".join(map(str, sys.version_info[:3]))
 
 
 def release_line() -> str:
-    """For people."""
+    """Return the line that ``corgi version`` prints."""
     return f"corgi {corgi.__version__} (Python {python_version()})"

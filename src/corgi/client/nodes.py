@@ -194,18 +194,19 @@ class Nodes:
         await ask_for(self._shell, message, NodesReply)
         return word
 
-    async def drain(self, node: int, *, stay: bool = False, force: bool = False) -> None:
+    async def drain(self, node: int, *, cancel: bool = False, force: bool = False, stay: bool = False) -> None:
         """Move all replicas off a node, to decommission it. Returns without waiting for the moves.
 
         Args:
             node: The node to drain.
-            stay: Cancel the drain, so that the node hosts its share again.
+            cancel: Cancel the drain, so that the node hosts its share again.
             force: Drain even if fewer nodes than the replication factor would remain.
+            stay: The former name of ``cancel``.
 
         Raises:
             CorgiError: "invalid-argument" if too few nodes would remain.
         """
-        await ask_for(self._shell, DrainNode(_node(node), stay, force=force), NodesReply)
+        await ask_for(self._shell, DrainNode(_node(node), cancel or stay, force=force), NodesReply)
 
     async def remove(self, node: int, *, force: bool = False) -> int | None:
         """Remove a drained node from the cluster.

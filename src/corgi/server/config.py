@@ -1,8 +1,7 @@
-"""What an operator may say about one node, from a TOML file, the environment and flags, in rising precedence.
+"""Node configuration, from a TOML file, the environment and flags, in increasing order of precedence.
 
-Strict on purpose: an unknown key is refused with its nearest relative, every value has a range, and a
-listener that strangers could reach is refused unless the configuration says so in words. Knows nothing of how
-a node is run.
+Validation is strict: unknown keys are refused with a suggestion, every value has a range, and an unauthenticated
+listener on a reachable address must be allowed explicitly.
 """
 
 from __future__ import annotations
@@ -33,6 +32,7 @@ from corgi.base.limits import (
     TAIL_BYTES_MAX,
 )
 from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, is_loopback, is_wildcard, parse_address
+from corgi.server.config_keys import describe_keys
 from corgi.server.kafka_listeners import advertised, parse_listeners
 from corgi.server.users import (
     RULES_MAX,
@@ -47,23 +47,33 @@ from corgi.server.users import (
 )
 
 NODE_ID_MAX = 65_535
-DIGITS_MAX = 9  # of a node id, before it is a number
-UNSAFE_PHRASE = "yes, anybody may read and write"
+DIGITS_MAX = 9  # of a node id, checked before conversion
+UNSAFE_PHRASE = "allow anyone to read and write"
+OLD_UNSAFE_PHRASE = "yes, anybody may read and write"  # releases 0.1.0 and 0.2.0; still accepted
 ENVIRONMENT_PREFIX = "CORGI_"
-CLIENT_VARIABLES = frozenset({"CORGI_CLUSTER", "CORGI_CLUSTERS"})  # the command line's, not a node's
+CLIENT_VARIABLES = frozenset({"CORGI_CLUSTER", "CORGI_CLUSTERS"})  # read by clients, not by nodes
 
 NodeNumber = Annotated[int, Meta(ge=1, le=NODE_ID_MAX)]
 HostLabel = Annotated[str, Meta(max_length=100)]
 
 
 class Member(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """One node of the cluster as all the others know it; every node's configuration has the same list."""
+    """One entry of ``members``.
+
+    Attributes:
+        node: The node's id.
+        address: The host:port at which other nodes reach it.
+        advertised: The host:port given to clients, if it differs from address.
+        label: Its failure domain, such as a host or rack. Replicas are spread over different labels.
+        kafka: The host:port given to Kafka clients, or name=host:port,… per listener. Required for every member if
+            kafka_listen is set; "none" for a node that serves no Kafka clients.
+    """
 
     node: NodeNumber
-    address: str  # host:port where the other nodes reach it
-    advertised: str = ""  # host:port told to clients; empty: the address
-    label: HostLabel = ""  # failure domain; replicas never share one
-    kafka: str = ""  # host:port told to Kafka's clients, or name=host:port,… by listener
+    address: str
+    advertised: str = ""
+    label: HostLabel = ""
+    kafka: str = ""
 
     @property
     def peer_address(self) -> Address:
@@ -75,70 +85,87 @@ class Member(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
 
 
 class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """The whole configuration of a node, checked. The comments become the example file."""
+    """The validated configuration of a node. The example file and the manual are generated from this text.
 
-    # This node's id in the cluster.
+    Attributes:
+        node: This node's id.
+        data: The data folder, which holds the node's identity and log. Each node needs its own.
+        listen: The host:port for clients and other nodes.
+        members: The nodes that the cluster is bootstrapped with, including this one; at most 9 at bootstrap. Empty
+            means a single-node cluster. Nodes join and leave later without a change to this list.
+        cluster_id: The same on all nodes. Required with --bootstrap and --rejoin; afterwards, if set, it must match
+            the data folder.
+        cluster_name: A display name for the log.
+        groups: The number of Paxos groups at bootstrap, 8 if unset. It must be the same on all nodes and cannot be
+            changed.
+        memory_groups: Additional Paxos groups for topics with durability memory, 2 if unset; 0 disables such topics.
+            Fixed like groups. A cluster created without them has 0; set that when one of its nodes rejoins.
+        suspicion_ms: How long another node may be silent before it is suspected to have failed. A killed process is
+            detected immediately.
+        stop_timeout_ms: How long a stopping node waits to hand over leadership and finish pending writes.
+        tail_bytes: The size of the cache of recent messages, which serves consumers that keep up.
+        scrub_bytes_per_s: The read rate of the scrubber, which checks the log for corruption; 0 disables it. It
+            pauses for ten minutes between passes.
+        snapshot_segments: Log segments of 64 MiB between two snapshots of a Paxos group. A restart reads at least
+            this much. Snapshots are taken sooner if a restart would have to apply over 200,000 commands.
+        rewrite_bytes_per_s: The rate at which live data is copied out of sparse log segments to free disk space.
+        trace_bytes: The history of committed offsets that each Paxos group keeps for traces.
+        move_bytes_per_s: The rate limit for replicas that move to this node. Each write counts 8 KiB extra.
+        replace_after_ms: How long a node may be unreachable before its replicas are rebuilt on other nodes. Use the
+            same value on all nodes.
+        spool_bytes: The disk space for messages accepted without a majority. A Paxos group with an empty spool may
+            exceed it by one request.
+        compaction_bytes_per_s: The read rate of compaction by key.
+        compaction_min_bytes: The minimum of new data in a partition before it is compacted. The topic's
+            min_cleanable_dirty_ratio must also be reached.
+        compaction_keys_bytes: Memory for the keys of one compaction pass. A pass ends when it is full.
+        log_level: The lowest level that is logged.
+        log_format: The format of the log on stderr; json writes one object per line.
+        metrics_listen: The host:port for Prometheus (GET /metrics). Empty disables it.
+        kafka_listen: The host:port for Kafka clients, or name=host:port,… for several listeners. Empty disables it.
+        kafka_create_topics: Whether to create a missing topic when a Kafka client requests and allows that.
+        kafka_partitions: The partition count of a topic that a Kafka client creates without giving one.
+        kafka_security: plaintext or sasl_plaintext, or name=value,… per listener. Empty means sasl_plaintext if users
+            are configured.
+        kafka_mechanisms: The SASL mechanisms to offer: SCRAM-SHA-256, SCRAM-SHA-512, PLAIN. PLAIN sends passwords
+            unencrypted.
+        users: The users of the Kafka listeners, the same on all nodes. Create entries with corgi user entry NAME.
+        acls: Access rules for Kafka clients, the same on all nodes. Without rules, every user may do everything.
+        listen_without_authentication: Set to "allow anyone to read and write" to permit listeners without
+            authentication on addresses other than the loopback.
+    """
+
     node: NodeNumber
-    # The folder that holds the node's identity and log; one node each.
     data: Annotated[str, Meta(min_length=1, max_length=4096)]
-    # Where clients and the other nodes connect.
     listen: str = f"{LOOPBACK}:{NATIVE_PORT}"
-    # All nodes of the cluster, this one included; empty: this node alone.
     members: Annotated[tuple[Member, ...], Meta(max_length=NODES_MAX)] = ()
-    # 32 hex digits, the same on all nodes; needed once, at --bootstrap or --rejoin.
     cluster_id: Annotated[str, Meta(pattern="^([0-9a-f]{32})?$")] = ""
-    # A name for people, shown in the log.
     cluster_name: Annotated[str, Meta(max_length=100)] = ""
-    # Paxos groups of the cluster, fixed at bootstrap; not given: 8 then, and what the folder says from then on.
     groups: Annotated[int, Meta(ge=1, le=GROUPS_MAX)] | None = None
-    # Paxos groups besides, for topics with durability memory, fixed at bootstrap; not given: 2 then. 0: no such topics.
     memory_groups: Annotated[int, Meta(ge=0, le=MEMORY_GROUPS_MAX)] | None = None
-    # Silence after which another node is suspected.
     suspicion_ms: Annotated[int, Meta(ge=20, le=600_000)] = round(SUSPICION_S * 1000)
-    # How long a stopping node waits for its leaderships to be handed over.
     stop_timeout_ms: Annotated[int, Meta(ge=0, le=600_000)] = 5_000
-    # Recent messages kept in memory for consumers that keep up, in bytes.
     tail_bytes: Annotated[int, Meta(ge=MIB, le=1024 * MIB)] = TAIL_BYTES_MAX
-    # Cold data read per second to find damage before it is needed, in bytes; 0: none.
     scrub_bytes_per_s: Annotated[int, Meta(ge=0, le=1024 * MIB)] = SCRUB_BYTES_S
-    # Segments of 64 MiB between two snapshots of a group: what a restart reads, at least.
     snapshot_segments: Annotated[int, Meta(ge=1, le=1024)] = 2
-    # Old values moved per second so that sparse segments of the log can be deleted, in bytes.
     rewrite_bytes_per_s: Annotated[int, Meta(ge=64 * KIB, le=1024 * MIB)] = 8 * MIB
     trace_bytes: Annotated[int, Meta(ge=MIB, le=1024 * MIB)] = 16 * MIB
-    # Taken in per second of Paxos groups that move to this node, in bytes.
     move_bytes_per_s: Annotated[int, Meta(ge=64 * KIB, le=16384 * MIB)] = 32 * MIB
-    # How long a node may be away before its replicas are made anew on others.
     replace_after_ms: Annotated[int, Meta(ge=1000, le=30 * 86_400_000)] = 600_000
-    # Kept on this node's disk of messages that it took without a majority, in bytes.
     spool_bytes: Annotated[int, Meta(ge=MIB, le=64 * 1024 * MIB)] = SPOOL_BYTES
-    # Read per second for compaction by key, in bytes.
     compaction_bytes_per_s: Annotated[int, Meta(ge=64 * KIB, le=1024 * MIB)] = 8 * MIB
-    # New bytes of a partition before compaction begins, at least.
     compaction_min_bytes: Annotated[int, Meta(ge=1, le=1024 * MIB)] = MIB
-    # Memory for the keys of one pass of compaction, in bytes.
     compaction_keys_bytes: Annotated[int, Meta(ge=64 * KIB, le=4096 * MIB)] = KEYS_BYTES_MAX
     log_level: Literal["debug", "info", "warning", "error"] = "info"
-    # "text" for people, "json" for programs: one object a line, on stderr.
     log_format: Literal["text", "json"] = "text"
-    # host:port of an HTTP listener for Prometheus (GET /metrics); empty: none.
     metrics_listen: str = ""
-    # host:port where Kafka's clients are served, or name=host:port,name=host:port; empty: nowhere.
     kafka_listen: str = ""
-    # Whether a topic is made when a Kafka client asks for it and allows that.
     kafka_create_topics: bool = True
-    # Partitions of a topic that a Kafka client makes without saying how many.
     kafka_partitions: Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)] = 3
-    # Whether Kafka's clients say who they are: plaintext or sasl_plaintext, or name=word,… by listener; empty: the
-    # latter where there are users.
     kafka_security: str = ""
-    # How they may: SCRAM-SHA-256, SCRAM-SHA-512, PLAIN.
     kafka_mechanisms: str = "SCRAM-SHA-256,SCRAM-SHA-512"
-    # Who they may be.
     users: Annotated[tuple[UserEntry, ...], Meta(max_length=USERS_MAX)] = ()
-    # What each may do; without any rule, everything.
     acls: Annotated[tuple[AccessEntry, ...], Meta(max_length=RULES_MAX)] = ()
-    # A listener off the loopback needs UNSAFE_PHRASE here as long as there is no authentication.
     listen_without_authentication: str = ""
 
     @property
@@ -147,28 +174,28 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
 
     @property
     def everyone(self) -> tuple[Member, ...]:
-        """The members by node id; a node that lists none is a cluster of its own."""
+        """The members sorted by id. A node that lists none forms a single-node cluster."""
         alone = (Member(node=self.node, address=self.listen),)
         return tuple(sorted(self.members or alone, key=lambda member: member.node))
 
     @property
     def kafka_listeners(self) -> dict[str, Address]:
-        """Where this node listens for Kafka's clients, by the listener's name."""
+        """The address of each Kafka listener, by name."""
         return parse_listeners(self.kafka_listen, what="kafka_listen")
 
     @property
-    def kafka_words(self) -> dict[str, str]:
-        """plaintext or sasl_plaintext, by listener."""
+    def kafka_protocols(self) -> dict[str, str]:
+        """The security protocol of each Kafka listener: plaintext or sasl_plaintext."""
         return parse_security(self.kafka_security, tuple(self.kafka_listeners), users=bool(self.users))
 
     @property
     def security(self) -> Security:
-        """Who Kafka's clients are and what they may do."""
-        return security_of(self.users, self.acls, self.kafka_words, parse_mechanisms(self.kafka_mechanisms))
+        """The users and ACLs of the Kafka listeners."""
+        return security_of(self.users, self.acls, self.kafka_protocols, parse_mechanisms(self.kafka_mechanisms))
 
     @property
     def kafka_advertised(self) -> dict[str, dict[int, Address]]:
-        """What Kafka's clients are told, by listener and node."""
+        """The addresses advertised to Kafka clients, by listener and node."""
         members = {member.node: member.kafka for member in self.everyone}
         return advertised(self.kafka_listeners, self.node, members)
 
@@ -180,9 +207,9 @@ KEYS = tuple(field.name for field in msgspec.structs.fields(ServerConfig))
 def load(
     path: Path | None, environment: Mapping[str, str], flags: Mapping[str, Any] = {}
 ) -> tuple[ServerConfig, list[str]]:
-    """The configuration and warnings for people. ``flags``: key → value; None counts as not given.
+    """Return the configuration and its warnings. Flags whose value is None are ignored.
 
-    Raises CorgiError "invalid-configuration" naming the key, or "unsafe-listener".
+    Raises CorgiError "invalid-configuration", which names the key, or "unsafe-listener".
     """
     merged, warnings = gather(path, environment, flags)
     config = check(merged)
@@ -192,7 +219,7 @@ def load(
 def gather(
     path: Path | None, environment: Mapping[str, str], flags: Mapping[str, Any]
 ) -> tuple[dict[str, Any], list[str]]:
-    """What ``load`` checks, as it was given, and warnings."""
+    """Merge the file, the environment and the flags without validating them. Return the values and warnings."""
     merged: dict[str, Any] = {}
     if path is not None:
         merged.update(_read_file(path))
@@ -203,31 +230,31 @@ def gather(
 
 
 def warnings_of(config: ServerConfig) -> list[str]:
-    """What an operator should know of a configuration that can be used."""
+    """Return warnings about a valid but risky configuration."""
     warnings = _misplaced(config)
-    asked = [name for name, word in config.kafka_words.items() if word == SASL_PLAINTEXT]
+    asked = [name for name, word in config.kafka_protocols.items() if word == SASL_PLAINTEXT]
     if asked:
         warnings.append(
-            f"only Kafka's clients are asked who they are: whoever reaches {config.listen} reads and writes everything"
+            f"only Kafka clients are authenticated: anyone who can reach {config.listen} can read and write all data"
         )
     open_ones = [name for name in asked if not is_loopback(config.kafka_listeners[name].host)]
     if open_ones and sends_passwords(parse_mechanisms(config.kafka_mechanisms)):
-        warnings.append(f"kafka_mechanisms has PLAIN: passwords cross the network of {open_ones[0]!r} as they are")
+        warnings.append(f"kafka_mechanisms includes PLAIN: listener {open_ones[0]!r} receives passwords unencrypted")
     return warnings
 
 
 def _misplaced(config: ServerConfig) -> list[str]:
-    """Where this node's own entry among the members is not where it listens: something may forward one to the other."""
+    """Warn if this node's entry in ``members`` differs from ``listen``. Port forwarding may explain that."""
     listen, own = config.listen_address, next(one.peer_address for one in config.everyone if one.node == config.node)
     there = is_wildcard(listen.host) or is_loopback(listen.host) == is_loopback(own.host)
     if there and own.port == listen.port:
         return []
-    told = f"members: the others look for node {config.node} at {own}, and it listens at {listen}"
-    return [f"{told}: they reach it only if something forwards the one to the other"]
+    mismatch = f"members: other nodes expect node {config.node} at {own}, but it listens at {listen}"
+    return [f"{mismatch}: this works only with port forwarding"]
 
 
 def check(values: Mapping[str, Any]) -> ServerConfig:
-    """Values of the keys → a configuration that a node can run with; raises like ``load``."""
+    """Validate merged values. Raises the same errors as ``load``."""
     _refuse_unknown_keys(values)
     for key in ("node", "data"):
         if key not in values:
@@ -235,18 +262,18 @@ def check(values: Mapping[str, Any]) -> ServerConfig:
     try:
         config = msgspec.convert(values, ServerConfig)
     except msgspec.ValidationError as error:
-        raise _refuse(_told(error, values)) from None
+        raise _refuse(_explain(error, values)) from None
     _check_listeners(config)
     _check_members(config)
     try:
-        config.security  # noqa: B018 - whether it can be told
+        config.security  # noqa: B018 - raises if invalid
     except CorgiError as error:
         raise _refuse(error.message, hint=error.hint) from None
     return config
 
 
 def parse_members(text: str) -> list[dict[str, Any]]:
-    """``1=host:port,2=host:port/label``: the members as one line, for the environment and flags."""
+    """Parse the one-line form of ``members``: ``1=host:port,2=host:port/label``."""
     members: list[dict[str, Any]] = []
     for part in filter(None, (piece.strip() for piece in text.split(","))):
         number, equals, rest = part.partition("=")
@@ -259,7 +286,7 @@ def parse_members(text: str) -> list[dict[str, Any]]:
 
 
 def text_of(content: bytes) -> str:
-    """A file's text: UTF-8, or UTF-16 with a byte order mark, as Windows saves it. Raises UnicodeDecodeError."""
+    """Decode a file as UTF-8, or as UTF-16 if it has a byte order mark. Raises UnicodeDecodeError."""
     wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
     return content.decode("utf-16" if wide else "utf-8-sig")
 
@@ -281,7 +308,7 @@ def _read_file(path: Path) -> dict[str, Any]:
 
 
 def _from_environment(environment: Mapping[str, str]) -> tuple[dict[str, Any], list[str]]:
-    """A strange variable is only warned of: container platforms inject some for a service named corgi."""
+    """Read CORGI_* variables. Unknown ones only warn: container platforms add some for a service "corgi"."""
     values: dict[str, Any] = {}
     warnings: list[str] = []
     types = {field.name: field.type for field in msgspec.structs.fields(ServerConfig)}
@@ -292,14 +319,14 @@ def _from_environment(environment: Mapping[str, str]) -> tuple[dict[str, Any], l
         if key == "members":
             values[key] = parse_members(text)
         elif key in NESTED:
-            raise _refuse(f"the variable {variable}: {key} stand in the file")
+            raise _refuse(f"the variable {variable}: {key} can be set only in the configuration file")
         elif key in types:
             try:
                 values[key] = msgspec.convert(text, types[key], strict=False)
             except msgspec.ValidationError:
                 raise _refuse(f"the variable {variable} = {text!r}: {_expected(key)}") from None
         else:
-            warnings.append(f"the variable {variable} is no configuration key and is ignored")
+            warnings.append(f"the variable {variable} is not a configuration key and is ignored")
     return values, warnings
 
 
@@ -313,7 +340,7 @@ def _refuse_unknown_keys(values: Mapping[str, Any]) -> None:
         for entry in entries if isinstance(entries, list) else ():
             for key in entry if isinstance(entry, dict) else ():
                 if key not in known:
-                    raise _unknown(key, known, f" of one of the {name}")
+                    raise _unknown(key, known, f" in an entry of {name}")
 
 
 def _unknown(key: str, known: tuple[str, ...], where: str) -> CorgiError:
@@ -331,12 +358,12 @@ def _check_members(config: ServerConfig) -> None:
                 raise _refuse(f"members: {what} is listed twice")
             seen[fact] = what
     try:
-        config.kafka_advertised  # noqa: B018 - whether it can be told
+        config.kafka_advertised  # noqa: B018 - raises if invalid
     except CorgiError as error:
         raise _refuse(error.message, hint=error.hint) from None
     if config.node not in seen:
         listed = ", ".join(str(member.node) for member in everyone)
-        raise _refuse(f"members: node {config.node}, which is this one, is not among the members {listed}")
+        raise _refuse(f"members: this node ({config.node}) is not among the members {listed}")
 
 
 def _address(member: Member) -> Address:
@@ -347,18 +374,18 @@ def _address(member: Member) -> Address:
     for address in addresses:
         if is_wildcard(address.host):
             raise _refuse(
-                f"members: nobody can connect to {address}",
-                hint="list the members with addresses that the others reach; only listen may be a wildcard",
+                f"members: {address} is a wildcard address, which other nodes cannot connect to",
+                hint="use addresses that other nodes can reach; only listen may be a wildcard",
             )
     return addresses[0]
 
 
 def _check_listeners(config: ServerConfig) -> None:
     phrase = config.listen_without_authentication
-    if phrase not in ("", UNSAFE_PHRASE):
+    if phrase not in ("", UNSAFE_PHRASE, OLD_UNSAFE_PHRASE):
         raise _refuse(f"listen_without_authentication must be empty or {UNSAFE_PHRASE!r}, not {phrase!r}")
     try:
-        words = config.kafka_words
+        words = config.kafka_protocols
         kafka = [
             ("kafka_listen", str(address), words[name] == SASL_PLAINTEXT)
             for name, address in config.kafka_listeners.items()
@@ -377,36 +404,21 @@ def _check_listeners(config: ServerConfig) -> None:
         if not is_loopback(address.host) and not phrase and not asked:
             raise CorgiError(
                 "unsafe-listener",
-                f"{key} = {text!r} can be reached by others, and nothing authenticates them",
+                f"{key} = {text!r} is reachable from other machines and has no authentication",
             )
 
 
-def _told(error: msgspec.ValidationError, values: Mapping[str, Any]) -> str:
-    """``Expected `int` >= 1 - at `$.node` `` → ``node = 0: expected an integer from 1 to 65535``."""
+def _explain(error: msgspec.ValidationError, values: Mapping[str, Any]) -> str:
+    """Reword a msgspec error, for example as ``node = 0: expected an integer from 1 to 65535``."""
     why, _, where = str(error).partition(" - at `$")
     path = where.rstrip("`").lstrip(".")
-    if path in values and path not in ("users", "acls"):  # whose values are not to be shown
+    if path in values and path not in ("users", "acls"):  # never echo credentials
         return f"{path} = {values[path]!r}: {_expected(path)}"
     return f"{path}: {why[:1].lower()}{why[1:]}"
 
 
 def _expected(key: str) -> str:
-    """What a key takes, in words."""
-    (kind,) = (field.type for field in msgspec.inspect.type_info(ServerConfig).fields if field.name == key)  # type: ignore[attr-defined]
-    if isinstance(kind, msgspec.inspect.UnionType):
-        kind = kind.types[0]
-    match kind:
-        case msgspec.inspect.IntType(ge=least, le=most):
-            return f"expected an integer from {least} to {most}"
-        case msgspec.inspect.LiteralType(values=choices):
-            return "expected one of " + ", ".join(map(repr, choices))
-        case msgspec.inspect.StrType(pattern=str()):
-            return "expected 32 hex digits in lower case"
-        case msgspec.inspect.StrType():
-            return "expected text"
-        case msgspec.inspect.BoolType():
-            return "expected true or false"
-    return "expected a list of members, each with node and address"
+    return f"expected {describe_keys(ServerConfig)[key].accepts}"
 
 
 def _refuse(message: str, *, hint: str = "") -> CorgiError:

@@ -19,6 +19,7 @@ from prometheus_client.registry import Collector
 
 from corgi.base.errors import Code, CorgiError
 from corgi.server.address import Address
+from corgi.server.metric_catalog import METRICS
 
 REQUEST_BYTES_MAX = 8192
 REQUEST_S = 5.0
@@ -48,7 +49,8 @@ class NodeCollector(Collector):
             family = families.get(name)
             if family is None:
                 kind = CounterMetricFamily if counter else GaugeMetricFamily
-                family = families[name] = kind(f"corgi_{name}", name.replace("_", " "), labels=[k for k, _ in labels])
+                description = METRICS[name].help if name in METRICS else ""
+                family = families[name] = kind(f"corgi_{name}", description, labels=[k for k, _ in labels])
             family.add_metric([text for _, text in labels], value)  # type: ignore[attr-defined]
         yield from families.values()
 

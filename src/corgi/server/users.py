@@ -37,22 +37,38 @@ OperationName = Literal[
 
 
 class UserEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """One user. ``corgi user entry NAME`` prints such an entry."""
+    """One entry of ``users``.
+
+    Attributes:
+        name: The name that the client authenticates with.
+        credentials: One RFC 5803 credential per SCRAM mechanism, as printed by corgi user entry.
+        superuser: Whether the user is exempt from ACLs.
+    """
 
     name: Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX)]
-    credentials: Annotated[tuple[str, ...], Meta(min_length=1, max_length=2)]  # RFC 5803, one per hash
-    superuser: bool = False  # bypasses all ACLs
+    credentials: Annotated[tuple[str, ...], Meta(min_length=1, max_length=2)]
+    superuser: bool = False
 
 
 class AccessEntry(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=True):
-    """One access rule. Each of its operations becomes a Kafka ACL."""
+    """One entry of ``acls``. Each of its operations is one Kafka ACL.
 
-    user: Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX)]  # "*" matches all users
+    Attributes:
+        user: A user name, "*" for all users, or ANONYMOUS for clients of a listener without authentication.
+        permission: Whether the rule allows or denies. Deny takes precedence.
+        operations: Any of all, read, write, create, delete, alter, describe, describe_configs, alter_configs and
+            idempotent_write. An operation that no API checks on the resource is refused.
+        resource: The resource type.
+        name: The resource name, or "*" for all. Omit it for the cluster.
+        pattern: Whether name must match exactly or as a prefix.
+    """
+
+    user: Annotated[str, Meta(min_length=1, max_length=NAME_BYTES_MAX)]
     permission: Literal["allow", "deny"] = "allow"
     operations: Annotated[tuple[OperationName, ...], Meta(min_length=1, max_length=16)]
     resource: Literal["topic", "group", "transactional_id", "cluster"]
-    name: Annotated[str, Meta(max_length=1_000)] = ""  # "*" matches all names; empty for the cluster
-    pattern: Literal["literal", "prefixed"] = "literal"  # prefixed: all names with this prefix
+    name: Annotated[str, Meta(max_length=1_000)] = ""
+    pattern: Literal["literal", "prefixed"] = "literal"
 
 
 def parse_security(text: str, listeners: Sequence[str], *, users: bool) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""``corgi bench``: what this machine reaches, measured through the public SDK."""
+"""``corgi bench``: benchmarks that use the public SDK."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from corgi.cli.bench.common import (
     Partitions,
     Repeat,
     Size,
+    check_integrity,
     check_repeat,
-    complain_of_spoiled,
     report,
 )
 from corgi.cli.bench.comparisons import semantics, strategies, volume
@@ -29,10 +29,9 @@ from corgi.cli.terminal import say
 app = App(
     name="bench",
     help="Measure throughput, latency, failover and memory.",
-    help_epilogue="""Each measurement starts three node processes of its own on this machine, in a
-temporary folder, unless --cluster names a cluster. Every figure is of records
-that a majority has on disk. With --repeat N the medians are shown, and JSON
-has every run.
+    help_epilogue="""Each benchmark starts three local node processes in a temporary folder, unless
+--cluster is given. Messages are synced to a majority of disks unless stated
+otherwise. With --repeat N, the table shows medians and JSON contains every run.
 
 Examples:
 
@@ -65,15 +64,14 @@ def throughput(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """Records per second from one process, each acknowledged by a majority.
+    """Measure publish throughput from one process, with quorum acknowledgements.
 
-    Values exist before the clock starts; encoding and every acknowledgement
-    lie inside.
+    Values are generated beforehand. The time includes encoding and all
+    acknowledgements.
 
     Examples:
 
     corgi bench throughput --via publish_nowait
-
     corgi bench throughput --via publish --tasks 1000 --records 50000
 
     JSON: {"bench", "options", "target", "runs": [{"records_per_s", "mb_per_s",
@@ -83,12 +81,11 @@ def throughput(
     Parameters
     ----------
     records
-        How many.
+        The number of messages.
     via
-        The call of the SDK: publish_many, publish_nowait, or publish, which is
-        awaited.
+        The SDK method to publish with.
     tasks
-        With --via publish: how many at a time.
+        With --via publish: the number of concurrent tasks.
     """
     from corgi.bench.throughput import ThroughputOptions
     from corgi.bench.throughput import throughput as measure
@@ -111,16 +108,16 @@ def publish(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """How long one awaited publish takes, with nothing else under way.
+    """Measure the latency of one awaited publish on an idle cluster.
 
     Example: corgi bench publish --repeat 5
 
-    JSON: as throughput; a run is {"records_per_s", "latency": {…}}
+    JSON: as for throughput; a run is {"records_per_s", "latency": {…}}
 
     Parameters
     ----------
     records
-        How many, one after the other.
+        The number of messages, published sequentially.
     """
     from corgi.bench.publish import PublishOptions, publish_latency
 
@@ -141,20 +138,19 @@ def requests(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """How many requests of one message each a leader answers, as most
-    applications send them, and what each takes of its processor.
+    """Measure a leader's rate of single-message requests, and CPU time per request.
 
     Example: corgi bench requests --repeat 5
 
-    JSON: as throughput; a run is {"requests_per_s", "latency": {…},
-    "cpu_us_per_request": {"leader", "others"}}, the last only without --cluster
+    JSON: as for throughput; a run is {"requests_per_s", "latency": {…},
+    "cpu_us_per_request": {"leader", "others"}}. CPU time is omitted with --cluster.
 
     Parameters
     ----------
     requests
-        How many.
+        The number of requests.
     connections
-        Each has one request under way at a time.
+        The number of connections, each with one request in flight.
     """
     from corgi.bench.requests import RequestsOptions
     from corgi.bench.requests import requests as measure
@@ -178,21 +174,21 @@ def echo(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """How long a message takes to a consumer in another process, from the time
-    at which it was due.
+    """Measure end-to-end latency to a consumer in another process.
 
-    Example: corgi bench echo --rate 0 --records 3000      (one under way at a
-    time)
+    Latency is measured from the time at which a message was scheduled.
 
-    JSON: as throughput; a run is {"published_per_s", "latency": {…}, "lost",
+    Example: corgi bench echo --rate 0 --records 3000
+
+    JSON: as for throughput; a run is {"published_per_s", "latency": {…}, "lost",
     "duplicated"}
 
     Parameters
     ----------
     rate
-        Messages per second; 0: the next one leaves when the last has come.
+        Messages per second. 0 sends each message when the previous one has arrived.
     records
-        How many; the first tenth is not timed.
+        The number of messages. The first tenth is a warm-up.
     """
     from corgi.bench.echo import EchoOptions
     from corgi.bench.echo import echo as measure
@@ -215,25 +211,26 @@ def slow(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """What a consumer costs a fast one on the same partition if it takes only a
-    hundredth of what is published: echo latency of the fast one alone and
-    beside it, in pairs.
+    """Measure how a slow consumer affects a fast one on the same partition.
+
+    Each pair of runs compares the fast consumer's end-to-end latency with and
+    without the slow one.
 
     Example: corgi bench slow --pairs 7
 
-    JSON: as throughput; the run is {"pairs": [{"alone": {…}, "beside": {…}}],
-    "p50_ratio", "p99_ratio": medians, "p50_ratios", "p99_ratios": of each pair}
+    JSON: as for throughput; the run is {"pairs": [{"alone": {…}, "beside": {…}}],
+    "p50_ratio", "p99_ratio": medians, "p50_ratios", "p99_ratios": per pair}
 
     Parameters
     ----------
     rate
         Messages per second.
     records
-        How many in each run; the first tenth is not timed.
+        Messages per run. The first tenth is a warm-up.
     factor
-        How many times slower the slow one is.
+        How many times slower than the publish rate the slow consumer is.
     pairs
-        How many; their order changes from one to the next.
+        The number of pairs. The order within a pair alternates.
     """
     from corgi.bench.slow import SlowOptions, slow_beside_fast
 
@@ -256,36 +253,35 @@ def failover(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """How long writing pauses when a node that leads is killed (-9); then
-    everything is read back and compared.
+    """Measure the write gap when the node that leads most groups is killed (-9).
 
-    The gap of a partition is the longest time that a publish to it waited for
-    its acknowledgement, from its scheduled time; the maximum over the
-    partitions is told. The terms are times since the kill: a peer saw the
-    connection closed, Prepare was sent, a majority promised, the new leader's
-    first accept was durable, the client had its acknowledgement; each of the
-    slowest group. The killed node is started again.
+    A partition's gap is the longest time from a publish's scheduled time to its
+    acknowledgement. The maximum over all partitions is reported. Afterwards the
+    node is restarted, and all messages are read back and compared.
+
+    terms_ms holds the times from the kill to each failover step of the slowest
+    Paxos group: a peer saw the connection close, Prepare was sent, a majority
+    promised, the first accept was durable, and the client was acknowledged.
 
     Example: corgi bench failover --suspicion-ms 10000 --repeat 5
 
-    JSON: as throughput; a run is {"gap_ms", "gap_before_ms", "terms_ms":
+    JSON: as for throughput; a run is {"gap_ms", "gap_before_ms", "terms_ms":
     {"connection_closed", "prepare", "promises", "first_accept",
     "client_acknowledged"}, "victim", "groups_led", "slowest_partition",
     "publishes", "errors", "lost", "duplicated", "reordered", "strange"}
 
-    Exit code 1 if anything was lost, doubled or out of order.
+    The exit code is 1 if a message was lost, duplicated or reordered.
 
     Parameters
     ----------
     rate
-        Publishes per second to each partition; with fewer than 50 a gap is
-        measured coarsely.
+        Publishes per second to each partition. Below 50, gaps are measured coarsely.
     suspicion_ms
-        Silence after which a node is suspected; a kill is noticed without it.
+        The failure detection timeout. A killed process is detected without it.
     before
         Seconds of load before the kill.
     after
-        Seconds of load after it.
+        Seconds of load after the kill.
     """
     from corgi.bench.failover import FailoverOptions
     from corgi.bench.failover import failover as measure
@@ -309,37 +305,42 @@ def gaps(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """How long writing pauses, and how often leadership changes, when the node
-    that leads most is
+    """Measure write gaps and leader changes under several kinds of fault.
 
-    kill: killed (-9); stop: stopped (SIGSTOP); isolate: cut off from the
-    others; mute: not heard by them; deaf: heard, and hears nobody; restart:
-    restarted in good order; stall: stopped for 300 ms; chain: cut off from one
-    of the two others.
+    Each fault affects the node that leads most Paxos groups:
 
-    The nodes reach each other through links that can be broken. Gaps are as in
-    failover. Changes of leadership are counted from the fault on: of all
-    groups, of groups that the node did not lead, of the group with the most.
+    kill     killed with SIGKILL
+    stop     paused with SIGSTOP
+    isolate  cut off from the other nodes
+    mute     cannot send to them
+    deaf     cannot receive from them
+    restart  restarted gracefully
+    stall    paused for 300 ms
+    chain    cut off from one of the two other nodes
+
+    Gaps are defined as in corgi bench failover. Leader changes after the fault are
+    counted for all Paxos groups (changes), for those that the node did not lead
+    (changes_elsewhere), and for the one that changed most often (changes_most).
 
     Example: corgi bench gaps --faults chain --hold 60
 
     JSON: {"bench", "options", "target", "runs": [{"fault", "gap_ms",
     "gap_before_ms", "changes", "changes_elsewhere", "changes_most",
     "groups_led", "publishes", "errors", "lost", "duplicated", "reordered",
-    "strange"}], "medians": [as a run, one for each fault]}
+    "strange"}], "medians": [as a run, one per fault]}
 
-    Exit code 1 if anything was lost, doubled or out of order.
+    The exit code is 1 if a message was lost, duplicated or reordered.
 
     Parameters
     ----------
     faults
-        Which, in this order, separated by commas.
+        Comma-separated faults, in the order to run them.
     hold
-        Seconds that each lasts.
+        The duration of each fault in seconds.
     rate
         Publishes per second to each partition.
     suspicion_ms
-        Silence after which a node is suspected.
+        The failure detection timeout.
     """
     from corgi.bench.gaps import GapOptions, describe_cluster, gap_cluster, measure_gap
     from corgi.bench.target import median_of
@@ -361,10 +362,10 @@ def gaps(
         shown = {"hold_s": hold, "rate": rate, "partitions": partitions, "suspicion_ms": suspicion_ms}
         print_json({"bench": "gaps", "options": shown, "target": described, "runs": runs, "medians": medians})
     else:
-        columns = ("fault", ">write gap ms", ">before", ">changes", ">elsewhere", ">most of a group")
+        columns = ("fault", ">write gap ms", ">before", ">changes", ">elsewhere", ">max per group")
         keys = ("fault", "gap_ms", "gap_before_ms", "changes", "changes_elsewhere", "changes_most")
         print_table(columns, [[f"{row[key]:,}" if key != "fault" else row[key] for key in keys] for row in medians])
-    complain_of_spoiled(runs)
+    check_integrity(runs)
     return Exit.OK
 
 
@@ -378,18 +379,17 @@ def memory(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """What a node's memory is: idle, with its caches full, and what further
-    records add. Of the largest of the three.
+    """Measure the largest node's resident memory: idle, warm, and as data grows.
 
     Example: corgi bench memory --records 2000000
 
-    JSON: as throughput; a run is {"idle_mb", "filled_mb", "loaded_mb",
+    JSON: as for throughput; a run is {"idle_mb", "filled_mb", "loaded_mb",
     "bytes_per_million_records"}
 
     Parameters
     ----------
     records
-        How many, after the caches were filled.
+        Messages to publish after the caches are full.
     """
     from corgi.bench.memory import MemoryOptions
     from corgi.bench.memory import memory as measure

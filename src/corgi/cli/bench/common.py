@@ -1,4 +1,4 @@
-"""How measurements are run in turn and shown: what the commands of ``corgi bench`` share."""
+"""Options, repetition and reporting shared by the ``corgi bench`` commands."""
 
 from __future__ import annotations
 
@@ -19,22 +19,22 @@ if TYPE_CHECKING:
 
 REPEAT_MAX = 1_000
 
-Repeat = Annotated[int, Parameter(help="How often; the medians are shown.")]
+Repeat = Annotated[int, Parameter(help="The number of runs. Medians are shown.")]
 Cluster = Annotated[
     str | None,
-    Parameter(name=("--cluster", "-c"), show_default=False, help="HOST:PORT,… instead of a cluster of its own."),
+    Parameter(name=("--cluster", "-c"), show_default=False, help="Use this cluster instead of starting one."),
 ]
 Folder = Annotated[
-    Path | None, Parameter(name="--dir", show_default=False, help="Where its own cluster writes; by default temporary.")
+    Path | None, Parameter(name="--dir", show_default=False, help="The nodes' data folder. Default: a temporary one.")
 ]
-Chart = Annotated[Path | None, Parameter(show_default=False, help="Draw the medians as a picture (SVG) in this file.")]
-Partitions = Annotated[int, Parameter(help="Of the topic.")]
-Durability = Annotated[Literal["fsync", "memory"], Parameter(help="Of the topic.")]
-Size = Annotated[int, Parameter(help="Bytes of each value; random, so it does not compress.")]
+Chart = Annotated[Path | None, Parameter(show_default=False, help="Write an SVG chart of the medians to this file.")]
+Partitions = Annotated[int, Parameter(help="The topic's partition count.")]
+Durability = Annotated[Literal["fsync", "memory"], Parameter(help="The topic's durability.")]
+Size = Annotated[int, Parameter(help="Message size in bytes. Values are random and incompressible.")]
 
 
 class Figure(NamedTuple):
-    """A number of a run that is shown: its name, the latency that it is of, its key there."""
+    """A reported value: its label, the histogram it belongs to, and its key there."""
 
     name: str
     of: str
@@ -75,7 +75,7 @@ def compare(
     figures: Sequence[Figure] = LATENCY,
     title: str = "",
 ) -> int:
-    """Latencies of several kinds, in turn on one cluster; told as a table and perhaps as a picture."""
+    """Run several variants in turn on one cluster, and report their latencies as a table and optional chart."""
     from corgi.bench.chart import Chart as Picture
     from corgi.bench.chart import draw
     from corgi.bench.target import TargetOptions, median_of, target
@@ -93,7 +93,7 @@ def compare(
         medians.append({axis: kind, **median_of(of_kind)})
     if chart is not None:
         series = {f.name: [median[f.of][f.key] for median in medians] for f in figures if f.drawn}
-        subtitle = f"{described['cluster']}; medians of {repeat}; {words(shown)}"
+        subtitle = f"{described['cluster']}; medians of {repeat}; {format_options(shown)}"
         picture = Picture(title or f"Echo latency by {axis}", subtitle, x_title, "ms", kinds, series, lines)
         try:
             chart.write_text(draw(picture), encoding="utf-8")
@@ -109,7 +109,7 @@ def compare(
             row = [median[key] for key in per_s] + [median[figure.of][figure.key] for figure in figures]
             rows.append([median[axis], *(f"{number:,}" for number in row)])
         print_table((axis, *(">per second" for _ in per_s), *heads), rows)
-    complain_of_spoiled(runs)
+    check_integrity(runs)
     return Exit.OK
 
 
@@ -124,7 +124,7 @@ def report(
     *,
     suspicion_ms: int = 150,
 ) -> int:
-    """Run the measurement as often as wanted on one cluster, and show it."""
+    """Run a benchmark ``repeat`` times on one cluster and print the result."""
     from corgi.bench.target import TargetOptions, median_of, target
 
     check_repeat(repeat)
@@ -133,7 +133,7 @@ def report(
     with target(where) as cluster_under_test:
         described = cluster_under_test.describe()
         if described.get("file_system") in ("tmpfs", "ramfs"):
-            say("warning: the nodes write to memory, so no figure includes a disk; choose a folder with --dir")
+            say("warning: the data folder is in memory, so the results exclude disk time; use --dir")
         for number in range(repeat):
             runs.append(run(measure(cluster_under_test)))
             if repeat > 1:
@@ -143,8 +143,8 @@ def report(
         document = {"bench": name, "options": options, "target": described, "runs": runs, "median": median}
         print_json(document)
     else:
-        print_table(("figure", ">value"), list(flat(median)), title=f"{name} {words(options)}")
-    complain_of_spoiled(runs)
+        print_table(("figure", ">value"), list(flat(median)), title=f"{name} {format_options(options)}")
+    check_integrity(runs)
     return Exit.OK
 
 
@@ -154,19 +154,19 @@ def check_repeat(repeat: int) -> None:
         raise CorgiError("invalid-argument", f"--repeat {repeat}: expected 1 to {REPEAT_MAX}")
 
 
-def complain_of_spoiled(runs: list[dict[str, Any]]) -> None:
-    """Raises CorgiError "invariant-failed" if anything was lost, doubled or out of order."""
+def check_integrity(runs: list[dict[str, Any]]) -> None:
+    """Raise CorgiError "invariant-failed" if any record was lost, duplicated, reordered or unexpected."""
     spoiled = [key for run_ in runs for key in ("lost", "duplicated", "reordered", "strange") if run_.get(key)]
     if spoiled:
         raise CorgiError("invariant-failed", f"records were {', '.join(sorted(set(spoiled)))}")
 
 
 def flat(figures: dict[str, Any], prefix: str = "") -> list[tuple[str, object]]:
-    """Nested figures as rows of a table."""
+    """Flatten nested results into table rows."""
     rows: list[tuple[str, object]] = []
     for key, value in figures.items():
         if isinstance(value, list) and value and isinstance(value[0], dict):
-            continue  # single runs are for programs
+            continue  # individual runs appear only in JSON
         if isinstance(value, dict):
             rows += flat(value, f"{prefix}{key} ")
         else:
@@ -174,6 +174,6 @@ def flat(figures: dict[str, Any], prefix: str = "") -> list[tuple[str, object]]:
     return rows
 
 
-def words(options: dict[str, Any]) -> str:
-    """Options in one line."""
+def format_options(options: dict[str, Any]) -> str:
+    """Format options as one line."""
     return " ".join(f"{key}={value}" for key, value in options.items())

@@ -1,4 +1,4 @@
-"""Measurements of ``corgi bench`` that set several ways side by side, in turn, and can draw them."""
+"""Benchmarks that interleave several variants and can chart the results."""
 
 from __future__ import annotations
 
@@ -33,20 +33,21 @@ def volume(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """Echo latency against volume: it should stay flat. The rates take turns,
-    so that what else happens on the machine meets all alike.
+    """Measure end-to-end latency at several message rates.
+
+    The rates are interleaved, so that background load affects them equally.
 
     Example: corgi bench volume --rates 1000,10000 --chart volume.svg
 
     JSON: {"bench", "options", "target", "runs": [{"rate", "latency": {…},
-    "lost", "duplicated"}], "medians": [as a run, one for each rate]}
+    "lost", "duplicated"}], "medians": [as a run, one per rate]}
 
     Parameters
     ----------
     rates
-        Messages per second, separated by commas.
+        Comma-separated rates in messages per second.
     seconds
-        How long each run publishes.
+        The duration of each run.
     """
     from corgi.bench.echo import EchoOptions
     from corgi.bench.echo import echo as measure
@@ -81,25 +82,25 @@ def semantics(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """What at_most_once, at_least_once and exactly_once cost a consumer group
-    that makes one result of each message: results per second from a backlog,
-    and the time from when a message was due until its result is read. They
-    take turns. Exactly once stores result and checkpoint as one act.
+    """Compare at-most-once, at-least-once and exactly-once processing.
+
+    A consumer group publishes one result per message. The benchmark reports
+    results per second from a backlog, and the latency from a message's scheduled
+    time until its result is read.
 
     Example: corgi bench semantics --chart semantics.svg
 
-    JSON: {"bench", "options", "target", "runs": [{"semantics",
-    "records_per_s", "latency": {…}, "lost", "duplicated"}], "medians": [as a
-    run, one for each]}
+    JSON: {"bench", "options", "target", "runs": [{"semantics", "records_per_s",
+    "latency": {…}, "lost", "duplicated"}], "medians": [as a run, one per mode]}
 
     Parameters
     ----------
     backlog
-        Messages that are there when the group begins.
+        Messages stored before the consumer group starts.
     records
-        How many are timed one by one.
+        Messages in the latency phase.
     rate
-        Of these per second.
+        Messages per second in the latency phase.
     """
     from corgi.bench.semantics import SEMANTICS, SemanticsOptions
     from corgi.bench.semantics import semantics as measure
@@ -130,23 +131,23 @@ def strategies(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """What each way of replicating costs: acks none, leader and quorum, on
-    topics with durability fsync and memory, in turn. Two times of each
-    message, from when it was due: until it is acknowledged, and until a
-    consumer in another process has it.
+    """Compare the acks modes on topics with durability fsync and memory.
+
+    Two latencies are measured from each message's scheduled time: until it is
+    acknowledged, and until a consumer in another process receives it.
 
     Example: corgi bench strategies --chart strategies.svg
 
     JSON: {"bench", "options", "target", "runs": [{"strategy", "acknowledged":
-    {…}, "latency": {…}, "lost", "duplicated"}], "medians": [as a run, one for
-    each]}
+    {…}, "latency": {…}, "lost", "duplicated"}], "medians": [as a run, one per
+    strategy]}
 
     Parameters
     ----------
     rate
         Messages per second.
     records
-        How many in each run; the first tenth is not timed.
+        Messages per run. The first tenth is a warm-up.
     """
     from corgi.bench.strategies import STRATEGIES, StrategyOptions
     from corgi.bench.strategies import strategy as measure

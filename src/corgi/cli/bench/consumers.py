@@ -1,4 +1,4 @@
-"""Measurements of ``corgi bench`` around consumers: a backlog, a blocked key, members that come and go."""
+"""Consumer benchmarks: backlog throughput, a blocked key, and rebalancing."""
 
 from __future__ import annotations
 
@@ -20,41 +20,39 @@ def backlog(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """How fast one process consumes what is there already: by batches of a
-    subscription, by batches of a group that are acknowledged, by a handler
-    that is called for each message. Timed from the first to the last message.
+    """Measure how fast one process consumes stored messages.
 
-    With --blocked SECONDS the handler of one of 10,000 keys does not return for
-    so long: the throughput of all others from a backlog and the time from when
-    a message is due until its handler begins, beside a run without it, in pairs.
+    Three modes are timed from the first message to the last: subscription batches,
+    acknowledged consumer group batches, and one handler call per message.
+
+    With --blocked, the handler of one of 10,000 keys hangs. Pairs of runs with and
+    without it compare the throughput and handler start latency of the other keys.
 
     Examples:
 
     corgi bench backlog
-
     corgi bench backlog --blocked 60 --records 100000
 
-    JSON: as throughput; a run is {"stream_per_s", "group_per_s",
-    "handlers_per_s", "lost", "duplicated"}; with --blocked {"free":
+    JSON: as for throughput; a run is {"stream_per_s", "group_per_s",
+    "handlers_per_s", "lost", "duplicated"}; with --blocked, {"free":
     {"records_per_s", "latency"}, "blocked": the same, "throughput_ratio",
     "p50_ratio", "throughput_ratios", "p50_ratios", "lost", "duplicated",
     "reordered"}
 
-    Exit code 1 if anything was lost, doubled or, of one key, out of order.
+    The exit code is 1 if a message was lost, duplicated or reordered within a key.
 
     Parameters
     ----------
     records
-        How many are there when it begins.
+        The size of the backlog.
     concurrency
-        Handlers at a time.
+        The number of concurrent handlers.
     blocked
-        Seconds for which a key is blocked; 0: none is.
+        Seconds for which one key is blocked. 0 disables this mode.
     rate
-        With --blocked: messages per second meanwhile.
+        With --blocked: messages per second in the latency phase.
     pairs
-        With --blocked: how often, each time with and without; the medians are
-        shown.
+        With --blocked: the number of pairs of runs. Medians are shown.
     """
     from corgi.bench.backlog import BacklogOptions, blocked_key
     from corgi.bench.backlog import backlog as measure
@@ -82,35 +80,32 @@ def rebalance(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """What members of a consumer group that come and go cost the others.
+    """Measure the pauses caused by members joining and leaving a consumer group.
 
-    Half of the members are there while messages come to every partition; the
-    others join, some at a time, and leave again. The pause of a partition that
-    moved is the longest time that one of its messages waited for its member;
-    for all others there are the same, the delivery sessions that were begun
-    anew, and the owner epochs that changed: both should be 0, unless leadership
-    changed meanwhile.
+    Half of the members consume steadily while the others join and leave in steps.
+    A partition's pause is the longest time that one of its messages waited. For
+    partitions that did not move, the benchmark also counts restarted delivery
+    sessions and changed owner epochs. Both should be 0 unless a leader changed.
 
     Example: corgi bench rebalance --members 50 --partitions 500 --rate 4
 
-    JSON: as throughput; a run is {"steps", "moved_units", "pause_ms": {"p50",
+    JSON: as for throughput; a run is {"steps", "moved_units", "pause_ms": {"p50",
     "max"}, "unmoved_wait_ms": the same, "sessions_of_unmoved",
-    "epochs_of_unmoved", "turn_max_ms": the longest that a coordinator drove
-    groups, plans included, "leadership_changes", "lost", "duplicated",
-    "reordered"}
+    "epochs_of_unmoved", "turn_max_ms": the coordinator's longest event loop
+    iteration, "leadership_changes", "lost", "duplicated", "reordered"}
 
-    Exit code 1 if a message was lost, came to two members or out of order.
+    The exit code is 1 if a message was lost, duplicated or reordered.
 
     Parameters
     ----------
     members
-        How many at most.
+        The peak number of members.
     processes
-        In which they are.
+        The number of processes that host the members.
     rate
         Messages per second to each partition.
     step
-        How many members come or go at a time.
+        How many members join or leave at once.
     """
     from corgi.bench.rebalance import RebalanceOptions
     from corgi.bench.rebalance import rebalance as measure

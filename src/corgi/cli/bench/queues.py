@@ -1,4 +1,4 @@
-"""Measurements of ``corgi bench`` around queues and messages that are published later."""
+"""Benchmarks of queues and delayed messages."""
 
 from __future__ import annotations
 
@@ -18,10 +18,11 @@ def queues(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """What very many queues in one topic cost: publishing to them beside an
-    ordinary topic with the same keys, memory, the time until a queue is read,
-    the time until all serve again when every node was killed (-9), handlers
-    beside queues whose messages always fail, and reading one very long queue.
+    """Measure a topic with very many queues.
+
+    The benchmark reports publish throughput relative to an ordinary topic, memory,
+    the latency of a queue's first message, recovery after every node is killed,
+    handler throughput next to failing queues, and reading one very long queue.
 
     Example: corgi bench queues --queues 100000
 
@@ -34,11 +35,11 @@ def queues(
     Parameters
     ----------
     queues
-        How many. Each gets one message.
+        The number of queues. Each gets one message.
     failing
         Queues whose messages always fail.
     star
-        Messages of one queue, among ten times as many of others.
+        The length of the long queue, interleaved with ten times as many other messages.
     """
     from corgi.bench.queues import QueuesOptions
     from corgi.bench.queues import queues as measure
@@ -61,7 +62,7 @@ def delays(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """How late messages come that are published later, at the consumer.
+    """Measure how late delayed messages reach a consumer.
 
     Example: corgi bench delays --rate 1000 --kill
 
@@ -71,13 +72,13 @@ def delays(
     Parameters
     ----------
     timers
-        How many.
+        The number of delayed messages.
     rate
-        How many are due in a second.
+        How many messages become due per second.
     ahead
-        Seconds from the first being stored to the first being due.
+        The delay of the first message, in seconds.
     kill
-        A leader, in the middle of it.
+        Kill a leader halfway through.
     """
     from corgi.bench.delays import DelaysOptions
     from corgi.bench.delays import delays as measure

@@ -1,4 +1,4 @@
-"""The measurement of ``corgi bench`` around clusters that grow and shrink."""
+"""The benchmark of clusters that grow and shrink."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from pathlib import Path
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
-from corgi.cli.bench.common import Folder, Size, complain_of_spoiled, flat
+from corgi.cli.bench.common import Folder, Size, check_integrity, flat
 from corgi.cli.connection import run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
@@ -27,32 +27,35 @@ def growth(
     dir: Folder = None,
     output: OutputOption = "table",
 ) -> int:
-    """What more nodes cost and bring, and what publishers notice of moves.
+    """Measure how the cluster scales, and how replica moves affect publishers.
 
-    Each row starts up to nine node processes, and takes a minute or two.
+    Each row starts up to nine node processes and takes a minute or two.
+
+    cpu     CPU time per million messages on 3, 5 and 7 nodes
+    flood   the same at full speed
+    idle    CPU time of an idle node in clusters of 3 and 9
+    room    memory and disk use per node (needs 10 GB of disk by default)
+    resize  3 to 6 to 3 nodes under load, with leaders killed
+    repair  one of 4 nodes fails permanently
 
     Example: corgi bench growth --rows cpu,resize
 
-    JSON: {"bench", "options", "target", "rows": {name: its figures}}
+    JSON: {"bench", "options", "target", "rows": {name: results}}
 
     Parameters
     ----------
     rows
-        cpu: of 3, 5 and 7 nodes for a million messages. flood: the same at
-        full speed. idle: of a node among 3 and 9.
-        room: its memory and disk. resize: 3 to 6 to 3 nodes under load,
-        with leaders killed. repair: one of 4 nodes dies for good.
+        Comma-separated rows to measure.
     rate
-        Messages a second, in the row cpu.
+        Messages per second in the cpu row.
     seconds
-        For how long CPU time is taken, and latency before a node dies.
+        How long to sample CPU time, and latency before a node fails.
     megabytes
-        Stored first, on three replicas; by default 3000 for room, and 400 for
-        flood, resize and repair.
+        Data to store first, on three replicas. Default: 3000 for room, 400 for flood, resize and repair.
     move_bytes_per_s
-        What a node takes in of groups that move to it.
+        The rate limit for incoming replica moves, per node.
     publishes
-        Single messages a second, whose waits resize and repair tell.
+        Single messages per second whose latency resize and repair report.
     """
     from corgi.bench.growth import ROWS, GrowthOptions
     from corgi.bench.target import file_system
@@ -61,9 +64,9 @@ def growth(
     options.check()
     names = [name.strip() for name in rows.split(",")]
     if unknown := [name for name in names if name not in ROWS]:
-        raise CorgiError("invalid-argument", f"there is no row {unknown[0]!r}", hint="there are " + ", ".join(ROWS))
+        raise CorgiError("invalid-argument", f"unknown row {unknown[0]!r}", hint="use one of " + ", ".join(ROWS))
     if dir is not None and not dir.is_dir():
-        raise CorgiError("invalid-argument", f"{dir} is no folder", hint="name one that is there: --dir")
+        raise CorgiError("invalid-argument", f"{dir} is not a folder", hint="pass an existing folder to --dir")
     found = {}
     for name in names:
         say(f"measuring {name} …")
@@ -74,5 +77,5 @@ def growth(
         shown = {key: value for key, value in asdict(options).items() if key != "folder"}
         target = {"file_system": file_system(dir or Path(tempfile.gettempdir()))}
         print_json({"bench": "growth", "options": shown, "target": target, "rows": found})
-    complain_of_spoiled(list(found.values()))
+    check_integrity(list(found.values()))
     return Exit.OK

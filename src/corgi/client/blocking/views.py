@@ -160,8 +160,8 @@ class Nodes:
     def replace(self, node: int, *, valid: Duration = INVITE_S) -> str:
         return self._thread.call(lambda: self._nodes.replace(node, valid=valid))
 
-    def drain(self, node: int, *, stay: bool = False, force: bool = False) -> None:
-        self._thread.call(lambda: self._nodes.drain(node, stay=stay, force=force))
+    def drain(self, node: int, *, cancel: bool = False, force: bool = False, stay: bool = False) -> None:
+        self._thread.call(lambda: self._nodes.drain(node, cancel=cancel, force=force, stay=stay))
 
     def remove(self, node: int, *, force: bool = False) -> int | None:
         return self._thread.call(lambda: self._nodes.remove(node, force=force))

@@ -128,9 +128,7 @@ class DeliveryResults:
             self._hold_from(queue, queue.in_flight.index(batch) + 1)
             queue.doubtful |= batch.unknown
         if batch.unknown:
-            error = CorgiError(
-                "outcome-unknown", f"rejected, but an earlier attempt may be stored: {error.message}"
-            )
+            error = CorgiError("outcome-unknown", f"rejected, but an earlier attempt may be stored: {error.message}")
         self.end(batch, error)
 
     def _hold_from(self, queue: PartitionQueue, place: int) -> None:

@@ -1,0 +1,50 @@
+"""Descriptions of configuration keys, for error messages, the example file and the manual."""
+
+from __future__ import annotations
+
+import inspect
+import re
+from typing import NamedTuple
+
+import msgspec
+from msgspec import inspect as types
+
+
+class Key(NamedTuple):
+    """A configuration key. ``default`` is ``msgspec.NODEFAULT`` if the key is required."""
+
+    name: str
+    default: object
+    accepts: str
+    description: str
+
+
+def describe_keys(struct: type[msgspec.Struct]) -> dict[str, Key]:
+    """Describe the fields of a struct from their types and the Attributes section of its docstring."""
+    section = (inspect.getdoc(struct) or "").partition("Attributes:\n")[2]
+    texts = dict(re.findall(r"^ {4}(\w+): (.*(?:\n {8}.*)*)", section, re.MULTILINE))
+    info = types.type_info(struct)
+    assert isinstance(info, types.StructType)
+    return {
+        field.name: Key(field.name, field.default, _accepts(field.type), " ".join(texts.get(field.name, "").split()))
+        for field in info.fields
+    }
+
+
+def _accepts(kind: types.Type) -> str:
+    match kind:
+        case types.UnionType(types=(first, *_)):
+            return _accepts(first)
+        case types.IntType(ge=lowest, le=highest):
+            return f"an integer from {lowest} to {highest}"
+        case types.LiteralType(values=choices):
+            return "one of " + ", ".join(map(repr, choices))
+        case types.StrType(pattern=str()):
+            return "32 lowercase hex digits"
+        case types.StrType():
+            return "a string"
+        case types.BoolType():
+            return "true or false"
+        case types.VarTupleType(item_type=item, max_length=limit):
+            return f"a list of at most {limit} {'tables' if isinstance(item, types.StructType) else 'strings'}"
+    raise TypeError(f"no description for {kind}")

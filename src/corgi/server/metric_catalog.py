@@ -1,0 +1,102 @@
+"""The description of every Prometheus metric, for HELP lines and the manual.
+
+Names are those of ``Sample``: without the prefix ``corgi_``, and without the suffix ``_total`` of counters.
+"""
+
+from __future__ import annotations
+
+from typing import NamedTuple
+
+
+class MetricInfo(NamedTuple):
+    """A metric's description, label names and type."""
+
+    help: str
+    labels: tuple[str, ...] = ()
+    counter: bool = False
+
+
+_GROUP, _PEER, _LISTENER, _QUANTILE = ("group",), ("peer",), ("listener",), ("quantile",)
+_CONSUMER = ("group", "topic")
+
+SECTIONS: dict[str, dict[str, MetricInfo]] = {
+    "Node": {
+        "voting": MetricInfo("1 if the node votes."),
+        "loop_turns": MetricInfo("Event loop iterations.", counter=True),
+        "loop_lag_seconds": MetricInfo("How late the event loop's timers fire."),
+        "loop_lag_max_seconds": MetricInfo("The highest event loop lag."),
+        "events": MetricInfo(
+            "Internal events by name, such as takeovers, requests, deliveries and compaction passes.", ("name",), True
+        ),
+        "peer_connected": MetricInfo("1 if the peer is connected.", _PEER),
+        "peer_silent_seconds": MetricInfo("Time since the last message from the peer.", _PEER),
+        "peer_clock_offset_seconds": MetricInfo("The offset between the peer's clock and this node's.", _PEER),
+    },
+    "Clients": {
+        "client_connections": MetricInfo("Open connections of native clients."),
+        "clients_max": MetricInfo("The connection limit for native and Kafka clients together."),
+        "client_output_bytes": MetricInfo("Output buffered for native clients."),
+        "client_connections_refused": MetricInfo("Native connections that were refused.", counter=True),
+        "client_connections_cut_off": MetricInfo("Native connections closed for reading too slowly.", counter=True),
+        "kafka_connections": MetricInfo("Open connections of Kafka clients.", _LISTENER),
+        "kafka_output_bytes": MetricInfo("Output buffered for Kafka clients.", _LISTENER),
+        "kafka_connections_accepted": MetricInfo("Kafka connections that were accepted.", _LISTENER, True),
+        "kafka_connections_refused": MetricInfo("Kafka connections that were refused.", _LISTENER, True),
+        "kafka_connections_cut_off": MetricInfo("Kafka connections closed for reading too slowly.", _LISTENER, True),
+    },
+    "Consumer groups": {
+        "consumer_lag": MetricInfo(
+            "Unacknowledged messages in the partitions that this node leads; sum it over all nodes. "
+            "Each node reports its first 2,000 pairs of consumer group and partition.",
+            _CONSUMER,
+        ),
+        "consumer_behind_seconds": MetricInfo("The age of the oldest unacknowledged message.", _CONSUMER),
+    },
+    "Paxos groups": {
+        "group_leading": MetricInfo("1 if this node leads the Paxos group.", _GROUP),
+        "group_chosen_slot": MetricInfo("The slot up to which the Paxos group's log is chosen.", _GROUP),
+        "group_open_slots": MetricInfo("Slots that are proposed but not yet chosen.", _GROUP),
+        "group_pending_commands": MetricInfo("Commands from this node that await their outcome.", _GROUP),
+        "group_leadership_changes": MetricInfo("Leader changes that this node has seen.", _GROUP, True),
+        "group_live_bytes": MetricInfo("The Paxos group's live data on this node.", _GROUP),
+        "groups_held": MetricInfo("Paxos groups with a replica on this node."),
+        "groups_coming": MetricInfo("Paxos groups that are moving to this node."),
+        "groups_further": MetricInfo("Paxos groups created after bootstrap."),
+        "groups_under_replicated": MetricInfo(
+            "Paxos groups led by this node that have too few reachable replicas; sum it over all nodes."
+        ),
+        "values_moving": MetricInfo("Values still to be copied for Paxos groups that are moving to this node."),
+        "moves_paused": MetricInfo("1 while replica moves are paused."),
+    },
+    "Storage": {
+        "log_writes": MetricInfo("Writes to the write-ahead log.", counter=True),
+        "log_bytes": MetricInfo("Bytes written to the log.", counter=True),
+        "log_syncs": MetricInfo("Syncs of the log.", counter=True),
+        "log_pending_bytes": MetricInfo("Bytes waiting to be written."),
+        "log_full": MetricInfo("1 if the disk is full."),
+        "log_unsynced_seconds": MetricInfo("The age of the oldest write that is not yet synced."),
+        "log_sync_seconds": MetricInfo("The time to write and sync a batch, over the last 1,024.", _QUANTILE),
+        "log_release_seconds": MetricInfo("The time from a finished sync until its records are released.", _QUANTILE),
+        "log_segments": MetricInfo("Log segments on disk."),
+        "log_bytes_held": MetricInfo("Disk space used by the log."),
+        "log_live_bytes": MetricInfo("The part of the log that is still needed."),
+        "snapshot_bytes_held": MetricInfo("The size of the latest snapshots of all Paxos groups."),
+        "snapshot_age_max_seconds": MetricInfo("The age of the oldest of those snapshots."),
+        "values_to_come": MetricInfo("Values still to be fetched after installing a peer's snapshot."),
+        "values_missing": MetricInfo("Chosen values that are corrupt here and are being fetched from peers."),
+        "values_lost": MetricInfo("Missing values that no node can read."),
+        "scrub_segment": MetricInfo("The segment being scrubbed, or 0 between passes."),
+        "scrub_pass_age_seconds": MetricInfo("Time since the last scrub pass ended, or -1 before the first."),
+        "spool_messages": MetricInfo("Messages spooled on this node until a majority is available."),
+        "spool_bytes": MetricInfo("The size of the spooled messages."),
+        "spool_full": MetricInfo("1 if the spool has refused messages in the last 5 seconds."),
+    },
+    "Memory topics": {
+        "memory_groups": MetricInfo("Paxos groups for topics with durability memory. Absent if there are none."),
+        "memory_groups_in_doubt": MetricInfo("Memory groups that are recovering from a power loss."),
+        "memory_topics": MetricInfo("Topics with durability memory."),
+        "memory_log_bytes_held": MetricInfo("Log space that cannot be freed because a memory group lost data here."),
+    },
+}
+
+METRICS = {name: info for section in SECTIONS.values() for name, info in section.items()}
