@@ -12,7 +12,7 @@ unexport PYTHONDONTWRITEBYTECODE
 .DEFAULT_GOAL := help
 .DELETE_ON_ERROR:
 .NOTPARALLEL:
-.PHONY: help venv test check lint demo bench campaign clients coverage format lock lowest clean
+.PHONY: help venv test check lint docs demo bench campaign clients coverage format lock lowest clean
 
 help: ## List the targets
 	@awk -F ':.*## ' '/^[a-z]+:.*## / { printf "  make %-10s %s\n", $$1, $$2 }' $(MAKEFILE_LIST)
@@ -33,6 +33,9 @@ lint: $(READY) ## Run every check that runs no code: style, types, imports
 	$(BIN)/ruff format --check
 	$(BIN)/mypy
 	$(BIN)/lint-imports
+
+docs: $(READY) ## Build the manual in build/manual/site; make docs ARGS=--serve also serves it
+	$(BIN)/python -m tools.manual $(ARGS)
 
 demo: $(READY) ## Run the demonstration
 	$(BIN)/python examples/demo/flights.py $(ARGS)

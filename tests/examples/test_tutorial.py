@@ -1,4 +1,4 @@
-"""The blocks of the tutorial, run from top to bottom as a reader would, on the cluster that it describes."""
+"""The tutorial's blocks, run from top to bottom on the cluster that it describes."""
 
 import json
 import os
@@ -41,7 +41,7 @@ def test_every_block_does_what_the_tutorial_says(cluster: LocalCluster, tmp_path
         "PATH": f"{tmp_path / 'bin'}:{os.environ['PATH']}",
         "CORGI_CLUSTER": cluster.native,
     }
-    told = ""
+    output = ""
     for block in blocks():
         if block["skip"]:
             continue
@@ -55,9 +55,9 @@ def test_every_block_does_what_the_tutorial_says(cluster: LocalCluster, tmp_path
         )
         assert done.returncode == 0, f"{code}\n{done.stdout}\n{done.stderr}"
         assert "Traceback" not in done.stderr
-        told += done.stdout + done.stderr
+        output += done.stdout + done.stderr
     assert [node.node for node in cluster.nodes if not node.pid], "nothing was killed"
-    for words_ in (
+    for expected in (
         "published 27004 messages",
         "stored at ",
         "10000 more, errors: {}",
@@ -66,12 +66,17 @@ def test_every_block_does_what_the_tutorial_says(cluster: LocalCluster, tmp_path
         "two phases: ",
         "at least 10,000 bills: True",
         "published 1 message ",
-        "something is not well: 3",
-        "the configuration of node 1 can be used",
-        "A majority of the nodes is unreachable.",
+        "notified b'bob' b'welcome'",
+        "notified b'ada' b'hello'",
+        "attempt 1: ValueError: cannot render this message",
+        "reminder: b'your tea is ready'",
+        "degraded, exit code 3",
+        "no-quorum (number 11)",
     ):
-        assert words_ in told
-    assert json.loads(next(line for line in told.splitlines() if line.startswith('{"topic": "flights"')))["offset"] == 0
+        assert expected in output
+    assert (
+        json.loads(next(line for line in output.splitlines() if line.startswith('{"topic": "flights"')))["offset"] == 0
+    )
 
 
 def test_what_is_not_run_is_little_and_known() -> None:
