@@ -42,7 +42,7 @@ def step_by_step(monkeypatch: pytest.MonkeyPatch) -> None:
     async def refused(*_: object) -> None:
         return None
 
-    monkeypatch.setattr(TwoPhases, "_at_once", refused)
+    monkeypatch.setattr(TwoPhases, "_in_one_request", refused)
 
 
 @pytest.fixture

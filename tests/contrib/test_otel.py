@@ -13,6 +13,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import corgi
+from corgi.client.trace.context import passed_on
 from corgi.contrib import otel
 from corgi.contrib.otel import trace_headers, traced
 from corgi.testing.plugin import RunningBroker
@@ -20,7 +21,7 @@ from corgi.testing.plugin import RunningBroker
 
 @pytest.fixture
 def spans(monkeypatch: pytest.MonkeyPatch) -> Iterator[InMemorySpanExporter]:
-    """A provider of its own: the program's can be set only once."""
+    """A separate provider, because the global one can be set only once."""
     exporter, provider = InMemorySpanExporter(), TracerProvider()
     provider.add_span_processor(SimpleSpanProcessor(exporter))
     monkeypatch.setattr(otel, "_tracer", provider.get_tracer("corgi"))
@@ -81,3 +82,52 @@ def test_plain_functions_have_spans_too(corgi_embedded: RunningBroker, spans: In
     [cooked] = [span for span in spans.get_finished_spans() if span.name != "asked"]
     assert cooked.parent.span_id == asked.get_span_context().span_id
     assert f"{cooked.context.span_id:016x}" in (made.header("traceparent") or b"").decode()
+
+
+PARENT = b"00-" + b"1" * 32 + b"-" + b"2" * 16 + b"-01"
+ORDER = corgi.Message("orders", 3, 7, value=b"", headers=(("traceparent", PARENT), ("tracestate", b"ot=th:8")))
+
+
+@pytest.mark.parametrize("error", [ValueError(), asyncio.CancelledError(), corgi.CorgiError("timeout")])
+@pytest.mark.parametrize("through_lambda", [False, True])
+async def test_a_process_span_follows_the_conventions(
+    spans: InMemorySpanExporter, error: BaseException, through_lambda: bool
+) -> None:
+    async def fail(_: corgi.Message[bytes]) -> None:
+        assert dict(passed_on(None) or ())["tracestate"] == b"ot=th:8"
+        raise error
+
+    handler = (lambda message: fail(message)) if through_lambda else fail  # noqa: PLW0108 - it hides the coroutine
+    with pytest.raises(type(error)):
+        await traced(handler, group="kitchen")(ORDER)
+    [span] = spans.get_finished_spans()
+    assert span.attributes == {
+        "messaging.system": "corgi",
+        "messaging.operation.name": "process",
+        "messaging.operation.type": "process",
+        "messaging.destination.name": "orders",
+        "messaging.destination.partition.id": "3",
+        "messaging.consumer.group.name": "kitchen",
+        "messaging.corgi.offset": 7,
+        "error.type": {ValueError: "ValueError", corgi.CorgiError: "timeout"}.get(
+            type(error), "asyncio.exceptions.CancelledError"
+        ),
+    }
+    assert (span.kind, span.status.status_code) == (trace.SpanKind.CONSUMER, trace.StatusCode.ERROR)
+    assert [link.context.span_id for link in span.links] == [int("2" * 16, 16)]
+
+
+def test_a_send_span_is_the_parent_of_the_messages_in_its_block(spans: InMemorySpanExporter) -> None:
+    before = passed_on(None)
+    with otel.processing(ORDER), otel.sending("meals", count=2):
+        headers = dict(passed_on(None) or ())
+    assert passed_on(None) == before
+    send, process = spans.get_finished_spans()
+    assert (send.name, send.kind, send.parent.span_id) == (
+        "send meals",
+        trace.SpanKind.PRODUCER,
+        process.context.span_id,
+    )
+    assert send.attributes["messaging.batch.message_count"] == 2
+    assert f"{send.context.span_id:016x}".encode() in headers["traceparent"]
+    assert headers["tracestate"] == b"ot=th:8"

@@ -1,10 +1,10 @@
-"""``mq.prepare()`` and what is open: messages that wait, unseen, until what they belong to has happened or not.
+"""Prepared messages, which stay invisible until the producer commits them, and the list of open transactions.
 
     prepared = await mq.prepare("orders", b"...", producer="shop")
-    ... the local transaction, which notes prepared.id with what it does ...
+    ... the local transaction, which stores prepared.id with its changes ...
     await prepared.commit()            # or prepared.rollback()
 
-If the program dies in between, the cluster asks whoever answers for the producer: ``mq.answer("shop", decide)``.
+If the program dies in between, the cluster checks with a client that has called ``mq.answer("shop", decide)``.
 """
 
 from __future__ import annotations
@@ -29,6 +29,7 @@ from corgi.client.messages import Receipt
 from corgi.client.publish.publishing import Key, Value, as_bytes
 from corgi.client.shell import Shell
 from corgi.client.topics import ask_for, route_of
+from corgi.client.trace.context import passed_on
 from corgi.wire import transaction_messages as t
 
 if TYPE_CHECKING:
@@ -37,12 +38,21 @@ if TYPE_CHECKING:
     from corgi.client.core.links import Answer, Link
 
 logger = logging.getLogger("corgi.client")
-WATCH_S = 0.5  # how often it is seen to that a node knows whom to ask
-ANSWERS_MAX = 1_000  # questions that wait for the program; more are asked again later anyway
+WATCH_S = 0.5  # how often to check that a node has our registration
+CHECKS_MAX = 1_000  # queued checks; the cluster repeats those that are dropped
 
 
 class Check(msgspec.Struct, frozen=True):
-    """The cluster asks what became of a prepared message. ``age_ms`` since it was prepared; ``round`` counts from 1."""
+    """The cluster's request for the outcome of a prepared message.
+
+    Attributes:
+        id: The ID of the message.
+        producer: The producer name under which it was prepared.
+        topic: The ID of its topic.
+        partition: Its partition.
+        age_ms: The time since it was prepared.
+        round: The number of this check, from 1.
+    """
 
     id: str
     producer: str
@@ -53,8 +63,16 @@ class Check(msgspec.Struct, frozen=True):
 
 
 class OpenTransaction(msgspec.Struct, frozen=True):
-    """What has not ended. ``state``: "open", "committing", "aborting", or "prepared", then ``id`` is the message's and
-    ``name`` its producer's. ``partitions``: (topic id, partition)."""
+    """A transaction or prepared message that has not ended.
+
+    Attributes:
+        name: The transactional name, or the producer of a prepared message.
+        state: "open", "committing", "aborting" or "prepared".
+        age_ms: The time since it began.
+        life_ms: Its timeout.
+        partitions: The topic ID and partition of everything that it writes to.
+        id: The ID of a prepared message.
+    """
 
     name: str
     state: str
@@ -68,7 +86,7 @@ Decide = Callable[[Check], Awaitable[bool | None]]
 
 
 class Prepared:
-    """A message that waits. ``id`` is what ``answer`` is asked about."""
+    """A prepared message. Its `id` identifies it in the checks that `answer` receives."""
 
     def __init__(self, messages: PreparedMessages, id_: str, route: TopicRoute, partition: int) -> None:
         self._messages = messages
@@ -78,24 +96,37 @@ class Prepared:
         self.partition = partition
 
     async def commit(self) -> Receipt:
-        """Let it be seen. May be repeated; raises "transaction-aborted" if it was rolled back, "unknown-transaction" if
-        it ended more than a minute ago. The receipt's offset is -1 if an earlier sending did it."""
+        """Make the message visible. It is safe to call this again.
+
+        Returns:
+            The receipt. Its offset is -1 if an earlier call committed the message.
+
+        Raises:
+            CorgiError: `transaction-aborted` if it was rolled back, or `unknown-transaction` if it ended more than a
+                minute ago.
+        """
         reply = await self._messages.settle(self.id, self._route.topic, self.partition, commit=True, group=self._group)
         return Receipt(self._route.name, self.partition, reply.offset, reply.timestamp_ms)
 
     async def rollback(self) -> None:
-        """Nobody sees it. May be repeated; raises "transaction-ended" if it was committed."""
+        """Discard the message. It is safe to call this again.
+
+        Raises:
+            CorgiError: `transaction-ended` if it was committed.
+        """
         await self._messages.settle(self.id, self._route.topic, self.partition, commit=False, group=self._group)
 
 
 class PreparedMessages:
-    """Prepares, settles, answers; one per client."""
+    """Prepares and settles the messages of one client, and answers the cluster's checks."""
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
-        self._deciding: dict[str, Decide] = {}
-        self._asked: asyncio.Queue[t.CheckBack] = asyncio.Queue(ANSWERS_MAX)
-        self._told: tuple[Link, tuple[str, ...]] | None = None  # who was told last whom to ask
+        self._callbacks: dict[str, Decide] = {}
+        self._checks: asyncio.Queue[t.CheckBack] = asyncio.Queue(CHECKS_MAX)
+        self._registered: tuple[Link, tuple[str, ...]] | None = (
+            None  # the last registration: connection and producer names
+        )
 
     async def prepare(
         self,
@@ -115,7 +146,7 @@ class PreparedMessages:
         name = topic_name(topic)
         raw_key, raw_value = as_bytes(key, "key"), as_bytes(value, "value")
         time_ms = int(time() * 1000) if timestamp is None else milliseconds(timestamp)
-        fields = [] if headers is None else header_list(headers)
+        fields = passed_on([] if headers is None else header_list(headers)) or []
         check_ms = int(seconds(check_after, "check_after") * 1000)
         route = await route_of(self._shell, name)
         if raw_key is None and route.needs_key:
@@ -151,58 +182,64 @@ class PreparedMessages:
 
     @asynccontextmanager
     async def _answering(self, producer: str, decide: Decide) -> AsyncIterator[None]:
-        said: object = producer
-        if not isinstance(said, str) or not callable(decide):
+        given: object = producer
+        if not isinstance(given, str) or not callable(decide):
             raise CorgiError(
-                "invalid-argument", f"a producer has a name and a function that answers, not {producer!r}, {decide!r}"
+                "invalid-argument", f"expected a producer name and a callback, not {producer!r}, {decide!r}"
             )
-        if producer in self._deciding:
-            raise CorgiError("invalid-argument", f"this client answers for {producer!r} already")
-        self._deciding[producer] = decide
-        self._shell.core.on_check = self._checked
+        if producer in self._callbacks:
+            raise CorgiError("invalid-argument", f"this client already answers checks for {producer!r}")
+        self._callbacks[producer] = decide
+        self._shell.core.on_check = self._on_check
         tasks = [self._shell.loop.create_task(work()) for work in (self._watch, self._decide)]
         try:
             yield
         finally:
-            del self._deciding[producer]
+            del self._callbacks[producer]
             for task in tasks:
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
-            self._tell()
+            self._register()
 
-    def _checked(self, message: t.CheckBack) -> None:
-        if not self._asked.full():
-            self._asked.put_nowait(message)
+    def _on_check(self, message: t.CheckBack) -> None:
+        if not self._checks.full():
+            self._checks.put_nowait(message)
 
     async def _watch(self) -> None:
-        """One node is told for whom this client answers, and another when that is lost."""
+        """Keep this client's producer names registered with one node, and move to another if it is lost."""
         while True:
-            self._tell()
+            self._register()
             await asyncio.sleep(WATCH_S)
 
-    def _tell(self) -> None:
+    def _register(self) -> None:
         links = list(self._shell.core.routing.links.values())
-        names = tuple(sorted(self._deciding))
-        link = self._told[0] if self._told is not None and self._told[0] in links else next(iter(links), None)
-        if link is not None and (link, names) != self._told:
-            self._told = (link, names)
+        names = tuple(sorted(self._callbacks))
+        link = (
+            self._registered[0]
+            if self._registered is not None and self._registered[0] in links
+            else next(iter(links), None)
+        )
+        if link is not None and (link, names) != self._registered:
+            self._registered = (link, names)
             link.request(t.Watch(names), (), _ignore)
             self._shell.wake()
 
     async def _decide(self) -> None:
         while True:
-            asked = await self._asked.get()
-            decide = self._deciding.get(asked.producer)
+            request = await self._checks.get()
+            decide = self._callbacks.get(request.producer)
             if decide is None:
                 continue
-            check = Check(asked.id, asked.producer, int(asked.topic), asked.partition, asked.age_ms, asked.round)
+            check = Check(
+                request.id, request.producer, int(request.topic), request.partition, request.age_ms, request.round
+            )
             try:
                 answer = await decide(check)
                 if answer is not None:
-                    await self.settle(asked.id, asked.topic, asked.partition, commit=bool(answer))
-            except Exception:  # whatever the program raises means that it does not know; it is asked again
-                logger.exception("what became of the prepared message %s is not known", asked.id)
+                    await self.settle(request.id, request.topic, request.partition, commit=bool(answer))
+            except Exception:  # any exception means "unknown", and the cluster checks again
+                logger.exception("could not resolve the prepared message %s", request.id)
 
 
 def _ignore(_: Answer, __: memoryview) -> None:
-    """That it was taken is all that the answer says."""
+    """Discard a reply that has no content."""

@@ -1,26 +1,28 @@
-"""Spans of OpenTelemetry around handlers, in the trace of their messages.
+"""OpenTelemetry spans that follow the semantic conventions for messaging.
 
-    await mq.publish("orders", b"soup", headers=trace_headers())    # belongs to the span that is open here
-    await mq.run(traced(cook), "orders", group="kitchen")           # a span for each try, below that one
+    with sending("orders"):                                 # a producer span, "send orders"
+        await mq.publish("orders", b"soup")
+    await mq.run(traced(cook), "orders", group="kitchen")   # a consumer span per attempt, "process orders"
 
-What the handler publishes or returns goes on in the same trace. Which spans are kept, and where they go, is for the
-program to set up with OpenTelemetry's SDK; without one nothing is done.
+Whatever a handler publishes or returns continues the trace. The program configures sampling and export with the
+OpenTelemetry SDK. Without one, no spans are recorded and the trace context is still passed on.
 """
 
 from __future__ import annotations
 
 import functools
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Awaitable, Callable, Iterator, Mapping
 from contextlib import contextmanager
 from typing import Any, TypeVar, cast
 
 from opentelemetry import trace
-from opentelemetry.trace import SpanKind
+from opentelemetry.trace import Link, Span, SpanKind, Status, StatusCode
 from opentelemetry.trace.propagation.tracecontext import TraceContextTextMapPropagator
 
+from corgi.base.errors import CorgiError
 from corgi.client.messages import Message
-from corgi.client.trace.context import follow_trace, trace_of
+from corgi.client.trace.context import TraceHeaders, current_trace, follow_trace, trace_of
 
 H = TypeVar("H", bound=Callable[..., Any])
 
@@ -29,42 +31,141 @@ _tracer = trace.get_tracer("corgi")
 
 
 def trace_headers(headers: Mapping[str, bytes | None] | None = None) -> dict[str, bytes | None]:
-    """These headers, and with them the span that is open, if there is one."""
+    """Return message headers that continue the current span.
+
+    Args:
+        headers: Other headers of the message.
+
+    Returns:
+        ``headers`` with `traceparent` and `tracestate` added, if a span is active.
+    """
     carrier: dict[str, str] = {}
     _format.inject(carrier)
     return {**(headers or {}), **{name: value.encode() for name, value in carrier.items()}}
 
 
-def traced(handler: H) -> H:
-    """The handler, each call in a span of its own; a plain function for ``corgi.sync``."""
+@contextmanager
+def sending(topic: str, *, count: int | None = None) -> Iterator[Span]:
+    """Open a producer span. Every message published inside the block carries its context.
 
-    @functools.wraps(handler)
-    async def within(message: Message[Any], *more: Any) -> Any:
-        with _span(message):
-            return await handler(message, *more)
+    Args:
+        topic: The topic to which the block publishes.
+        count: The number of messages, if the block publishes a batch.
 
-    @functools.wraps(handler)
-    def within_thread(message: Message[Any], *more: Any) -> Any:
-        with _span(message):
-            return handler(message, *more)
-
-    return cast("H", within if inspect.iscoroutinefunction(handler) else within_thread)
+    Yields:
+        The span, named "send TOPIC".
+    """
+    attributes = _attributes("send", topic)
+    if count is not None:
+        attributes["messaging.batch.message_count"] = count
+    outer = current_trace()
+    # In a handler without a span of its own, the message being handled is the parent.
+    parent = None if trace.get_current_span().get_span_context().is_valid else _format.extract(_carrier(outer))
+    try:
+        with _active(_tracer.start_span(f"send {topic}", parent, SpanKind.PRODUCER, attributes)) as span:
+            yield span
+    finally:
+        follow_trace(outer)
 
 
 @contextmanager
-def _span(message: Message[Any]) -> Iterator[None]:
-    carrier = {name: value.decode("ascii", "replace") for name, value in message.headers if value is not None}
-    with _tracer.start_as_current_span(
-        f"process {message.topic}",
-        context=_format.extract(carrier),
-        kind=SpanKind.CONSUMER,
-        attributes={
-            "messaging.system": "corgi",
-            "messaging.operation.type": "process",
-            "messaging.destination.name": message.topic,
-            "messaging.destination.partition.id": str(message.partition),
-            "messaging.corgi.offset": message.offset,
-        },
-    ):
-        follow_trace(trace_of(trace_headers().items()))
-        yield
+def processing(message: Message[Any], *, group: str | None = None) -> Iterator[Span]:
+    """Open a consumer span for a message from an iterator. Messages published inside the block continue its trace.
+
+    Args:
+        message: The message being processed.
+        group: The consumer group, for the attribute `messaging.consumer.group.name`.
+
+    Yields:
+        The span, named "process TOPIC".
+    """
+    outer = current_trace()
+    try:
+        with _active(_process_span(message, group)) as span:
+            yield span
+    finally:
+        follow_trace(outer)
+
+
+def traced(handler: H, *, group: str | None = None) -> H:
+    """Wrap a handler so that each attempt runs in a consumer span.
+
+    Args:
+        handler: A handler for ``mq.run``, asynchronous or not.
+        group: The consumer group, for the attribute `messaging.consumer.group.name`.
+
+    Returns:
+        A handler with the same signature.
+    """
+
+    # The span stays the current trace after the call, because the runner publishes returned results afterwards.
+    async def finish(span: Span, pending: Awaitable[Any]) -> Any:
+        with _active(span):
+            return await pending
+
+    @functools.wraps(handler)
+    async def asynchronous(message: Message[Any], *more: Any) -> Any:
+        with _active(_process_span(message, group)):
+            return await handler(message, *more)
+
+    @functools.wraps(handler)
+    def plain(message: Message[Any], *more: Any) -> Any:
+        span, result = _process_span(message, group), None
+        try:
+            with _active(span, end=False):
+                result = handler(message, *more)
+        finally:
+            if not inspect.isawaitable(result):
+                span.end()
+        return finish(span, result) if inspect.isawaitable(result) else result
+
+    return cast("H", asynchronous if inspect.iscoroutinefunction(handler) else plain)
+
+
+def _attributes(operation: str, topic: str) -> dict[str, str | int]:
+    return {
+        "messaging.system": "corgi",
+        "messaging.operation.name": operation,
+        "messaging.operation.type": operation,
+        "messaging.destination.name": topic,
+    }
+
+
+def _carrier(headers: TraceHeaders | None) -> dict[str, str]:
+    return {name: (value or b"").decode("ascii", "replace") for name, value in headers or ()}
+
+
+def _process_span(message: Message[Any], group: str | None) -> Span:
+    """Start a span that is a child of the message's creation context, and is linked to it."""
+    attributes = _attributes("process", message.topic) | {
+        "messaging.destination.partition.id": str(message.partition),
+        "messaging.corgi.offset": message.offset,
+    }
+    if group is not None:
+        attributes["messaging.consumer.group.name"] = group
+    if (attempt := getattr(message, "attempt", None)) is not None:
+        attributes["messaging.corgi.attempt"] = attempt
+    parent = _format.extract(_carrier(trace_of(message.headers)))
+    creation = trace.get_current_span(parent).get_span_context()
+    links = [Link(creation)] if creation.is_valid else []
+    return _tracer.start_span(f"process {message.topic}", parent, SpanKind.CONSUMER, attributes, links)
+
+
+@contextmanager
+def _active(span: Span, *, end: bool = True) -> Iterator[Span]:
+    """Make ``span`` the current span and the trace of published messages, and record a failure in it."""
+    with trace.use_span(span, end_on_exit=end):
+        follow_trace(trace_of(trace_headers().items()) or current_trace())
+        try:
+            yield span
+        except BaseException as error:  # includes the cancellation of a handler that timed out
+            span.set_attribute("error.type", _error_type(error))
+            span.set_status(Status(StatusCode.ERROR))
+            raise
+
+
+def _error_type(error: BaseException) -> str:
+    if isinstance(error, CorgiError):
+        return error.code
+    kind = type(error)
+    return kind.__qualname__ if kind.__module__ == "builtins" else f"{kind.__module__}.{kind.__qualname__}"

@@ -172,7 +172,7 @@ async def test_a_whole_transaction_whose_answer_is_lost_is_resolved_as_well(
 ) -> None:
     await mq.topics.alter(out, max_batch_bytes=None)  # one batch for a partition
     where = await away(mq, name, out)
-    at_once = TwoPhases._at_once
+    at_once = TwoPhases._in_one_request
     asked = 0
 
     async def lossy(self: TwoPhases, *what: Any) -> list[Stored] | None:
@@ -185,7 +185,7 @@ async def test_a_whole_transaction_whose_answer_is_lost_is_resolved_as_well(
         assert stored is not None
         return stored
 
-    monkeypatch.setattr(TwoPhases, "_at_once", lossy)
+    monkeypatch.setattr(TwoPhases, "_in_one_request", lossy)
 
     async def handler(m: Message[bytes]) -> Message[bytes]:
         return Message(topic=out, partition=where[m.partition], key=m.key, value=m.value)

@@ -43,7 +43,8 @@ class Results:
         """
         if self.ended:
             raise CorgiError("closed", "results are published before the handler returns")
-        self.items.append((topic_name(topic), as_bytes(key, "key"), as_bytes(value, "value"), headers, partition))
+        traced = passed_on(None if headers is None else header_list(headers))  # the span that is active now
+        self.items.append((topic_name(topic), as_bytes(key, "key"), as_bytes(value, "value"), traced, partition))
 
     def add(self, returned: object) -> None:
         """What the handler returned: None, a result, or an iterable of results. Raises "invalid-argument"."""

@@ -1,1 +1,1 @@
-"""Publishing: messages and their receipts, and what is stored together or not at all."""
+"""Publishing: single messages, batches, receipts and transactions."""

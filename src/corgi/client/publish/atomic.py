@@ -1,11 +1,11 @@
-"""``mq.atomic()``: messages and checkpoints that happen together or not at all.
+"""``mq.atomic()``: messages and checkpoints that are committed together or not at all.
 
-What is published in the block is kept until its end. Then, if everything lies in one Paxos group, it goes out as one
-command; otherwise as a transaction in two phases. Messages without key and partition go where the rest is, so that one
-command suffices as often as possible.
+A block buffers what it publishes until it ends. If everything is in one Paxos group, it is sent as one command, and
+otherwise as a two-phase transaction. Messages without a key or partition are placed with the others, so that one
+command is enough as often as possible.
 
-Producers are kept for reuse, and used by one block at a time: so sequence numbers tell a repetition from news. One that
-does not know what became of a batch is given up (or, under a transactional name, begins with a new epoch).
+Producers are pooled, and each serves one block at a time, so sequence numbers identify retries. A producer that does
+not know the outcome of a batch is discarded, or starts a new epoch if it has a transactional name.
 """
 
 from __future__ import annotations
@@ -41,39 +41,43 @@ from corgi.client.topics import ask_for
 from corgi.client.trace.context import passed_on
 from corgi.wire import transaction_messages as t
 
-ATOMIC_BYTES_MAX = 16 * MIB  # kept by one block
+ATOMIC_BYTES_MAX = 16 * MIB  # buffered by one block
 LIFE_S_MAX = 900.0
 NAME_MAX = 249
 _CODEC = "none"
 
 
 class AtomicReceipt(msgspec.Struct, frozen=True):
-    """What a block did: the receipt of each message in the order of publishing. ``two_phase``: it lay in several Paxos
-    groups, so it took a transaction."""
+    """The result of a committed block.
+
+    Attributes:
+        two_phase: Whether it spanned several Paxos groups and needed a two-phase commit.
+        messages: The receipt of each message, in the order of publishing.
+    """
 
     two_phase: bool
     messages: tuple[Receipt, ...]
 
 
 class _Batch:
-    """What a block has for one partition."""
+    """The records of a block for one partition."""
 
     def __init__(self, route: TopicRoute, partition: int) -> None:
         self.route = route
         self.partition = partition
         self.records: list[RecordFields] = []
-        self.places: list[int] = []  # of the records, in the order of publishing
+        self.positions: list[int] = []  # each record's position in the order of publishing
 
     @property
     def group(self) -> int:
         return int(self.route.groups[self.partition])
 
     def part(self) -> Part:
-        """Raises "record-too-large"."""
+        """Encode the batch. Raises "record-too-large"."""
         batch = encode_batch(self.records, codec=_CODEC)
         if len(batch) > self.route.batch_bytes_max:
-            most = self.route.batch_bytes_max
-            text = f"{len(batch)} bytes for one partition of {self.route.name!r}, which takes {most}"
+            limit = self.route.batch_bytes_max
+            text = f"{len(batch)} bytes for one partition of {self.route.name!r} exceed its limit of {limit}"
             raise CorgiError("record-too-large", text)
         return Part(self.route.topic, self.partition, self.group, len(self.records), batch)
 
@@ -85,7 +89,7 @@ class _Item(msgspec.Struct, frozen=True):
 
 
 class Atomic:
-    """One block. ``receipt`` is there when it has ended well."""
+    """A transaction block. It commits when the block ends without an exception, and then has a `receipt`."""
 
     def __init__(self, blocks: AtomicBlocks, name: str, timeout_s: float) -> None:
         self._blocks = blocks
@@ -107,15 +111,20 @@ class Atomic:
         timestamp: Time | None = None,
         partition: int | None = None,
     ) -> None:
-        """Publish with the block. Raises "transaction-ended" after its end, "record-too-large" for too much."""
+        """Add a message to the transaction. The arguments are those of `Corgi.publish`.
+
+        Raises:
+            CorgiError: `transaction-ended` after the block has ended, or `record-too-large` if the transaction exceeds
+                16 MiB.
+        """
         self._check_open()
         raw_key, raw_value = as_bytes(key, "key"), as_bytes(value, "value")
         time_ms = int(self._blocks.wall() * 1000) if timestamp is None else milliseconds(timestamp)
         self._bytes += len(raw_key or b"") + len(raw_value or b"") + 64
         if self._bytes > ATOMIC_BYTES_MAX:
-            raise CorgiError("record-too-large", f"one transaction has at most {ATOMIC_BYTES_MAX} bytes")
+            raise CorgiError("record-too-large", f"one transaction has at limit {ATOMIC_BYTES_MAX} bytes")
         if partition is not None and (type(partition) is not int or partition < 0):
-            raise CorgiError("invalid-argument", f"a partition is a number from 0 on, not {partition!r}")
+            raise CorgiError("invalid-argument", f"partition must be a non-negative integer, not {partition!r}")
         fields = passed_on([] if headers is None else header_list(headers)) or []
         record: RecordFields = (raw_key, raw_value, fields, time_ms)
         self._items.append(_Item(topic_name(topic), partition, record))
@@ -134,19 +143,32 @@ class Atomic:
         ranges: Sequence[tuple[int, int]] = (),
         metadata: str = "",
     ) -> None:
-        """Move a consumer group's checkpoint with the block: ``offset`` is the next message to be done.
+        """Commit a consumer group's offset with the transaction.
 
-        Without membership owner epoch and member stay as they are. ``version``: that of the cursor which is replaced,
-        so that nobody else moved it meanwhile; -1: whichever it has when the block ends.
+        Args:
+            group: The consumer group.
+            topic: The topic that it consumes.
+            partition: The partition.
+            offset: The offset of the next message to process.
+            version: The cursor version that this replaces, so that a concurrent commit is detected. -1 accepts any
+                version.
+            slice: The slice, if the group shares partitions by key.
+            owner_epoch: The owner epoch of the assignment. Leave it at 0 without group membership.
+            member: The member that owns the partition. Leave it empty without group membership.
+            ranges: Half-open ranges above `offset` that are already processed.
+            metadata: Text to store with the offset.
+
+        Raises:
+            CorgiError: `transaction-ended` after the block has ended, or `invalid-argument`.
         """
         self._check_open()
         group_name(group)
         between(partition, "partition", 0, PARTITIONS_MAX)
         between(offset, "offset", 0, OFFSET_MAX)
         between(version, "version", -1, OFFSET_MAX)
-        said: object = ranges
-        if not isinstance(said, Sequence):
-            raise CorgiError("invalid-argument", f"ranges are pairs of offsets, not {ranges!r}")
+        given: object = ranges
+        if not isinstance(given, Sequence):
+            raise CorgiError("invalid-argument", f"ranges must be pairs of offsets, not {ranges!r}")
         wanted = t.Checkpoint(
             group, TopicId(0), partition, slice, owner_epoch, member, version, Offset(offset), tuple(ranges), metadata
         )
@@ -154,9 +176,9 @@ class Atomic:
 
     @property
     def receipt(self) -> AtomicReceipt:
-        """Raises "invalid-argument" before the block has ended well."""
+        """The result of the transaction. Raises `invalid-argument` until the block has committed."""
         if self._receipt is None:
-            raise CorgiError("invalid-argument", "the receipt is there when the block has ended well")
+            raise CorgiError("invalid-argument", "the receipt is available only after the block has committed")
         return self._receipt
 
     async def __aenter__(self) -> Self:
@@ -166,10 +188,10 @@ class Atomic:
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """Do it all, unless the block failed: then nothing of it ever left the client."""
+        """Commit, unless the block raised, in which case nothing has left the client."""
         self._ended = True
         if error is None:
-            self._receipt = await self._blocks.carry_out(self._name, self._timeout_s, self._items, self._checkpoints)
+            self._receipt = await self._blocks.commit(self._name, self._timeout_s, self._items, self._checkpoints)
 
     def _check_open(self) -> None:
         if self._ended:
@@ -177,32 +199,32 @@ class Atomic:
 
 
 class AtomicBlocks:
-    """Carries out blocks. Producers without a name are taken from a pool; a named one serves one block at a time."""
+    """Commits blocks. Unnamed producers come from a pool, and a named producer serves one block at a time."""
 
     def __init__(self, shell: Shell, publisher: Publisher) -> None:
         self.wall = shell.wall
         self._shell = shell
         self._publisher = publisher
         self._two_phases = TwoPhases(shell)
-        self._single: list[Identity] = []  # for transactions of one command, not in use
-        self._double = OwnProducers(shell)  # for two phases
+        self._idle_producers: list[Identity] = []  # idle producers for single-command transactions
+        self._two_phase_producers = OwnProducers(shell)  # for two-phase transactions
         self._named: dict[str, Identity] = {}
 
     def block(self, name: str, timeout: Duration) -> Atomic:
-        said: object = name
-        if not isinstance(said, str) or len(name) > NAME_MAX:
+        given: object = name
+        if not isinstance(given, str) or len(name) > NAME_MAX:
             raise CorgiError(
-                "invalid-argument", f"a transactional name has at most {NAME_MAX} characters, not {name!r}"
+                "invalid-argument", f"a transactional name has at limit {NAME_MAX} characters, not {name!r}"
             )
         timeout_s = seconds(timeout, "timeout")
         if timeout_s > LIFE_S_MAX:
-            raise CorgiError("invalid-argument", f"a transaction takes at most {LIFE_S_MAX:.0f} s")
+            raise CorgiError("invalid-argument", f"a transaction takes at limit {LIFE_S_MAX:.0f} s")
         return Atomic(self, name, timeout_s)
 
-    async def carry_out(
+    async def commit(
         self, name: str, timeout_s: float, items: Sequence[_Item], checkpoints: Sequence[tuple[str, t.Checkpoint]]
     ) -> AtomicReceipt:
-        """Raises CorgiError; "outcome-unknown" if it may have happened or not."""
+        """Commit one block. Raises CorgiError; after "outcome-unknown" it may or may not have committed."""
         if not items and not checkpoints:
             return AtomicReceipt(False, ())
         moved, groups = [], set()
@@ -213,32 +235,32 @@ class AtomicBlocks:
             groups.add(int(route.groups[one.partition]))
         batches = await self._batches(items, groups)
         groups |= {batch.group for batch in batches}
-        double = len(groups) > 1 or any(one.version < 0 for one in moved)
-        identity = self._identity(name, groups, double=double)
+        two_phase = len(groups) > 1 or any(one.version < 0 for one in moved)
+        identity = self._identity(name, groups, two_phase=two_phase)
         async with identity.lock:
             try:
-                if double:
+                if two_phase:
                     receipts = await self._in_two_phases(identity, batches, moved, groups, timeout_s, len(items))
                 else:
                     await self._two_phases.begin(identity)
-                    receipts = await self._at_once(identity, batches, moved, timeout_s, groups.pop(), len(items))
+                    receipts = await self._in_one_command(identity, batches, moved, timeout_s, groups.pop(), len(items))
             except BaseException as error:
-                identity.id = -1  # what became of its batches is not known: begin anew
+                identity.id = -1  # the outcome of its batches is unknown, so it must be initialised again
                 identity.fenced = isinstance(error, CorgiError) and error.code == "transaction-fenced"
                 raise
             finally:
-                if not name and identity.id >= 0 and double:
-                    self._double.give_back(identity)
+                if not name and identity.id >= 0 and two_phase:
+                    self._two_phase_producers.give_back(identity)
                 elif not name and identity.id >= 0:
-                    self._single.append(identity)
-        return AtomicReceipt(double, receipts)
+                    self._idle_producers.append(identity)
+        return AtomicReceipt(two_phase, receipts)
 
-    # -- what goes where ----------------------------------------------------------------------------------------------
+    # -- partitioning -------------------------------------------------------------------------------------------------
 
     async def _batches(self, items: Sequence[_Item], groups: set[int]) -> list[_Batch]:
-        """Batches by partition. What has no place of its own follows the rest."""
+        """Group the items by partition. Items without a key or partition join the Paxos groups of the others."""
         batches: dict[Place, _Batch] = {}
-        free: list[tuple[int, _Item, TopicRoute]] = []
+        unplaced: list[tuple[int, _Item, TopicRoute]] = []
 
         def put(number: int, item: _Item, route: TopicRoute, partition: int) -> None:
             _check_partition(route, partition)
@@ -246,7 +268,7 @@ class AtomicBlocks:
                 raise route.keyless()
             batch = batches.setdefault((route.topic, partition), _Batch(route, partition))
             batch.records.append(item.record)
-            batch.places.append(number)
+            batch.positions.append(number)
 
         for number, item in enumerate(items):
             route = await self._route(item.topic)
@@ -256,13 +278,13 @@ class AtomicBlocks:
             elif key is not None:
                 put(number, item, route, route.keyed[key])
             else:
-                free.append((number, item, route))
-        near = groups | {batch.group for batch in batches.values()}
-        for number, item, route in free:
-            fitting = [p for p, group in enumerate(route.groups) if not near or int(group) in near]
+                unplaced.append((number, item, route))
+        touched = groups | {batch.group for batch in batches.values()}
+        for number, item, route in unplaced:
+            fitting = [p for p, group in enumerate(route.groups) if not touched or int(group) in touched]
             choices = fitting or range(route.partitions)
             partition = choices[int(self._shell.chance() * len(choices))]
-            near.add(int(route.groups[partition]))
+            touched.add(int(route.groups[partition]))
             put(number, item, route, partition)
         return list(batches.values())
 
@@ -274,16 +296,16 @@ class AtomicBlocks:
 
     # -- producers ----------------------------------------------------------------------------------------------------
 
-    def _identity(self, name: str, groups: set[int], *, double: bool) -> Identity:
+    def _identity(self, name: str, groups: set[int], *, two_phase: bool) -> Identity:
         if name:
             return self._named.setdefault(name, Identity(name))
-        if double:
-            return self._double.take(groups)
-        return self._single.pop() if self._single else Identity()
+        if two_phase:
+            return self._two_phase_producers.take(groups)
+        return self._idle_producers.pop() if self._idle_producers else Identity()
 
-    # -- carrying out -------------------------------------------------------------------------------------------------
+    # -- committing ---------------------------------------------------------------------------------------------------
 
-    async def _at_once(
+    async def _in_one_command(
         self,
         identity: Identity,
         batches: Sequence[_Batch],
@@ -327,10 +349,10 @@ def _check_partition(route: TopicRoute, partition: int) -> None:
 
 
 def _receipts(batches: Sequence[_Batch], stored: Sequence[tuple[int, int]], count: int) -> tuple[Receipt, ...]:
-    """The receipts in the order of publishing; offset -1: stored by an earlier sending."""
+    """Return the receipts in the order of publishing. The offset is -1 if an earlier attempt stored the message."""
     found: dict[int, Receipt] = {}
     for batch, (offset, time_ms) in zip(batches, stored, strict=True):
-        for index, place in enumerate(batch.places):
+        for index, place in enumerate(batch.positions):
             at = offset + index if offset >= 0 else -1
             found[place] = Receipt(batch.route.name, batch.partition, at, time_ms)
     return tuple(found[place] for place in range(count))

@@ -1,4 +1,4 @@
-"""Publishing as users see it: one message awaited, one not awaited, very many."""
+"""Publishing: one message at a time, with or without waiting, or many at once."""
 
 from __future__ import annotations
 
@@ -35,13 +35,13 @@ Key = bytes | str | None
 Item = bytes | str | tuple[Key, Value] | Message[bytes]
 T = TypeVar("T")
 
-TURN_BYTES = 256 * 1024  # publish_many lets the loop turn after so many
-TURN_ITEMS = 512
-CHUNK_ITEMS = 4_096  # values that are handed to the codec at once
+YIELD_BYTES = 256 * 1024  # publish_many yields to the event loop after this many bytes
+YIELD_ITEMS = 512
+CHUNK_ITEMS = 4_096  # values passed to the codec at a time
 
 
 class LaterWords(TypedDict, total=False):
-    """What else a message that is published later may say; see ``Corgi.publish``."""
+    """The options of a delayed message; see ``Corgi.publish``."""
 
     key: Key
     headers: Headers | None
@@ -51,13 +51,13 @@ class LaterWords(TypedDict, total=False):
 
 
 class PublishWords(LaterWords, total=False):
-    """Likewise for one that is published at once."""
+    """The options of a message that is published immediately."""
 
     acks: Acks
 
 
-class _Refused(Outcome):
-    """Of items that never got into a batch."""
+class _Rejected(Outcome):
+    """The outcome of items that were rejected before they reached a batch."""
 
     __slots__ = ("_count",)
 
@@ -73,12 +73,12 @@ class _Refused(Outcome):
 
 
 class Publisher:
-    """The publishing half of ``Corgi``."""
+    """The publishing methods of ``Corgi``."""
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
         self._producer = shell.core.producer
-        self._stuck_until = 0.0  # nobody waits for room again before: nothing gets stored
+        self._stalled_until = 0.0  # publishing has stalled: until then, a full buffer fails without waiting
         self.timers = Timers(shell)
 
     @overload
@@ -101,22 +101,36 @@ class Publisher:
         delay: Duration | None = None,
         deliver_at: Time | None = None,
     ) -> Receipt | Timer:
-        """Publish one message and wait until it is safe: on a majority's disks, with its offset.
+        """Publish one message and wait until it is stored on the disks of a majority.
 
-        Records with the same key go to the same partition, in order; without a key and ``partition`` the client
-        chooses. ``timestamp`` defaults to now. ``acks`` "leader": on one disk, offset unknown, not safe to retry;
-        "none": not awaited at all. ``timeout`` bounds the whole call (default: the client's publish_timeout). After a
-        time-out the message may be stored or not; one that was sent may still be stored later, in its place.
-        Without a majority, a topic with availability "available" takes it on one node: see ``Receipt.spooled_on``.
+        Without a majority, a topic with availability "available" accepts the message on one node; see
+        `Receipt.spooled_on`.
 
-        ``delay`` or ``deliver_at``: the message is as safe, and nobody sees it until then. What is returned is a Timer,
-        with ``cancel()``; ``timestamp`` defaults to the time when it is due.
+        Args:
+            topic: The name of the topic.
+            value: Bytes, text (encoded as UTF-8), or None to delete the key from a compacted topic.
+            key: Messages with the same key go to the same partition, in order.
+            headers: A mapping, or a sequence of (name, value) pairs.
+            timestamp: The time of the message. It defaults to now, or for a delayed message to its due time.
+            partition: The partition. By default the key selects it, or the client does if there is no key.
+            acks: "quorum" waits for a majority. "leader" waits for one disk, returns no offset and is not safe to
+                retry. "none" does not wait.
+            timeout: A limit for the whole call. It defaults to the client's `publish_timeout`.
+            delay: Store the message now, and make it visible after this duration.
+            deliver_at: Store the message now, and make it visible at this time.
+
+        Returns:
+            A `Receipt`, or for a delayed message a `Timer`, which can cancel it.
+
+        Raises:
+            CorgiError: For example `unknown-topic`, `record-too-large` or `overloaded`. After `timeout` the message may
+                or may not be stored, and one that was sent may still be stored later, in order.
         """
         self._shell.check_loop()
         timeout_s = 0.0 if timeout is None else seconds(timeout, "timeout")
         if delay is not None or deliver_at is not None:
             if acks != "quorum":
-                text = f"a message that is published later is stored on a majority's disks, not with acks {acks!r}"
+                text = f'a delayed message requires acks="quorum", not {acks!r}'
                 raise CorgiError("invalid-argument", text)
             return await self.timers.start(
                 topic, as_bytes(value, "value"), as_bytes(key, "key"),
@@ -124,11 +138,11 @@ class Publisher:
                 timestamp, partition, delay=delay, deliver_at=deliver_at, timeout_s=timeout_s,
             )  # fmt: skip
         if self._producer.full:
-            await self._room(timeout_s or self._shell.options.publish_timeout_s)
-        outcome, index = self._hand_over(topic, value, key, headers, timestamp, partition, acks, timeout_s)
+            await self._wait_for_space(timeout_s or self._shell.options.publish_timeout_s)
+        outcome, index = self._enqueue(topic, value, key, headers, timestamp, partition, acks, timeout_s)
         if outcome.done:
             return receipt_of(outcome, index)
-        known = self._shell.loop.create_future()  # cancelling it takes nothing back
+        known = self._shell.loop.create_future()  # cancelling it does not withdraw the message
         outcome.wake(known)
         if not timeout_s:
             await known
@@ -138,10 +152,12 @@ class Publisher:
                 await known
         except TimeoutError:
             outcome.give_up()
-            fate = "the message may be stored or not"
+            consequence = "the message may or may not be stored"
             routing = self._shell.core.routing
-            alone = routing.no_majority(routing.group_of(outcome.topic, outcome.partition), fate)
-            raise alone or CorgiError("timeout", f"no answer within {timeout_s:g} s; {fate}") from None
+            no_majority_error = routing.no_majority(routing.group_of(outcome.topic, outcome.partition), consequence)
+            raise no_majority_error or CorgiError(
+                "timeout", f"no answer within {timeout_s:g} s; {consequence}"
+            ) from None
         return receipt_of(outcome, index)
 
     def publish_nowait(
@@ -155,11 +171,17 @@ class Publisher:
         partition: int | None = None,
         acks: Acks = "quorum",
     ) -> PendingReceipt:
-        """Publish without waiting; the receipt can be awaited, now, later or never.
+        """Publish one message without waiting. The arguments are those of `publish`.
 
-        Raises "overloaded" when buffer_bytes are on their way: ``await mq.ready()`` then, or now and again.
+        Returns:
+            A receipt that can be awaited now, later or never.
+
+        Raises:
+            CorgiError: `overloaded` if `buffer_bytes` are in flight. Apply backpressure with `await mq.ready()`, either
+                then or periodically.
         """
-        if type(value) is bytes and headers is None and timestamp is None and (key is None or type(key) is bytes):
+        plain = headers is None and timestamp is None and current_trace() is None
+        if plain and type(value) is bytes and (key is None or type(key) is bytes):
             mode = QUORUM if acks == "quorum" else acks_number(acks)
             try:
                 outcome, index = self._producer.publish(topic, key, value, None, int(time() * 1000), partition, mode)
@@ -167,7 +189,7 @@ class Publisher:
                 topic_name(topic)
                 raise
             return PendingReceipt(outcome, index)
-        return PendingReceipt(*self._hand_over(topic, value, key, headers, timestamp, partition, acks, 0.0))
+        return PendingReceipt(*self._enqueue(topic, value, key, headers, timestamp, partition, acks, 0.0))
 
     async def publish_many(
         self,
@@ -176,12 +198,22 @@ class Publisher:
         *,
         acks: Acks = "quorum",
     ) -> Outcomes:
-        """Publish values, (key, value) pairs or Messages; returns each item's Receipt or CorgiError when all are known.
+        """Publish any number of messages and wait for all of their outcomes.
 
-        A Message names its partition, if it wants; that of one that was read (it has an offset) is chosen by its key.
+        The call waits for buffer space as long as messages are being stored. If none is stored for `publish_timeout`,
+        the items that do not fit fail with `overloaded`.
 
-        Takes any number of items: it waits for room by itself, as long as messages get stored; if none was for as long
-        as ``publish_timeout``, those that find no room are "overloaded". Raises "unknown-topic".
+        Args:
+            topic: The name of the topic.
+            items: Values, (key, value) pairs or `Message` objects. A `Message` may name its partition, unless it was
+                read from a topic (it has an offset), in which case its key selects the partition.
+            acks: As for `publish`.
+
+        Returns:
+            The `Receipt` or `CorgiError` of each item, in order.
+
+        Raises:
+            CorgiError: `unknown-topic`, or `invalid-argument` if `items` is not an iterable of items.
         """
         self._shell.check_loop()
         mode = acks_number(acks)
@@ -191,8 +223,8 @@ class Publisher:
             await self.topic_known(topic)
         if isinstance(items, AsyncIterable):
             async for item in items:
-                if self._producer.full and not await self._room_for_many():
-                    self._refuse(outcomes, topic, 1)
+                if self._producer.full and not await self._wait_while_progressing():
+                    self._reject(outcomes, topic, 1)
                 else:
                     self._add_item(outcomes, topic, item, mode)
         else:
@@ -201,18 +233,18 @@ class Publisher:
         return outcomes
 
     async def flush(self) -> None:
-        """Wait until everything published so far has its outcome; errors stay with their receipts."""
+        """Wait until every message published so far has an outcome. Errors are raised by the receipts, not here."""
         for outcome in self._producer.unfinished():
             await self._shell.until(outcome.when_done)
 
     async def ready(self) -> None:
-        """Wait until ``publish_nowait`` takes messages again."""
+        """Wait until the buffer has space, so that `publish_nowait` accepts messages again."""
         if self._producer.full:
-            await self._room(None)
+            await self._wait_for_space(None)
 
     # One item
 
-    def _hand_over(
+    def _enqueue(
         self,
         topic: str,
         value: Value,
@@ -252,51 +284,55 @@ class Publisher:
                 )
             else:
                 key, value = pair_of(item) if isinstance(item, tuple) else (None, item)
+                headers, now_ms = passed_on(None), int(time() * 1000)
                 outcome, index = self._producer.publish(
-                    topic, as_bytes(key, "key"), as_bytes(value, "value"), None, int(time() * 1000), None, acks
+                    topic, as_bytes(key, "key"), as_bytes(value, "value"), headers, now_ms, None, acks
                 )
         except CorgiError as error:
-            outcome, index = _Refused(topic, error, self._producer), 0
+            outcome, index = _Rejected(topic, error, self._producer), 0
         outcomes.add(outcome, index, 1)
 
-    def _refuse(self, outcomes: Outcomes, topic: str, count: int) -> None:
-        """There is no room for the next items."""
+    def _reject(self, outcomes: Outcomes, topic: str, count: int) -> None:
+        """Fail the next ``count`` items because the buffer is full."""
         text = f"the client's buffer stayed full: nothing was stored for {self._shell.options.publish_timeout_s:g} s"
-        outcomes.add(_Refused(topic, CorgiError("overloaded", text), self._producer, count), 0, count)
+        outcomes.add(_Rejected(topic, CorgiError("overloaded", text), self._producer, count), 0, count)
 
     # Many items
 
     async def _add_items(self, outcomes: Outcomes, topic: str, items: Iterable[Item], acks: int) -> None:
-        """Runs of plain values go to the codec together; the loop turns in between."""
+        """Publish in chunks, yielding to the event loop in between. Chunks of plain values or pairs are encoded
+        together.
+        """
         for chunk in _chunks(items, CHUNK_ITEMS):
-            if all(type(item) is bytes for item in chunk):
+            untraced = current_trace() is None  # the fast paths write no headers
+            if untraced and all(type(item) is bytes for item in chunk):
                 await self._add_values(outcomes, topic, chunk, acks)  # type: ignore[arg-type]
                 continue
-            if all(type(item) is tuple and len(item) == 2 for item in chunk):
+            if untraced and all(type(item) is tuple and len(item) == 2 for item in chunk):
                 await self._add_pairs(outcomes, topic, chunk, acks)  # type: ignore[arg-type]
                 continue
             for at, item in enumerate(chunk):
-                if at % TURN_ITEMS == TURN_ITEMS - 1:
+                if at % YIELD_ITEMS == YIELD_ITEMS - 1:
                     await asyncio.sleep(0)
-                if self._producer.full and not await self._room_for_many():
-                    self._refuse(outcomes, topic, 1)
+                if self._producer.full and not await self._wait_while_progressing():
+                    self._reject(outcomes, topic, 1)
                 else:
                     self._add_item(outcomes, topic, item, acks)
             await asyncio.sleep(0)
 
     async def _add_values(self, outcomes: Outcomes, topic: str, values: list[bytes], acks: int) -> None:
         at = 0
-        turned_at = self._producer.published
+        yielded_at = self._producer.published
         while at < len(values):
-            if self._producer.full and not await self._room_for_many():
-                self._refuse(outcomes, topic, len(values) - at)
+            if self._producer.full and not await self._wait_while_progressing():
+                self._reject(outcomes, topic, len(values) - at)
                 break
             runs, at = self._producer.publish_values(topic, values, at, int(time() * 1000), acks)
             for outcome, first, count in runs:
                 outcomes.add(outcome, first, count)
-            if self._producer.published - turned_at >= TURN_BYTES:
+            if self._producer.published - yielded_at >= YIELD_BYTES:
                 await asyncio.sleep(0)
-                turned_at = self._producer.published
+                yielded_at = self._producer.published
         await asyncio.sleep(0)
 
     async def _add_pairs(
@@ -304,8 +340,8 @@ class Publisher:
     ) -> None:
         at = 0
         while at < len(pairs):
-            if self._producer.full and not await self._room_for_many():
-                self._refuse(outcomes, topic, len(pairs) - at)
+            if self._producer.full and not await self._wait_while_progressing():
+                self._reject(outcomes, topic, len(pairs) - at)
                 break
             done, places = self._producer.publish_pairs(topic, pairs, at, len(pairs), int(time() * 1000), acks)
             outcomes.add_each(done, places)
@@ -315,13 +351,13 @@ class Publisher:
                     continue
                 self._add_item(outcomes, topic, pairs[at], acks)
                 at += 1
-            if len(done) > TURN_ITEMS:
+            if len(done) > YIELD_ITEMS:
                 await asyncio.sleep(0)
         await asyncio.sleep(0)
 
     # Waiting
 
-    async def _room(self, timeout_s: float | None) -> None:
+    async def _wait_for_space(self, timeout_s: float | None) -> None:
         try:
             async with asyncio.timeout(timeout_s):
                 while self._producer.full:
@@ -329,58 +365,58 @@ class Publisher:
         except TimeoutError:
             raise CorgiError("overloaded", "the client's buffer stayed full") from None
 
-    async def _room_for_many(self) -> bool:
-        """Wait for room as long as messages get stored. False if that has come to a standstill."""
+    async def _wait_while_progressing(self) -> bool:
+        """Wait for buffer space as long as messages are being stored. Return False if publishing has stalled."""
         now, timeout_s = self._shell.loop.time, self._shell.options.publish_timeout_s
         counters = self._producer.sender.counters
         while self._producer.full:
-            if now() < self._stuck_until:
+            if now() < self._stalled_until:
                 return False
             stored = counters.stored
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
                     await self._shell.until(self._producer.when_room)
             if counters.stored == stored:
-                self._stuck_until = now() + timeout_s
+                self._stalled_until = now() + timeout_s
         return True
 
     async def topic_known(self, topic: str) -> None:
-        """Wait until the client knows the topic. Raises "unknown-topic"."""
+        """Wait until the client has the topic's metadata. Raises "unknown-topic"."""
         await route_of(self._shell, topic)
 
 
 def as_bytes(field: object, name: str) -> bytes | None:
-    """A key or value as bytes; text as UTF-8. Raises "invalid-argument" for another type."""
+    """Return a key or value as bytes, encoding text as UTF-8. Raises "invalid-argument" for other types."""
     if field is None or type(field) is bytes:
         return field
     if isinstance(field, str):
         try:
             return field.encode()
         except UnicodeEncodeError as error:
-            raise CorgiError("invalid-argument", f"a {name} cannot be written as UTF-8: {error}") from None
+            raise CorgiError("invalid-argument", f"the {name} cannot be encoded as UTF-8: {error}") from None
     if isinstance(field, (bytes, bytearray, memoryview)):
         return bytes(field)
     raise CorgiError(
         "invalid-argument",
-        f"a {name} is bytes or str, not {type(field).__name__}",
+        f"a {name} must be bytes or str, not {type(field).__name__}",
         hint="for typed values use mq.topic(name, type)",
     )
 
 
 def pair_of(item: tuple[T, ...]) -> tuple[T, T]:
-    """An item that is (key, value). Raises "invalid-argument"."""
+    """Unpack a (key, value) item. Raises "invalid-argument" for a tuple of another length."""
     if len(item) != 2:
-        raise CorgiError("invalid-argument", f"an item is a value, (key, value) or a Message, not {len(item)} things")
+        raise CorgiError("invalid-argument", f"an item is a value, (key, value) or a Message, not a {len(item)}-tuple")
     return item[0], item[1]
 
 
 def check_items(items: object) -> None:
-    """Raises "invalid-argument" for what holds no items, as one value does not."""
+    """Raise "invalid-argument" unless ``items`` is an iterable of items, as opposed to a single value."""
     if isinstance(items, (str, bytes, bytearray, memoryview)) or not isinstance(items, (Iterable, AsyncIterable)):
         raise CorgiError(
             "invalid-argument",
-            f"items are a list or another iterable of values, not {type(items).__name__}",
-            hint="one value: mq.publish(topic, value)",
+            f"items must be a list or another iterable of values, not {type(items).__name__}",
+            hint="to publish one value, use mq.publish(topic, value)",
         )
 
 

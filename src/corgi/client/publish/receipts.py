@@ -1,6 +1,6 @@
-"""What ``publish_nowait`` and ``publish_many`` return: outcomes that are computed when they are asked for.
+"""The results of ``publish_nowait`` and ``publish_many``, computed on demand.
 
-A record costs no future and no task: its receipt follows from its batch's outcome and its place in the batch.
+A record needs no future or task of its own: its receipt follows from the outcome of its batch and its position in it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from corgi.client.messages import Receipt
 
 
 def receipt_of(outcome: Outcome, index: int) -> Receipt:
-    """The receipt of a record whose outcome is known; raises its error."""
+    """Return the receipt of a record whose outcome is known, or raise its error."""
     error = outcome.hear()
     if error is not None:
         raise error
@@ -36,8 +36,8 @@ def _future_of(outcome: Outcome) -> asyncio.Future[None]:
     return future
 
 
-class PendingReceipt(msgspec.Struct, frozen=True, eq=False, gc=False):  # made in C: one is made for each message
-    """A message on its way: ``await`` it for its Receipt, as often as wanted; raises CorgiError."""
+class PendingReceipt(msgspec.Struct, frozen=True, eq=False, gc=False):  # a struct, as one is created per message
+    """A message in flight. Await it, any number of times, to get its `Receipt` or raise its `CorgiError`."""
 
     _outcome: Outcome
     _index: int
@@ -49,11 +49,15 @@ class PendingReceipt(msgspec.Struct, frozen=True, eq=False, gc=False):  # made i
 
     @property
     def done(self) -> bool:
-        """Is the outcome known?"""
+        """Whether the outcome is known."""
         return self._outcome.done
 
     def result(self) -> Receipt:
-        """The receipt if ``done``; raises the error of a failed one, and "invalid-argument" if it is not done."""
+        """Return the receipt without waiting.
+
+        Raises:
+            CorgiError: The error of a failed message, or `invalid-argument` if the outcome is not known yet.
+        """
         if not self._outcome.done:
             raise CorgiError("invalid-argument", "the outcome is not known yet: await the receipt")
         return receipt_of(self._outcome, self._index)
@@ -64,15 +68,15 @@ class PendingReceipt(msgspec.Struct, frozen=True, eq=False, gc=False):  # made i
 
 
 class Outcomes(Sequence["Receipt | CorgiError"]):
-    """The outcome of each item of ``publish_many``, in the order of the items: a Receipt or the CorgiError."""
+    """The `Receipt` or `CorgiError` of each item of `publish_many`, in the order of the items."""
 
-    __slots__ = ("_count", "_outcomes", "_places", "_starts")
+    __slots__ = ("_count", "_outcomes", "_positions", "_starts")
 
     def __init__(self) -> None:
-        # Runs of items that lie together in one batch: number of the run's first item, its batch, its place in there.
+        # Runs of consecutive items in one batch: the index of the first item, the batch, and the position in the batch.
         self._starts: list[int] = []
         self._outcomes: list[Outcome] = []
-        self._places: list[int] = []
+        self._positions: list[int] = []
         self._count = 0
 
     @overload
@@ -85,20 +89,20 @@ class Outcomes(Sequence["Receipt | CorgiError"]):
         if index < 0:
             index += self._count
         if not 0 <= index < self._count:
-            raise IndexError("no such item")
+            raise IndexError("item index out of range")
         return self._item(index)
 
     def __len__(self) -> int:
         return self._count
 
     def __iter__(self) -> Iterator[Receipt | CorgiError]:
-        for outcome, place, count in self._runs():
-            for index in range(place, place + count):
-                yield _known(outcome, index)
+        for outcome, position, count in self._runs():
+            for index in range(position, position + count):
+                yield _result(outcome, index)
 
     @property
     def errors(self) -> dict[int, CorgiError]:
-        """Number of the item -> why it failed."""
+        """The errors of the failed items, by item index."""
         return {
             start + item: error
             for start, (outcome, _, count) in zip(self._starts, self._runs(), strict=True)
@@ -107,45 +111,49 @@ class Outcomes(Sequence["Receipt | CorgiError"]):
         }
 
     def raise_first(self) -> None:
-        """Raise the error of the first item that failed, if one did."""
+        """Raise the error of the first failed item, if there is one.
+
+        Raises:
+            CorgiError: That error.
+        """
         errors = [error for outcome in self._outcomes if (error := outcome.hear()) is not None]
         if errors:
             raise errors[0]
 
-    def add(self, outcome: Outcome, place: int, count: int) -> None:
-        """For the publisher: the next items are the records of ``outcome`` from ``place`` on."""
-        if not self._outcomes or self._outcomes[-1] is not outcome or not self._continues(place):
+    def add(self, outcome: Outcome, position: int, count: int) -> None:
+        """Internal: append ``count`` items that are the records of ``outcome`` from ``position``."""
+        if not self._outcomes or self._outcomes[-1] is not outcome or not self._continues(position):
             self._starts.append(self._count)
             self._outcomes.append(outcome)
-            self._places.append(place)
+            self._positions.append(position)
         self._count += count
 
-    def add_each(self, outcomes: list[Outcome], places: list[int]) -> None:
-        """For the publisher: the next items, one by one."""
+    def add_each(self, outcomes: list[Outcome], positions: list[int]) -> None:
+        """Internal: append one item for each outcome and position."""
         self._starts.extend(range(self._count, self._count + len(outcomes)))
         self._outcomes.extend(outcomes)
-        self._places.extend(places)
+        self._positions.extend(positions)
         self._count += len(outcomes)
 
     async def settle(self) -> None:
-        """For the publisher: wait until every outcome is known."""
+        """Internal: wait until every outcome is known."""
         for outcome in self._outcomes:
             if not outcome.done:
                 await _future_of(outcome)
 
-    def _continues(self, place: int) -> bool:
-        return self._places[-1] + self._count - self._starts[-1] == place
+    def _continues(self, position: int) -> bool:
+        return self._positions[-1] + self._count - self._starts[-1] == position
 
     def _runs(self) -> Iterator[tuple[Outcome, int, int]]:
-        """Outcome, place and number of items of each run."""
+        """Yield the outcome, position and item count of each run."""
         ends = chain(self._starts[1:], (self._count,))
-        for start, end, outcome, place in zip(self._starts, ends, self._outcomes, self._places, strict=True):
-            yield outcome, place, end - start
+        for start, end, outcome, position in zip(self._starts, ends, self._outcomes, self._positions, strict=True):
+            yield outcome, position, end - start
 
     def _item(self, index: int) -> Receipt | CorgiError:
         run = bisect_right(self._starts, index) - 1
-        return _known(self._outcomes[run], self._places[run] + index - self._starts[run])
+        return _result(self._outcomes[run], self._positions[run] + index - self._starts[run])
 
 
-def _known(outcome: Outcome, index: int) -> Receipt | CorgiError:
+def _result(outcome: Outcome, index: int) -> Receipt | CorgiError:
     return outcome.hear() or receipt_of(outcome, index)

@@ -1,11 +1,11 @@
-"""Transactions over several Paxos groups, as the client sees them: batches and checkpoints.
+"""The client side of transactions that span several Paxos groups.
 
-All of it goes out in one request. Where the cluster does not take that, three follow each other: the opening (which
-stages the checkpoints), the batches, the decision. What fails before the decision was asked for has not happened and
-never will; what fails while it is asked for may have happened. ``fence`` makes an end of that: after it nothing of what
-the producer had begun can happen any more.
+The batches and checkpoints are sent in one request. If the cluster does not support that, there are three steps: open
+(which stages the checkpoints), append the batches, and commit. A failure before the commit request means that the
+transaction never commits. After a failure during it, the outcome is unknown until ``fence`` has ended everything that
+the producer began.
 
-Invariant: a producer is used by one transaction at a time, and its sequences count what was stored under its epoch.
+Invariant: a producer serves one transaction at a time, and its sequence numbers count what was stored in its epoch.
 """
 
 from __future__ import annotations
@@ -26,17 +26,17 @@ from corgi.wire import transaction_messages as t
 from corgi.wire.transaction_bounds import BATCHES_MAX
 
 ACKS_QUORUM = 2
-NAMES_TRIED = 10_000  # of 1,024 groups one is met after a thousand names
-_OVER = ("transaction-aborted", "transaction-ended")
-ASK_AGAIN_S = 5.0  # whether the cluster has risen to the level at which it takes a whole transaction
+NAMES_TRIED = 10_000  # with 1,024 Paxos groups, about one name in a thousand hashes to a given group
+_ENDED_CODES = ("transaction-aborted", "transaction-ended")
+RECHECK_SUPPORT_S = 5.0  # how often to check whether the cluster accepts single-request transactions yet
 Place = tuple[TopicId, int]
 Stored = tuple[int, int]  # offset, time in ms
 R = TypeVar("R", bound=m.WireMessage)
-_Who = tuple[str, int, int, int]  # a transaction: name, producer id, epoch, number
+_TransactionId = tuple[str, int, int, int]  # a transaction: name, producer id, epoch, number
 
 
 class Part(NamedTuple):
-    """A batch that names no producer yet, of so many ``records``, and where it goes."""
+    """A batch of ``records`` records that has no producer ID yet, and its destination."""
 
     topic: TopicId
     partition: int
@@ -50,14 +50,14 @@ class Part(NamedTuple):
 
 
 class Identity:
-    """A producer and where its sequences stand. ``id`` -1: it has to begin (anew)."""
+    """A producer and its sequence numbers. An ``id`` of -1 means that it must be initialised."""
 
     def __init__(self, name: str = "") -> None:
-        self.name = name  # transactional; "": for those of one command only
+        self.name = name  # the transactional name, or "" for single-command transactions only
         self.lock = asyncio.Lock()
-        self.coordinator = NO_NODE  # whom the transactions of an own producer go to
-        self.fenced = False  # another client took the name: to begin again would only fence that one
-        self.unsure: _Who | None = None  # whether somebody did when this one was refused, is not known yet
+        self.coordinator = NO_NODE  # the node that coordinates a pooled producer's transactions
+        self.fenced = False  # another client took the name; initialising again would fence that client
+        self.maybe_fenced: _TransactionId | None = None  # a refused transaction that may have been fenced
         self.id = -1
         self.epoch = -1
         self.number = 0
@@ -68,7 +68,7 @@ class Identity:
         self.sequences = {}
 
     def stamp(self, part: Part, *, transactional: bool) -> bytes:
-        """The part as a batch of this producer, which is the next of its partition."""
+        """Return the batch with this producer's ID and its next sequence number for the partition."""
         first = self.sequences.get(part.place, 0)
         return bytes(restamped(part.batch, self.id, self.epoch, first, transactional=transactional))
 
@@ -77,29 +77,29 @@ class Identity:
 
 
 class OwnProducers:
-    """Producers under names that nobody else uses, kept for reuse.
+    """A pool of transactional producers with generated, unique names.
 
-    A name chooses the Paxos group of its record. It is one that the transaction touches anyway, and one that its
-    coordinator leads, if there is such a one. A producer stays with its coordinator, which knows at once that the last
-    transaction is over; others hear of it a little later.
+    A name determines the Paxos group that stores its record. The pool picks a name whose group the transaction touches
+    anyway, and if possible one that its coordinator leads. A producer keeps its coordinator, because that node is the
+    first to know that the previous transaction has ended.
     """
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
-        self._free: dict[tuple[NodeId, int], list[Identity]] = {}  # by who coordinated last, and the record's group
+        self._free: dict[tuple[NodeId, int], list[Identity]] = {}  # by coordinator and home Paxos group
 
     def take(self, groups: Iterable[int]) -> Identity:
-        """One for a transaction in these groups."""
+        """Return a producer for a transaction in these Paxos groups."""
         routing = self._shell.core.routing
-        near = sorted(group for group in groups if group < routing.homes) or list(range(routing.homes))
-        coordinator, home = routing.coordinator(near), routing.home
-        for group in near:
+        touched = sorted(group for group in groups if group < routing.homes) or list(range(routing.homes))
+        coordinator, home = routing.coordinator(touched), routing.home
+        for group in touched:
             if free := self._free.get((coordinator, group)):
                 return free.pop()
-        near = [group for group in near if routing.preferred(group) == coordinator] or near
+        touched = [group for group in touched if routing.preferred(group) == coordinator] or touched
         token = self._shell.token()
         names = (f"sdk-{token}-{number}" for number in range(NAMES_TRIED))
-        identity = Identity(next((name for name in names if home(name) in near), f"sdk-{token}"))
+        identity = Identity(next((name for name in names if home(name) in touched), f"sdk-{token}"))
         identity.coordinator = coordinator
         return identity
 
@@ -109,11 +109,11 @@ class OwnProducers:
 
 
 class TwoPhases:
-    """Carries transactions out. All raise CorgiError; ``timeout_s`` bounds each step."""
+    """Runs two-phase transactions. Methods raise CorgiError, and ``timeout_s`` limits each step."""
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
-        self._in_steps_until = 0.0  # the cluster did not take a whole transaction
+        self._stepwise_until = 0.0  # until then, assume that single-request transactions are unsupported
 
     async def carry_out(
         self,
@@ -125,11 +125,14 @@ class TwoPhases:
         life_s: float,
         timeout_s: float,
     ) -> list[Stored]:
-        """Have all of it happen; where each batch is. ``groups``: those that it touches. If it raises, it may have
-        happened; not after "transaction-aborted", nor if the producer has to begin anew (its ``id`` is -1)."""
+        """Commit a transaction that touches ``groups``, and return where each batch was stored.
+
+        If this raises, the transaction may have committed, unless the error is "transaction-aborted" or ``identity.id``
+        is -1.
+        """
         groups = tuple(groups)
         await self.begin(identity, groups)
-        stored = await self._at_once(identity, parts, checkpoints, groups, life_s, timeout_s)
+        stored = await self._in_one_request(identity, parts, checkpoints, groups, life_s, timeout_s)
         if stored is None:
             await self.begin(identity)
             try:
@@ -140,7 +143,7 @@ class TwoPhases:
             await self.commit(identity, timeout_s=timeout_s)
         return stored
 
-    async def _at_once(
+    async def _in_one_request(
         self,
         identity: Identity,
         parts: Sequence[Part],
@@ -149,9 +152,9 @@ class TwoPhases:
         life_s: float,
         timeout_s: float,
     ) -> list[Stored] | None:
-        """The same in one request; None: nothing of it has happened, and it may be tried step by step."""
+        """Commit in one request. Return None if nothing happened and the separate steps may be tried."""
         places = {part.place for part in parts}
-        if len(places) < len(parts) or len(parts) > BATCHES_MAX or self._shell.loop.time() < self._in_steps_until:
+        if len(places) < len(parts) or len(parts) > BATCHES_MAX or self._shell.loop.time() < self._stepwise_until:
             return None
         bodies = [identity.stamp(part, transactional=True) for part in parts]
         batches = tuple([(*part.place, len(body)) for part, body in zip(parts, bodies, strict=True)])
@@ -160,11 +163,11 @@ class TwoPhases:
 
         def judge(answer: m.WireMessage) -> CorgiError | None:
             error = error_in(answer)
-            over = isinstance(answer, t.TransactReply) and answer.aborted
-            return error if error is not None and error.retryable and not over else None
+            aborted = isinstance(answer, t.TransactReply) and answer.aborted
+            return error if error is not None and error.retryable and not aborted else None
 
         home = self._shell.core.routing.home(identity.name)
-        over_at = self._shell.loop.time() + life_s
+        expires_at = self._shell.loop.time() + life_s
         try:
             answer, _ = await ask(
                 self._shell, message, group=home, beside=groups, judge=judge, timeout_s=timeout_s, payload=bodies
@@ -172,10 +175,10 @@ class TwoPhases:
         except CorgiError as error:
             if error.code != "unsupported-version":
                 raise
-            self._in_steps_until = self._shell.loop.time() + ASK_AGAIN_S
+            self._stepwise_until = self._shell.loop.time() + RECHECK_SUPPORT_S
             return None
         if not isinstance(answer, t.TransactReply):
-            raise CorgiError("malformed-frame", f"the answer was a {type(answer).__name__}")
+            raise CorgiError("malformed-frame", f"unexpected reply {type(answer).__name__}")
         refused = error_in(answer)
         if refused is None:
             identity.number += 1
@@ -184,37 +187,40 @@ class TwoPhases:
             return list(answer.stored)
         if answer.aborted:
             identity.id = -1
-            early = refused.code == "transaction-aborted" and self._shell.loop.time() < over_at
-            if refused.retryable or early:  # step by step each part can be repeated
+            early = refused.code == "transaction-aborted" and self._shell.loop.time() < expires_at
+            if refused.retryable or early:  # in separate steps, each part can be retried
                 return None
         raise refused
 
     async def begin(self, identity: Identity, groups: tuple[int, ...] = ()) -> None:
-        """Become the producer, unless it is one. ``groups``: of the transaction that follows; its coordinator is asked,
-        and so knows of it. Raises "transaction-fenced"."""
+        """Initialise the producer, unless that is done. Raises "transaction-fenced".
+
+        The request goes to the coordinator of the next transaction, which touches ``groups``, so that it knows the
+        producer.
+        """
         if identity.fenced:
             raise CorgiError("transaction-fenced")
         if identity.id >= 0:
             return
-        if identity.unsure is not None:
-            refused = await self._abort(identity.unsure)
-            if refused is not None and refused.code not in _OVER:
+        if identity.maybe_fenced is not None:
+            refused = await self._abort(identity.maybe_fenced)
+            if refused is not None and refused.code not in _ENDED_CODES:
                 raise refused
-            identity.unsure = None
+            identity.maybe_fenced = None
         if identity.name:
-            became = await self._ask_home(
+            initialised = await self._ask_home(
                 identity.name,
                 t.InitTransactions(identity.name, client=self._shell.core.name),
                 t.InitTransactionsReply,
                 beside=groups,
             )
-            identity.begin(became.producer_id, became.producer_epoch, became.number)
+            identity.begin(initialised.producer_id, initialised.producer_epoch, initialised.number)
         else:
             given = await ask_for(self._shell, m.InitProducer(self._shell.core.name), m.InitProducerReply)
             identity.begin(given.producer_id, given.producer_epoch)
 
     async def fence(self, identity: Identity) -> None:
-        """Begin anew: what was open is aborted, what was decided is carried out, and nothing else will come of it."""
+        """Start a new epoch. This aborts an open transaction and completes a decided one, so outcomes are final."""
         identity.id = -1
         await self.begin(identity)
 
@@ -227,25 +233,27 @@ class TwoPhases:
         life_s: float,
         timeout_s: float,
     ) -> list[Stored]:
-        """Open, and store the batches, which nobody sees yet; where each is. If it raises, it has not happened.
+        """Open the transaction, append its batches uncommitted, and return where each was stored.
 
-        Whoever is late is fenced by the cluster, which has ended the transaction; that nobody else has begun under this
-        name only its record tells.
+        If this raises, the transaction has not committed. The cluster fences a producer whose transaction timed out,
+        and only the transaction record distinguishes that from a takeover of the name.
         """
-        who = self._next(identity)
+        transaction = self._next(identity)
         places = tuple(dict.fromkeys([part.place for part in parts]))
         try:
-            opening = t.OpenTransaction(*who, places, tuple(checkpoints), int(life_s * 1000), int(timeout_s * 1000))
+            opening = t.OpenTransaction(
+                *transaction, places, tuple(checkpoints), int(life_s * 1000), int(timeout_s * 1000)
+            )
             await self._ask_home(identity.name, opening, t.OpenTransactionReply, timeout_s)
             return await self._append(identity, parts, timeout_s)
         except BaseException as error:
-            refused = await asyncio.shield(self._abort(who))
+            refused = await asyncio.shield(self._abort(transaction))
             if isinstance(error, CorgiError) and error.code == "transaction-fenced":
-                raise self._ended(identity, who, refused) from None
+                raise self._ended(identity, transaction, refused) from None
             raise
 
     async def commit(self, identity: Identity, *, timeout_s: float) -> None:
-        """Have it happen. If it raises, it may have happened; not after "transaction-aborted"."""
+        """Commit the open transaction. If this raises, it may have committed, except after "transaction-aborted"."""
         ending = t.EndTransaction(*self._next(identity), True, int(timeout_s * 1000))
         await self._ask_home(identity.name, ending, t.EndTransactionReply, timeout_s)
         identity.number += 1
@@ -253,15 +261,15 @@ class TwoPhases:
     async def _ask_home(
         self, name: str, message: m.WireMessage, kind: type[R], timeout_s: float = 0.0, beside: Sequence[int] = ()
     ) -> R:
-        """Ask who leads the group of the name's record: it writes there without a detour."""
+        """Send a request to the leader of the Paxos group that stores the name's record, to avoid forwarding."""
         group = self._shell.core.routing.home(name)
         return await ask_for(self._shell, message, kind, group=group, timeout_s=timeout_s, beside=beside)
 
-    def _next(self, identity: Identity) -> _Who:
+    def _next(self, identity: Identity) -> _TransactionId:
         return identity.name, identity.id, identity.epoch, identity.number + 1
 
     async def _append(self, identity: Identity, parts: Sequence[Part], timeout_s: float) -> list[Stored]:
-        """Store the batches, those of different partitions at the same time."""
+        """Append the batches, concurrently for different partitions."""
         stored: list[Stored] = [(-1, -1)] * len(parts)
         by_place: dict[Place, list[int]] = {}
         for number, part in enumerate(parts):
@@ -283,23 +291,23 @@ class TwoPhases:
                 for numbers in by_place.values():
                     group.create_task(store(numbers))
         except ExceptionGroup as failed:
-            # Not ``except*``: what is raised in it comes out in a group of its own, with some releases of Python 3.11.
+            # Some Python 3.11 releases wrap an exception raised inside ``except*`` in a new group, so it is not used.
             faults = [one for one in failed.exceptions if not isinstance(one, CorgiError)]
             raise (faults or failed.exceptions)[0] from None
         return stored
 
-    def _ended(self, identity: Identity, who: _Who, refused: CorgiError | None) -> CorgiError:
-        """Why the transaction has ended, as its record tells; if that could not be asked, it is asked later."""
+    def _ended(self, identity: Identity, transaction: _TransactionId, refused: CorgiError | None) -> CorgiError:
+        """Return why the transaction ended. If its record could not be read, the next ``begin`` checks it."""
         if refused is not None and refused.code in ("transaction-fenced", "transaction-aborted"):
             return refused
-        identity.unsure = who
-        text = "the cluster has ended the transaction: it was open for too long, or another producer has taken its name"
+        identity.maybe_fenced = transaction
+        text = "the cluster aborted the transaction: it was open for too long, or another producer took its name"
         return CorgiError("transaction-aborted", text)
 
-    async def _abort(self, who: _Who) -> CorgiError | None:
-        """As far as it can be told; the cluster aborts by itself what is left open. What it says against that."""
+    async def _abort(self, transaction: _TransactionId) -> CorgiError | None:
+        """Try to abort, and return the error if that fails. The cluster eventually aborts what is left open."""
         try:
-            await self._ask_home(who[0], t.EndTransaction(*who, False), t.EndTransactionReply)
+            await self._ask_home(transaction[0], t.EndTransaction(*transaction, False), t.EndTransactionReply)
         except CorgiError as error:
             return error
         return None

@@ -1,0 +1,112 @@
+"""The history index finds every relevant record, with few reads and bounded memory."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from trace_world import TraceWorld
+
+from corgi.base import offset_ranges
+from corgi.base.ids import Offset
+from corgi.broker.trace import index, search
+from corgi.broker.trace.index import Builder
+from corgi.state.cursors import CheckpointKey
+from corgi.state.settled import Settlement, ranges_of
+from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord
+from corgi.wire.trace_messages import FindMessages, TraceMessages
+
+offset_sets = st.frozensets(st.integers(0, 80))
+
+
+@given(offset_sets, offset_sets)
+def test_ranges_behave_like_sets(left: frozenset[int], right: frozenset[int]) -> None:
+    assert offset_ranges.union(ranges_of(left), ranges_of(right)) == ranges_of(left | right)
+    assert offset_ranges.difference(ranges_of(left), ranges_of(right)) == ranges_of(left - right)
+    assert {offset for offset in range(82) if offset_ranges.contains(ranges_of(left), offset)} == left
+
+
+@given(st.lists(st.tuples(st.integers(0, 2**62), st.integers(1, 2**40)), max_size=20))
+def test_a_range_is_found_at_both_ends(ranges: list[tuple[int, int]]) -> None:
+    builder = Builder(100)
+    for first, length in ranges:
+        builder.add(HistoryRecord(0, CheckpointKey(2, "g", 16, 3, 0), Settlement(((first, first + length),))))
+    for position, (first, length) in enumerate(ranges, 100):
+        for offset in (first, first + length // 2, first + length - 1):
+            assert position in builder.segment.lookup(16, 3, [offset])
+
+
+@given(st.lists(offset_sets, min_size=1, max_size=8))
+def test_every_checkpoint_that_changes_a_message_is_found(states: list[frozenset[int]]) -> None:
+    builder = Builder(0)
+    for state in states:
+        builder.add(HistoryRecord(0, CheckpointKey(1, "g", 16, 0, 0), DetailedCheckpoint(1, "m", 0, ranges_of(state))))
+    for position, state in enumerate(states):
+        for offset in state ^ (states[position - 1] if position else frozenset()):
+            assert position in builder.segment.lookup(16, 0, [offset])
+
+
+def scattered_history(monkeypatch: pytest.MonkeyPatch) -> TraceWorld:
+    """Return 2,000 messages that 400 settlements have settled in random order."""
+    monkeypatch.setattr(index, "SEGMENT_POSTINGS", 100)
+    world = TraceWorld(2_000)
+    offsets = random.Random(1).sample(range(2_000), 2_000)
+    for first in range(0, 2_000, 5):
+        world.settle(done=ranges_of(offsets[first : first + 5]), by=f"worker-{first}")
+    return world
+
+
+def test_a_trace_reads_only_its_own_records(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = scattered_history(monkeypatch)
+    world.node.chill()
+    assert world.kinds(777) == ["done"]
+    assert world.disk_reads <= 4
+
+
+def test_history_from_before_a_restart_is_read_once(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = scattered_history(monkeypatch)
+    before = world.trace(777)
+    world.restart()
+    assert world.trace(777) == before
+    assert world.disk_reads >= 400
+    assert world.kinds(5) == ["done"]
+    assert world.disk_reads <= 4
+
+
+def test_history_beyond_the_memory_limit_is_scanned(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(index, "POSTINGS_MAX", 500)
+    world = scattered_history(monkeypatch)
+    reply = world.call(TraceMessages(world.topic, 0, tuple(map(Offset, range(0, 2_000, 20)))))
+    assert [[event.kind for event in trace.events] for trace in reply.traces] == [["published", "done"]] * 100
+    assert 0 < sum(one.postings for one in world.node.services.traces.indexes) <= 500
+
+
+def test_history_that_is_deleted_during_a_trace_is_unknown(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = scattered_history(monkeypatch)
+    world.restart()
+    client = world.node.client()
+    correlation = client.ask(TraceMessages(world.topic, 0, (Offset(777),)))
+    world.node.turns()
+    world.node.thaw()
+    world.delete_history()
+    while world.node.reads:
+        world.node.thaw()
+    assert client.answer(correlation).traces[0].events[1].kind == "unknown"
+    assert world.kinds(777) == ["unknown", "unknown"]
+    assert not any(one.postings for one in world.node.services.traces.indexes)
+
+
+def test_a_long_search_continues_in_further_requests(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(search, "SCAN_BYTES_MAX", 1)
+    world = TraceWorld()
+    for _ in range(150):
+        world.publish(b"other", b"key-3")
+    found, before, requests = [], -1, 0
+    while before >= 0 or not requests:
+        reply = world.call(FindMessages(world.topic, 0, 1_000, key=b"key-3", before=before))
+        found += [offset for offset, _ in reply.found]
+        before, requests = reply.resume, requests + 1
+    assert found == [*range(309, 10, -2), 3]
+    assert requests == 3
