@@ -29,6 +29,8 @@ SLOW = {
     "checkpoint-before-processing",
     "commit-in-any-ballot",
     "commit-on-one-participant",
+    "cleanup-drops-stuck",
+    "cleanup-for-one-group",
     "confirm-one-group",
     "damaged-vote-is-absent",
     "deaths-do-not-count",

@@ -16,7 +16,7 @@ from corgi.base.command import Buffer, CommandKind, iter_commands
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, NodeId, Offset, Slot, TopicId
 from corgi.broker.topics.retention import system_bytes
 from corgi.state.commands import decode_log_start
-from corgi.state.settings import UNLIMITED, compacted, retention
+from corgi.state.settings import UNLIMITED, cleanup_groups, compacted, retention
 
 if TYPE_CHECKING:
     from corgi.state.index import PartitionLog
@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from corgi.wire.messages import DeleteRecords
 
 NAME = "log-start"
+MOVING = (CommandKind.LOG_START, CommandKind.TRIM_SETTLED)
 BEGINNING = Offset(0)
 
 Place: TypeAlias = tuple[TopicId, int]
@@ -64,7 +65,7 @@ class LogStarts:
             first = slot > self._seen.get(group, 0)
             if first:
                 self._seen[group] = slot
-                if any(command.kind == CommandKind.LOG_START for command in iter_commands(value)):
+                if any(command.kind in MOVING for command in iter_commands(value)):
                     moving.add(slot)
             if slot not in moving:
                 return apply(slot, value)
@@ -104,6 +105,8 @@ class LogStarts:
             known.pop()  # a group that has lost votes went another way
         before = known[-1][1] if known else BEGINNING
         known.append((slot, log.start))
+        if cleanup_groups(log.config) and log.start >= before:
+            return  # ``queue_ledger`` checks what these partitions delete
         if log.start < before or log.start != move.start:
             text = f"{_name(log)} began at {before}, is to begin at {move.wanted}, and begins at {log.start}"
             self._violate(NAME, text)
@@ -120,7 +123,7 @@ def _moves(machine: Machine, value: Buffer) -> list[_Move]:
     """The partitions that this value is about to have begin later."""
     found: dict[Place, _Move] = {}
     for command in iter_commands(value):
-        wanted = decode_log_start(command.body) if command.kind == CommandKind.LOG_START else None
+        wanted = decode_log_start(command.body) if command.kind in MOVING else None
         for topic, partition, offset in wanted.starts if wanted is not None else ():
             log = machine.partitions.get((TopicId(topic), partition))
             if log is None or not log.open or not log.count or offset <= log.start:

@@ -7,25 +7,24 @@ not show what consumers should have received.
 from __future__ import annotations
 
 from collections import defaultdict
+from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
+from corgi.base.batch import parse_header
 from corgi.base.command import Buffer
 from corgi.base.ids import GroupId, Offset, Slot, TopicId
 from corgi.base.records import read_batch
-from corgi.state.settings import has_queues
+from corgi.state.settings import UNLIMITED, cleanup_groups, has_queues, retention
 from corgi.state.settled import Settled
 
 if TYPE_CHECKING:
-    from corgi.sim.world import World
+    from corgi.state.index import PartitionLog
     from corgi.state.machine import Machine
 
 
 class Stored(NamedTuple):
-    """A message, and when the first replica applied it (s)."""
-
     key: bytes
     value: bytes
-    time: float
 
 
 class PartitionRecord:
@@ -33,7 +32,10 @@ class PartitionRecord:
 
     def __init__(self) -> None:
         self.messages: dict[int, Stored] = {}  # by offset
+        self.deleted: set[int] = set()
+        self.batches: dict[int, list[int]] = {}  # the offsets in the newest copy of each batch, by base offset
         self.start = self.end = Offset(0)
+        self.version = 0  # changes when batches are rewritten
         self.settled: dict[str, Settled] = {}  # by consumer group
         self.joined_at: dict[str, Offset] = {}  # the log start when each consumer group first appeared
 
@@ -42,11 +44,14 @@ class PartitionRecord:
 
 
 class QueueLedger:
-    """The records of all partitions of queue topics, including deleted ones."""
+    """The records of all partitions of queue topics, including deleted ones.
 
-    def __init__(self, world: World) -> None:
+    It reports ``deleted-unsettled`` when ``cleanup="settled"`` deletes a message that a declared group has not settled.
+    """
+
+    def __init__(self, violate: Callable[[str, str], None]) -> None:
         self.partitions: defaultdict[tuple[TopicId, int], PartitionRecord] = defaultdict(PartitionRecord)
-        self._world = world
+        self._violate = violate
         self._applied: dict[GroupId, Slot] = {}
 
     def applied(self, machine: Machine, slot: Slot, value: Buffer) -> None:
@@ -58,12 +63,37 @@ class QueueLedger:
             if not has_queues(log.config):
                 continue
             record = self.partitions[key]
-            for index in range(log.find(record.end) if record.end < log.end else log.count, log.count):
-                entry = log.entry(index)
-                batch = bytes(memoryview(value)[entry.at : entry.at + entry.length])
-                for offset, message in enumerate(read_batch(batch), entry.base_offset):
-                    record.messages[offset] = Stored(message.key or b"", message.value or b"", self._world.now)
-            record.start, record.end = log.start, log.end
-            record.settled = dict(machine.settled.by_partition.get(key, {}))
+            before, record.settled = record.settled, dict(machine.settled.by_partition.get(key, {}))
             for group in record.settled:
                 record.joined_at.setdefault(group, log.start)
+            if (record.start, record.end, record.version) != (log.start, log.end, log.cleaned.commands):
+                deleted = self._read(record, log, slot, value)
+                record.deleted |= deleted
+                self._check_deleted(log, deleted, (before, record.settled))
+
+    def _read(self, record: PartitionRecord, log: PartitionLog, slot: Slot, value: Buffer) -> set[int]:
+        """Record the batches that this value appended or rewrote. Return the offsets that it deleted."""
+        only_appended = (record.start, record.version) == (log.start, log.cleaned.commands)
+        entries = [log.entry(i) for i in range(log.find(record.end) if only_appended else 0, log.count)]
+        for entry in [entry for entry in entries if entry.slot == slot]:
+            batch = bytes(memoryview(value)[entry.at : entry.at + entry.length])
+            shift = entry.base_offset - parse_header(batch).base_offset
+            messages = {one.offset + shift: (one.key or b"", one.value or b"") for one in read_batch(batch)}
+            record.batches[entry.base_offset] = list(messages)
+            for offset, message in messages.items():
+                if record.messages.setdefault(offset, Stored(*message)) != message:
+                    self._violate("inconsistent-offsets", f"{log} now has {message} at offset {offset}")
+        record.start, record.end, record.version = log.start, log.end, log.cleaned.commands
+        if only_appended:
+            return set()
+        present = {offset for entry in entries for offset in record.batches[entry.base_offset] if offset >= log.start}
+        return record.messages.keys() - present - record.deleted
+
+    def _check_deleted(self, log: PartitionLog, deleted: set[int], states: Sequence[dict[str, Settled]]) -> None:
+        """``states`` are the settled sets before and after the value, which may hold several commands."""
+        by_retention = log.start if retention(log.config) != (UNLIMITED, UNLIMITED) else 0
+        for group in cleanup_groups(log.config):
+            for offset in sorted(deleted):
+                if offset >= by_retention and not any(group in sets and sets[group].has(offset) for sets in states):
+                    self._violate("deleted-unsettled", f"{log} deleted offset {offset}, which {group} has not settled")
+                    return

@@ -45,7 +45,7 @@ def _happened(history: QueueHistory, place: Place, value: bytes, outcomes: set[s
         case "failed":  # other failures are lost workers, which may not have started the message
             return HANDLING_FAILED in outcomes or HANDLER_ERROR not in event.text
         case "expired":
-            return history.expires
+            return history.expires or place.group in history.undeclared
         case "purged":
             return history.was_purged(place.group, value)
         case "skipped":

@@ -93,6 +93,7 @@ class QueueHistory:
     expires: bool = False  # retention or queue limits may remove unhandled messages
     keeps_expired: bool = False  # ... and then they go to the dead letters
     colocated: bool = True  # the dead letters share the topic's Paxos groups, so they are stored exactly once
+    undeclared: set[str] = field(default_factory=set)  # consumer groups for which cleanup="settled" does not wait
     sends: list[Send] = field(default_factory=list)
     bursts: list[list[bytes]] = field(default_factory=list)  # delayed messages of one key and due time, in order
     handled: list[Handled] = field(default_factory=list)
@@ -104,7 +105,7 @@ class QueueHistory:
     stored: dict[int, Sequence[tuple[int, bytes]]] = field(default_factory=dict)  # (offset, value) ever stored
     keys: dict[bytes, bytes] = field(default_factory=dict)  # by value
     left: dict[int, list[tuple[int, bytes]]] = field(default_factory=dict)  # (offset, value) read back at the end
-    starts: dict[int, int] = field(default_factory=dict)  # the offset below which messages may have been deleted
+    deleted: dict[int, set[int]] = field(default_factory=dict)  # offsets that retention or cleanup removed
     joined_at: dict[tuple[str, int], int] = field(default_factory=dict)  # the log start when a group first appeared
     dead: dict[str, Counter[bytes]] = field(default_factory=dict)  # dead letters of each group
     made: dict[str, Counter[bytes]] = field(default_factory=dict)  # results of each exactly-once group
@@ -125,6 +126,9 @@ class QueueHistory:
         """Return whether a reset of the group may have taken effect between the two times."""
         return any(one.group == group and one.began <= last and first <= one.ended for one in self.resets)
 
+    def was_deleted(self, place: Place) -> bool:
+        return place.offset in self.deleted.get(place.partition, ())
+
     def was_purged(self, group: str, value: bytes) -> bool:
         return (group, self.keys.get(value)) in self.purged
 
@@ -134,7 +138,9 @@ class QueueHistory:
         return any(place.offset >= one.targets[place.partition] for one in resets)
 
     def skipped(self, place: Place) -> bool:
-        """Return whether a reset may have skipped the message, or it was deleted before the group first appeared."""
+        """Return whether a reset may have skipped the message, or it was deleted without waiting for the group."""
+        if place.group in self.undeclared and self.was_deleted(place):
+            return True
         targets = [one.targets[place.partition] for one in self.resets if one.group == place.group]
         return place.offset < max([self.joined_at.get(place[:2], 0), *targets])
 
@@ -157,7 +163,7 @@ def read_back(history: QueueHistory) -> Iterator[Violation]:
     """The topic still holds every message that it was not allowed to delete, and nothing else."""
     for partition, left in history.left.items():
         stored = set(history.stored[partition])
-        kept = {record for record in stored if record[0] >= history.starts.get(partition, 0)}
+        kept = {record for record in stored if record[0] not in history.deleted.get(partition, ())}
         if missing := sorted(kept.difference(left)):
             yield Violation("lost-write", f"partition {partition} no longer has {missing[:5]}", 0.0)
         if strange := sorted(set(left) - stored):
@@ -273,7 +279,7 @@ def queue_reset(history: QueueHistory) -> Iterator[Violation]:
             if place.group != reset.group or confirmed >= reset.began or place in again:
                 continue
             value = values[place[1:]]
-            gone = place.offset < history.starts.get(place.partition, 0) or history.dead[place.group][value]
+            gone = history.was_deleted(place) or history.dead[place.group][value]
             if history.rewound(place) and not gone and not history.was_purged(place.group, value):
                 yield Violation("queue-reset", f"{place} was not delivered again after {reset}", reset.ended)
 

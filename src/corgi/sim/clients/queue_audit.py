@@ -33,7 +33,7 @@ async def audit(topic: QueueContext, machine: Machine) -> None:
             history.made[group] = Counter(own)
     for partition in range(topic.partitions):
         for offset in _sample(topic, partition):
-            [trace] = await Traces(machine.shell).find(TOPIC, at=(partition, offset))
+            [trace] = await Traces(machine.shell).find(TOPIC, at=(partition, offset), include_deleted=True)
             history.traces[partition, offset] = [Traced(event.kind, event.group, event.text) for event in trace.events]
             topic.count("messages_traced")
 
@@ -44,7 +44,7 @@ def _sample(topic: QueueContext, partition: int) -> list[int]:
     finished = {one.place for one in topic.history.handled if one.outcome == HANDLING_DONE}
     usual: list[int] = []
     unusual: list[int] = []
-    for offset, _ in topic.history.left[partition]:
+    for offset in topic.record(partition).messages:
         handled = all(Place(group, partition, offset) in finished for group in topic.groups)
         (usual if handled else unusual).append(offset)
     return [offset for offsets in (usual, unusual) for offset in chance.sample(offsets, min(TRACED, len(offsets)))]

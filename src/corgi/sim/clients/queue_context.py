@@ -46,10 +46,14 @@ class QueueContext:
         self.groups = list(semantics)
         self.all_groups = self.groups + ([SHARE_GROUP] if queue_features.SHARES in self.features else [])
         self.history = QueueHistory(ATTEMPTS, semantics)
-        self._settings = queue_features.draw_settings(self.world.stream("queue settings"), self.features)
+        self._settings = queue_features.draw_settings(
+            self.world.stream("queue settings"), self.features, self.all_groups
+        )
         self.history.expires = bool(self.features & {queue_features.RETENTION, queue_features.LIMITS})
         self.history.keeps_expired = bool(self._settings.get("queue_dead_letters"))
-        self._ledger = QueueLedger(self.world)
+        declared = self._settings.get("cleanup_groups") or self.all_groups
+        self.history.undeclared = {group for group in self.all_groups if group not in declared}
+        self._ledger = QueueLedger(context.violate)
         context.connections.cluster.on_apply.append(self._ledger.applied)
         self._created_at = 0.0  # when the newest topic of this name was known to exist
         self._if_clocks_are_right: list[tuple[str, str]] = []
@@ -97,7 +101,7 @@ class QueueContext:
     def is_done(self, group: str, partition: int, offset: int) -> bool:
         """Return whether the message is settled or deleted on any replica."""
         record = self.record(partition)
-        return offset < record.start or record.is_settled(group, offset)
+        return offset in record.deleted or record.is_settled(group, offset)
 
     def term(self, partition: int) -> Term:
         """Return the leader of a partition according to the highest ballot."""

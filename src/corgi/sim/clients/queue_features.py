@@ -16,6 +16,7 @@ RESETS = "resets"  # of a consumer group, forwards and backwards
 PURGES = "purges"  # of single queues
 LOOKUPS = "lookups"  # queries about single queues, checked against the ledger
 RECREATE = "recreate"  # the topic is deleted and created again
+SETTLED = "settled"  # cleanup="settled"
 SHARES = "shares"  # a Kafka share group
 
 # The share of the seeds with queues that have each feature.
@@ -28,9 +29,10 @@ FEATURES = {
     PURGES: 0.2,
     LOOKUPS: 0.5,
     RECREATE: 0.15,
+    SETTLED: 0.35,
     SHARES: 0.4,
 }
-ON_REQUEST = {RETENTION, TIMER_BURSTS, RESETS, PURGES, LOOKUPS, RECREATE}  # never drawn by a seed
+ON_REQUEST = {RETENTION, TIMER_BURSTS, RESETS, PURGES, LOOKUPS, RECREATE, SETTLED}  # never drawn by a seed
 
 
 def draw_features(world: World, wanted: Collection[str] | None) -> frozenset[str]:
@@ -42,8 +44,8 @@ def draw_features(world: World, wanted: Collection[str] | None) -> frozenset[str
     return features - {SHARES} if RECREATE in features else features  # share members know only one topic id
 
 
-def draw_settings(chance: Random, features: Collection[str]) -> TopicSettings:
-    """Return the settings of the topic."""
+def draw_settings(chance: Random, features: Collection[str], groups: list[str]) -> TopicSettings:
+    """Return the settings of a topic with these consumer groups."""
     settings: TopicSettings = {"queues": True, "delays": True}
     if RETENTION in features:
         if chance.random() < 0.6:
@@ -57,4 +59,7 @@ def draw_settings(chance: Random, features: Collection[str]) -> TopicSettings:
             settings["queue_age_ms"] = chance.choice((1_000, 3_000))
     if (RETENTION in features or LIMITS in features) and chance.random() < 0.6:
         settings["queue_dead_letters"] = True
+    if SETTLED in features:
+        undeclared = len(groups) > 1 and chance.random() < 0.25  # that group may miss messages, but must not stall
+        settings |= {"cleanup": "settled", "cleanup_groups": groups[:-1] if undeclared else groups}
     return settings

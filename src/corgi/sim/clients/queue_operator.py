@@ -112,7 +112,7 @@ class QueueOperator:
             offset
             for offset, message in record.messages.items()
             if message.key == key.encode() and offset in acknowledged
-            if offset >= record.start and not record.is_settled(group, offset)
+            if not topic.is_done(group, partition, offset)
         ]
         missed = [offset for offset in waiting if offset not in found and (not found or offset < found[-1])]
         if missed:

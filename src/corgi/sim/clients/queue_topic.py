@@ -105,6 +105,8 @@ class QueueTopic(QueueContext):
         found = [f"{len(waiting)} timers"] if waiting else []
         for partition in range(self.partitions):
             record = self.record(partition)
+            if queue_features.SETTLED in self.features and record.start < record.end:
+                found.append(f"partition {partition} is not reclaimed")
             for group in self.all_groups:
                 offsets = record.settled.get(group, Settled()).open_in(record.start, record.end)
                 found += [f"{group} {partition}@{offset}" for offset in offsets]
@@ -170,8 +172,8 @@ class QueueTopic(QueueContext):
             record = self.record(partition)
             history.stored[partition] = [(offset, message.value) for offset, message in record.messages.items()]
             history.keys |= {message.value: message.key for message in record.messages.values()}
-            if queue_features.RETENTION in self.features:
-                history.starts[partition] = record.start
+            if self.features & {queue_features.RETENTION, queue_features.SETTLED}:
+                history.deleted[partition] = record.deleted
                 history.joined_at |= {(g, partition): record.joined_at.get(g, record.start) for g in self.all_groups}
             for group in self.groups:
                 key = SettledKey(group, self.topic, partition)

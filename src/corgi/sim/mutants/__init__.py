@@ -1,6 +1,7 @@
 """Ways to break a cluster, each against one rule, that the simulator must notice within so many seeds."""
 
 from corgi.sim.mutants.classic import CLASSIC_MUTANTS
+from corgi.sim.mutants.cleanup import CLEANUP_MUTANTS
 from corgi.sim.mutants.clocks import TIME_MUTANTS
 from corgi.sim.mutants.consensus import CONSENSUS_MUTANTS
 from corgi.sim.mutants.delays import DELAY_MUTANTS
@@ -24,5 +25,6 @@ MUTANTS: dict[str, Mutant] = {
     **CLASSIC_MUTANTS,
     **DELAY_MUTANTS,
     **QUEUE_MUTANTS,
+    **CLEANUP_MUTANTS,
     **SPOOL_MUTANTS,
 }
