@@ -1,6 +1,6 @@
-"""Consume into your own database, each message once: python examples/database.py URL [HOST:PORT,…]
+"""Consume into your own database exactly once: python examples/database.py URL [HOST:PORT,…]
 
-URL as SQLAlchemy has it, for example sqlite:///stock.sqlite. Needs: pip install "corgi-mq[sqlalchemy]"
+URL is a SQLAlchemy URL, for example sqlite:///stock.sqlite. Requires: pip install "corgi-mq[sqlalchemy]"
 """
 
 import asyncio
@@ -12,7 +12,7 @@ import sqlalchemy as sa
 import corgi
 from corgi.contrib.sqlalchemy import Database
 
-CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # one of them may be down
+CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # any one node may be down
 COUNT = 1_000
 metadata = sa.MetaData()
 stock = sa.Table(
@@ -28,7 +28,7 @@ async def main(url: str, servers: str) -> None:
     handled = 0
 
     def book(connection: sa.Connection, deliveries: Sequence[corgi.Delivered[bytes]]) -> None:
-        """Called in a thread, within a transaction that also stores how far this is."""
+        """Runs in a thread, inside a database transaction that also stores the consumer's offsets."""
         nonlocal handled
         for delivery in deliveries:
             fruit = (delivery.key or b"").decode()

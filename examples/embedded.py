@@ -1,4 +1,4 @@
-"""A whole broker inside the process, for tests and small jobs: python examples/embedded.py"""
+"""Run a broker inside your process, for tests and small jobs: python examples/embedded.py"""
 
 import asyncio
 
@@ -6,7 +6,7 @@ import corgi
 
 
 async def main() -> None:
-    async with corgi.embedded() as mq:  # one node on a temporary folder; embedded("folder") keeps what it holds
+    async with corgi.embedded() as mq:  # one node in a temporary folder; embedded("folder") keeps its data
         await mq.topics.create("notes")
         await mq.publish("notes", "nobody else needs to run")
         async with mq.subscribe("notes", start="earliest") as notes:

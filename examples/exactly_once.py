@@ -1,6 +1,6 @@
-"""Make one message of another, exactly once: python examples/exactly_once.py [HOST:PORT,…]
+"""Transform messages exactly once: python examples/exactly_once.py [HOST:PORT,…]
 
-What the handler returns and the group's checkpoint are stored together or not at all, whoever is killed when.
+The handler's result and the group's committed offset are stored atomically, even if a worker or a node is killed.
 """
 
 import asyncio
@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable
 
 import corgi
 
-CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # one of them may be down
+CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # any one node may be down
 COUNT = 200
 
 
@@ -43,11 +43,11 @@ async def main(servers: str) -> None:
         async def entry(payment: corgi.Delivered[bytes]) -> corgi.Message[bytes]:
             return corgi.Message(topic="ledger", partition=0, key=payment.key, value=payment.value)
 
-        # Each receipt lies in the Paxos group of its payment: one round.
+        # Each receipt is in the same Paxos group as its payment, so a commit takes one round.
         near = await work(mq, "receipts", receipt)
         print(f"receipts: {near.two_phase} commits took two phases")
 
-        # The ledger has one partition, which most payments lie apart from: a transaction.
+        # The ledger's only partition is in another Paxos group than most payments, which needs a two-phase commit.
         far = await work(mq, "ledger", entry)
         print(f"ledger: {'some' if far.two_phase else 'no'} commits took two phases")
 

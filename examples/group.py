@@ -1,7 +1,7 @@
-"""Share a topic's messages among the members of a consumer group: python examples/group.py [HOST:PORT,…]
+"""Share a topic among the members of a consumer group: python examples/group.py [HOST:PORT,…]
 
-Start it several times at once, and the members share the partitions. Each message is handled at least once; one that
-fails is tried again, and ends among the dead letters when that does not help.
+Start it several times to divide the partitions among the members. Each message is handled at least once. A failed
+message is retried, and goes to the dead-letter topic after its last attempt.
 """
 
 import asyncio
@@ -10,9 +10,10 @@ import sys
 
 import corgi
 
-CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # one of them may be down
+CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # any one node may be down
 COUNT = 100
-logging.getLogger("corgi.client").setLevel(logging.ERROR)  # it warns of each dead letter; they are shown below
+# hide the warning for each dead letter; they are printed below
+logging.getLogger("corgi.client").setLevel(logging.ERROR)
 
 
 async def main(servers: str) -> None:
@@ -26,15 +27,15 @@ async def main(servers: str) -> None:
         async def deliver(parcel: corgi.Delivered[bytes]) -> None:
             number = int((parcel.value or b"").split()[1])
             if number == 13:
-                raise ValueError("no such address")  # tried 3 times, then moved to parcels.dead.couriers
+                raise ValueError("no such address")  # attempted 3 times, then moved to parcels.dead.couriers
             if number == 20 and parcel.attempt == 1:
-                raise ConnectionError("nobody at home")  # works the second time; this customer's others wait meanwhile
+                raise ConnectionError("nobody at home")  # the retry succeeds; this customer's other parcels wait for it
             delivered.append(number)
             if len(delivered) == COUNT - 1:
                 everything.set()
 
-        # Messages of one key come in order and one at a time; different keys run at the same time.
-        sums = await mq.run(
+        # Messages with the same key are handled one at a time, in order. Different keys run concurrently.
+        statistics = await mq.run(
             deliver,
             "parcels",
             group="couriers",
@@ -44,7 +45,7 @@ async def main(servers: str) -> None:
             backoff="10ms",
             stop=everything,
         )
-        print(f"{sums.handled} delivered, {sums.dead} dead, {sums.failed} tries failed")
+        print(f"{statistics.handled} delivered, {statistics.dead} dead, {statistics.failed} tries failed")
         async for dead in mq.replay("parcels.dead.couriers"):
             print(f"{dead.value!r}: {dead.header('corgi-error')!r}")
 

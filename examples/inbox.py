@@ -1,7 +1,7 @@
-"""An inbox for each of 100,000 people, in one topic: python examples/inbox.py [HOST:PORT,…]
+"""An inbox for each of 100,000 users in one topic: python examples/inbox.py [HOST:PORT,…]
 
-A star writes to all followers. Each follower's phone reads its own inbox, in order, and what it has not confirmed comes
-again when it is back.
+A musician posts to all followers. Each follower's phone reads its own inbox in order. Unacknowledged messages are
+redelivered when the phone reconnects.
 """
 
 import asyncio
@@ -9,15 +9,15 @@ import sys
 
 import corgi
 
-CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # one of them may be down
+CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # any one node may be down
 FOLLOWERS = 100_000
 
 
 async def phone(mq: corgi.Corgi, user: str, count: int) -> None:
-    """Show so many messages of this user's inbox."""
+    """Print the next ``count`` messages of the user's inbox."""
     async with mq.queue("inbox", user, group="app") as inbox:
         async for message in inbox:
-            async with message:  # done when the block ends; if it raises, the message comes again
+            async with message:  # acknowledged when the block ends, and redelivered if it raises
                 print(f"{user}: {(message.value or b'').decode()}")
             count -= 1
             if not count:
@@ -36,7 +36,7 @@ async def main(servers: str) -> None:
         await mq.publish("inbox", "Ben: did you hear it?", key="fan-17")
         await phone(mq, "fan-17", 2)
 
-        waiting = asyncio.create_task(phone(mq, "fan-17", 1))  # a phone that is online gets messages as they come
+        waiting = asyncio.create_task(phone(mq, "fan-17", 1))  # a connected phone receives new messages immediately
         await mq.publish("inbox", "Ben: hello?", key="fan-17")
         await waiting
 

@@ -1,7 +1,7 @@
-"""Orders that lapse unless they are paid in time: python examples/reminders.py [HOST:PORT,…]
+"""Expire orders that are not paid in time: python examples/reminders.py [HOST:PORT,…]
 
-With each order a message is published that comes later. Paying cancels it. Both may happen in the same moment, and then
-one of them is first.
+Each order publishes a delayed message, and the payment cancels it. If the timer fires at the same moment, exactly one
+of the two succeeds.
 """
 
 import asyncio
@@ -9,16 +9,16 @@ import sys
 
 import corgi
 
-CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # one of them may be down
+CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # any one node may be down
 
 
 async def main(servers: str) -> None:
     async with corgi.connect(servers) as mq:
         await mq.topics.create("lapsed", exist_ok=True)
 
-        timers: dict[str, str] = {}  # a shop keeps them with its orders
+        timers: dict[str, str] = {}  # a real shop stores the timer ids with its orders
         for order in ("order-1", "order-2", "order-3"):
-            timer = await mq.publish("lapsed", order, key=order, delay="1s")  # a shop would say "30m"
+            timer = await mq.publish("lapsed", order, key=order, delay="1s")  # a real shop might use "30m"
             timers[order] = timer.id
 
         await mq.timers.cancel(timers["order-2"])

@@ -1,6 +1,6 @@
 """Consume a topic as messages arrive: python examples/subscribe.py [HOST:PORT,…] [COUNT]
 
-Without COUNT it goes on until Ctrl-C, as subscriptions do.
+Without COUNT it runs until Ctrl-C.
 """
 
 import asyncio
@@ -9,7 +9,7 @@ import sys
 
 import corgi
 
-CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # one of them may be down
+CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # any one node may be down
 
 
 async def main(servers: str, count: int) -> None:

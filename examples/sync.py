@@ -1,10 +1,10 @@
-"""The same without asyncio, for scripts: python examples/sync.py [HOST:PORT,…]"""
+"""Publish and consume without asyncio: python examples/sync.py [HOST:PORT,…]"""
 
 import sys
 
 import corgi
 
-CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # one of them may be down
+CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # any one node may be down
 
 
 def main(servers: str) -> None:

@@ -1,4 +1,4 @@
-"""Messages as one act, and one that belongs to an act elsewhere: python examples/transaction.py [HOST:PORT,…]"""
+"""Atomic publishing and prepared messages: python examples/transaction.py [HOST:PORT,…]"""
 
 import asyncio
 import sqlite3
@@ -6,14 +6,14 @@ import sys
 
 import corgi
 
-CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # one of them may be down
+CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # any one node may be down
 
 
 async def main(servers: str) -> None:
     async with corgi.connect(servers) as mq:
         await mq.topics.create("accounts", partitions=4, exist_ok=True)
 
-        # Both or neither, in whatever partitions they are.
+        # Both messages are stored or neither is, even across partitions.
         async with mq.atomic() as tx:
             tx.publish("accounts", "-10", key="ada")
             tx.publish("accounts", "+10", key="bob")
@@ -26,12 +26,14 @@ async def main(servers: str) -> None:
         except RuntimeError as error:
             print(f"nothing of it happened: {error}")
 
-        # A message and a row of a database of your own: it is prepared, unseen, until the row is committed.
+        # Tie a message to a row in your own database: the prepared message stays invisible until the row is committed.
         database = sqlite3.connect(":memory:")
         database.execute("CREATE TABLE orders (id TEXT, message TEXT)")
 
         async def look_up(check: corgi.Check) -> bool:
-            """The program died before it settled: the cluster asks, and the database knows."""
+            """Decide a message whose producer died before committing it. The cluster calls this, and the database
+            knows.
+            """
             found = database.execute("SELECT 1 FROM orders WHERE message = ?", (check.id,)).fetchone()
             return found is not None
 

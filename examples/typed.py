@@ -7,7 +7,7 @@ import msgspec
 
 import corgi
 
-CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # one of them may be down
+CORGI_DEV = "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"  # any one node may be down
 
 
 class Order(msgspec.Struct):

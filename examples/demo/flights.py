@@ -1,8 +1,8 @@
-"""January 2013 in ten seconds: 27,004 real flights through three nodes, one of which is killed half way.
+"""January 2013 in ten seconds: 27,004 real flights through three nodes, one of which is killed halfway.
 
-`make demo` runs it. It starts three node processes, publishes every flight keyed by its aircraft, consumes them while
-they arrive, kills (-9) the node that leads the busiest partition half way and starts it again later. Then it checks
-every record end to end and every aircraft's order, and exits with 1 if anything is wrong.
+`make demo` runs it. It starts three node processes, publishes every flight with its aircraft as the key, and consumes
+the flights as they arrive. Halfway it kills the busiest leader with SIGKILL, and restarts it later. It then verifies
+every record and the order for each aircraft, and exits with 1 if anything is wrong.
 """
 
 from __future__ import annotations
@@ -27,25 +27,25 @@ NODES = 3
 
 
 def main() -> int:
-    """Run the demonstration; returns the exit code."""
+    """Run the demo and return the exit code."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--seconds", type=float, default=10.0, help="how long publishing lasts (default: 10)")
-    parser.add_argument("--flights", type=int, default=0, help="only so many (default: all)")
-    parser.add_argument("--calm", action="store_true", help="kill nobody")
+    parser.add_argument("--flights", type=int, default=0, help="number of flights (default: all)")
+    parser.add_argument("--calm", action="store_true", help="do not kill a node")
     parser.add_argument("--output", choices=("table", "json"), default="table")
     given = parser.parse_args()
     if not 0.1 <= given.seconds <= 3600 or given.flights < 0:
         parser.error("--seconds is 0.1 to 3600, --flights 0 or more")
     plan = Plan(seconds=given.seconds, flights=given.flights, kill=not given.calm)
-    words = Console(stderr=True, highlight=False)
-    words.print(
+    console = Console(stderr=True, highlight=False)
+    console.print(
         f"Starting {NODES} nodes, each a process of its own, with fdatasync on a majority before every answer …"
     )
     try:
-        journey = run(plan, words)
+        journey = run(plan, console)
     except CorgiError as error:
-        words.print(f"[bold red]error:[/] {error.message} [{error.code}]", markup=True)
-        words.print(f"hint: {error.hint}", markup=False)
+        console.print(f"[bold red]error:[/] {error.message} [{error.code}]", markup=True)
+        console.print(f"hint: {error.hint}", markup=False)
         return 1
     if given.output == "json":
         print(json.dumps(journey.document()))
@@ -54,18 +54,18 @@ def main() -> int:
     return 0 if journey.fine else 1
 
 
-def run(plan: Plan, words: Console) -> Journey:
-    """A cluster of its own in a temporary folder, the journey, and the end of both."""
+def run(plan: Plan, console: Console) -> Journey:
+    """Run the demo on a temporary cluster."""
     with (
         tempfile.TemporaryDirectory(prefix="corgi-demo-") as folder,
         LocalCluster(LocalOptions(folder=Path(folder), nodes=NODES)) as cluster,
         asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
     ):
-        return runner.run(travel(cluster, plan, words))
+        return runner.run(travel(cluster, plan, console))
 
 
 def show(journey: Journey) -> None:
-    """The table that a person likes to read."""
+    """Print the result as a table."""
     facts = journey.document()
     verdict = journey.verdict
     table = Table(box=None, show_header=False, pad_edge=False)

@@ -1,4 +1,4 @@
-"""What the demonstration does, and what it finds: publish, consume, kill, restart, read again, compare."""
+"""The steps and the verification of the streaming demo: publish, consume, kill, restart, read again, compare."""
 
 from __future__ import annotations
 
@@ -25,16 +25,16 @@ DATA = Path(__file__).resolve().parent.parent / "data" / "flights-2013-01.csv.gz
 TOPIC = "flights"
 PARTITIONS = 8
 KILL_AT, RESTART_AT = 0.5, 0.75  # shares of the publishing time
-WARM_S = 0.5  # before that a gap says more about starting than about running
-DRAIN_S = 60.0  # for what is still under way when publishing should be over
+WARM_S = 0.5  # earlier gaps measure startup rather than steady operation
+DRAIN_S = 60.0  # for pending messages after publishing should have ended
 UNJUDGED = Verdict(0, 0, 0, 0)
 
-Flight = tuple[bytes, bytes]  # aircraft, and the line of the file, of which no two are the same
+Flight = tuple[bytes, bytes]  # the aircraft, and the flight's unique line in the data file
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """``flights`` 0: all of them. Publishing is paced to last ``seconds``."""
+    """The demo's options. ``flights`` 0 means all. Publishing is paced to last ``seconds``."""
 
     seconds: float = 10.0
     flights: int = 0
@@ -43,7 +43,7 @@ class Plan:
 
 @dataclass(slots=True, repr=False)
 class Journey:
-    """Everything that happened; times are monotonic seconds."""
+    """Everything that was observed. Times are monotonic seconds."""
 
     flights: list[Flight]
     began: float = 0.0
@@ -70,23 +70,26 @@ class Journey:
         return not self.complaints
 
     def judge(self) -> None:
-        """Compare everything with everything; what is not as it should be goes to ``complaints``, in words."""
+        """Compare the published, consumed and reread records, and describe each mismatch in ``complaints``."""
         found = [f"publishing failed {count} times with {code}" for code, count in self.errors.items()]
-        self.verdict = audit(self.flights, self.seen)  # the consumer that was there all the time
+        self.verdict = audit(self.flights, self.seen)  # the consumer that ran throughout
         if not self.verdict.clean:
             found.append(f"the consumer saw something else than was published: {self.verdict}")
         again = audit(self.flights, self.reread)
         if not again.clean:
             found.append(f"reading it all again found something else: {again}")
-        moved = sum((told.partition, told.offset) != self.places.get(line) for line, told in self.receipts.items())
+        moved = sum(
+            (receipt.partition, receipt.offset) != self.places.get(line) for line, receipt in self.receipts.items()
+        )
         if moved:
             found.append(f"{moved} records were not where their receipts said")
         self.complaints = found
 
     def gap_ms(self, *, during: bool) -> float:
-        """The longest that a publish waited for its acknowledgement, from its schedule, over all partitions.
+        """Return the longest wait for an acknowledgement in any partition, measured from the scheduled time.
 
-        ``during``: of those that waited at the kill, or were due between it and the restart. Else: of those before.
+        With ``during``, consider publishes that were pending at the kill or due before the restart; otherwise earlier
+        ones.
         """
         waits = [
             acknowledged - due
@@ -100,7 +103,7 @@ class Journey:
         return round(max(waits, default=0.0) * 1000, 1)
 
     def document(self) -> dict[str, Any]:
-        """The figures, for programs."""
+        """Return the figures as JSON-compatible data."""
         return {
             "records": len(self.seen),
             "aircraft": len({aircraft for aircraft, _ in self.seen}),
@@ -119,15 +122,15 @@ class Journey:
 
 
 def read_flights(path: Path = DATA) -> Iterator[Flight]:
-    """(aircraft, line) of every flight, in the order of the file."""
+    """Yield (aircraft, line) for every flight, in file order."""
     header, *lines = gzip.decompress(path.read_bytes()).splitlines()
     column = header.split(b",").index(b"tailnum")
     for line in lines:
         yield line.split(b",")[column], line
 
 
-async def travel(cluster: LocalCluster, plan: Plan, words: Console) -> Journey:
-    """The whole demonstration on a running cluster."""
+async def travel(cluster: LocalCluster, plan: Plan, console: Console) -> Journey:
+    """Run the demo on a running cluster."""
     flights = list(read_flights())[: plan.flights or None]
     journey = Journey(flights)
     columns = (
@@ -137,7 +140,7 @@ async def travel(cluster: LocalCluster, plan: Plan, words: Console) -> Journey:
         TimeElapsedColumn(),
         TextColumn("{task.fields[note]}"),
     )
-    with Progress(*columns, console=words) as progress:
+    with Progress(*columns, console=console) as progress:
         async with corgi.connect(cluster.native) as mq, corgi.connect(cluster.native) as reader:
             await mq.topics.create(TOPIC, partitions=PARTITIONS)
             watch = asyncio.create_task(_watch(journey, progress))
@@ -149,7 +152,7 @@ async def travel(cluster: LocalCluster, plan: Plan, words: Console) -> Journey:
                         tasks.create_task(_kill(mq, journey, cluster, plan, progress))
                 await _read_again(cluster.native, journey)
             except TimeoutError:
-                progress.console.print("  it takes too long; what has come until now is judged")
+                progress.console.print("  timed out; verifying the flights received so far")
             finally:
                 watch.cancel()
     journey.judge()
@@ -157,7 +160,7 @@ async def travel(cluster: LocalCluster, plan: Plan, words: Console) -> Journey:
 
 
 async def _publish(mq: corgi.Corgi, journey: Journey, plan: Plan) -> None:
-    """Each flight at its time, keyed by its aircraft; late ones do not move the others."""
+    """Publish each flight at its scheduled time. A slow publish does not delay the following ones."""
     count = len(journey.flights)
     journey.began = time.monotonic()
     async with asyncio.TaskGroup() as tasks:
@@ -185,7 +188,7 @@ async def _acknowledge(
 
 
 async def _consume(reader: corgi.Corgi, journey: Journey, count: int) -> None:
-    """While they arrive, until all have come."""
+    """Consume the flights as they arrive, until all have been seen."""
     async with reader.subscribe(TOPIC, start="earliest") as subscription:
         async for batch in subscription.batches():
             now = time.monotonic()
@@ -199,7 +202,7 @@ async def _consume(reader: corgi.Corgi, journey: Journey, count: int) -> None:
 
 
 async def _kill(mq: corgi.Corgi, journey: Journey, cluster: LocalCluster, plan: Plan, progress: Progress) -> None:
-    """kill -9 the node that leads most partitions half way, start it again later."""
+    """Kill the node that leads the most partitions halfway, and restart it later."""
     await asyncio.sleep(plan.seconds * KILL_AT)
     journey.victim, journey.groups = busiest_leader(await mq.topics.describe(TOPIC))
     journey.killed = await asyncio.to_thread(cluster.kill, journey.victim)
@@ -211,7 +214,7 @@ async def _kill(mq: corgi.Corgi, journey: Journey, cluster: LocalCluster, plan: 
 
 
 async def _read_again(native: str, journey: Journey) -> None:
-    """A stranger reads everything from the start, from a connection of its own."""
+    """Read the whole topic again on a new connection."""
     async with corgi.connect(native) as mq:
         ends = {partition: end for partition, end in (await mq.topics.offsets(TOPIC, "latest")).items() if end}
         async with asyncio.timeout(DRAIN_S), mq.subscribe(TOPIC, start="earliest") as subscription:
@@ -224,7 +227,7 @@ async def _read_again(native: str, journey: Journey) -> None:
 
 
 async def _watch(journey: Journey, progress: Progress) -> None:
-    """Two bars, ten times a second."""
+    """Update the progress bars ten times a second."""
     total = len(journey.flights)
     published = progress.add_task("published", total=total, note="")
     consumed = progress.add_task("consumed", total=total, note="")

@@ -21,5 +21,5 @@ async def test_a_message_that_a_group_has_not_done_is_found(corgi_embedded: Runn
         while (await mq.groups.describe("inbox")).lag != 1:  # noqa: ASYNC110 - nobody signals it
             await asyncio.sleep(0.01)
         found = await missing_in_traces(mq, name, ["inbox"], random.Random(1), 10.0)
-        assert found == [f"the trace of {name} 0@1 does not tell what inbox did"]
+        assert found == [f"the trace of {name} 0@1 has no outcome for inbox"]
         assert "could not be traced" in (await missing_in_traces(mq, "not-there", [], random.Random(1), 10.0))[0]

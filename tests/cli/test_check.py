@@ -47,7 +47,7 @@ def test_a_loss_is_told_by_name(good: Path, capsys: pytest.CaptureFixture[str]) 
 
 def test_limits(good: Path, capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["check", str(good), "--write-gap-ms", "200"]) == Exit.FAILURE
-    assert "250 ms, 200 were promised" in capsys.readouterr().out
+    assert "250 ms (limit 200)" in capsys.readouterr().out
     assert main(["check", str(good), "--write-gap-ms", "300", "--settle", "1"]) == Exit.OK
 
 

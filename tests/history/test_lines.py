@@ -67,15 +67,19 @@ CALL = b'{"type":"call","process":"p","register":"r","action":"read","invoked":2
         ((b'{"type":"healed","time":1}',), "line 1: the first line must be of type history", "version"),
         ((HEAD, HEAD), "line 2: a second line", "begin with"),
         ((b'{"type":"history","version":9}',), "line 1: version 9", "version 1"),
-        ((HEAD, b"\n", b'{"type":"healed","time":1'), "line 3: not JSON", "one JSON object a line"),
+        ((HEAD, b"\n", b'{"type":"healed","time":1'), "line 3: not JSON", "one JSON object per line"),
         ((HEAD, b'{"type":"heald","time":1}'), "line 2: type: Invalid value 'heald'", "did you mean the type 'healed'"),
         ((HEAD, b'{"type":"healed","tim":1}'), "line 2: Object", "healed has time"),
         ((HEAD, b'{"type":"healed","time":"now"}'), "line 2: time: Expected `float`", "healed has time"),
         ((HEAD, b"[]"), "line 2: Expected `object`", "type is one of"),
         ((HEAD, b'{"type":"leader","group":-1,"node":"1","time":0}'), "group: Expected `int` >= 0", "leader has"),
-        ((HEAD, SEND + b',"status":"ok"}'), "line 2: it is ok, and ended = -1 lies before invoked = 2", "one clock"),
-        ((HEAD, SEND + b',"ended":3,"status":"failed","offset":4}'), "a send that is failed has no offset", "say ok"),
-        ((HEAD, CALL + b',"status":"refused"}'), "line 2: a read is not refused", "swap"),
+        ((HEAD, SEND + b',"status":"ok"}'), "line 2: it is ok, and ended = -1 is before invoked = 2", "one clock"),
+        (
+            (HEAD, SEND + b',"ended":3,"status":"failed","offset":4}'),
+            "a send that is failed has no offset",
+            "status ok",
+        ),
+        ((HEAD, CALL + b',"status":"refused"}'), "line 2: a read cannot be refused", "swap"),
     ],
 )
 def test_a_line_that_makes_no_sense_is_refused(lines: tuple[bytes, ...], told: str, hint: str) -> None:

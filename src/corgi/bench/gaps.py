@@ -142,9 +142,9 @@ async def _kill(cluster: ChaosCluster, victim: int, hold_s: float) -> None:
 
 
 async def _stop(cluster: ChaosCluster, victim: int, hold_s: float) -> None:
-    cluster.halt(victim)
+    cluster.pause(victim)
     await asyncio.sleep(hold_s)
-    cluster.go_on(victim)
+    cluster.resume(victim)
 
 
 async def _stall(cluster: ChaosCluster, victim: int, hold_s: float) -> None:

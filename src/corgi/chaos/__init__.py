@@ -1,1 +1,1 @@
-"""Real processes under real faults: a cluster, a workload with a recorded history, a seeded schedule, and verdicts."""
+"""Chaos testing of real processes: a cluster, a recorded workload, a seeded fault schedule, and verdicts."""

@@ -1,9 +1,10 @@
-"""One client process of a run.
+"""A client process of a chaos run.
 
-    python -m corgi.chaos.client_process PART NAMESPACE ROLE JOB [ROLE JOB …]
+Usage: ``python -m corgi.chaos.client_process PART NAMESPACE ROLE JOB [ROLE JOB …]``
 
-It enters the network NAMESPACE, a path, unless that is empty. Each JOB is JSON; what its clients do and see is
-written to the file PART. Writes a line when it begins. When stdin ends the clients finish, and then the process does.
+The process enters the network namespace at the path NAMESPACE, unless that is empty. Each JOB is JSON. The clients
+record their history in the file PART. The process prints a line when it has started. When stdin closes, the clients
+finish and the process exits.
 """
 
 from __future__ import annotations
@@ -25,9 +26,9 @@ from corgi.chaos.workers import Worker
 
 
 async def work(part: Path, roles: list[tuple[str, Job]]) -> None:
-    """Until stdin ends, and what was begun has ended."""
+    """Run the clients until stdin closes and their pending operations have ended."""
     stop = asyncio.Event()
-    killed = any(issubclass(ROLES[role], Worker) for role, _ in roles)  # perhaps
+    killed = any(issubclass(ROLES[role], Worker) for role, _ in roles)  # workers may be killed at any time
     with Recorder(part, at_once=killed) as recorder:
         clients = [ROLES[role](job, recorder, stop) for role, job in roles]
         async with asyncio.TaskGroup() as tasks:
@@ -43,7 +44,6 @@ async def work(part: Path, roles: list[tuple[str, Job]]) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """See the module."""
     part, namespace, *rest = arguments
     if namespace:
         enter(namespace)

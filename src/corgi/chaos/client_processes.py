@@ -1,4 +1,4 @@
-"""The client processes of a run: started, now and then killed, brought to their end; and how far groups are by then."""
+"""Supervision of a run's client processes: starts, kills and stops them, and records the groups' final offsets."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from corgi.client.corgi import Corgi
 from corgi.history.lines import CheckpointLine
 
 TOPIC = "chaos"
-AVAILABLE = "chaos-available"  # a topic with one partition
+AVAILABLE = "chaos-available"  # a topic with one partition that accepts writes without a majority
 WORKERS = 2  # of each kind
 QUEUES = "queues"
 ROLES = {group: (group,) for group in SEMANTICS} | {QUEUES: (*queue_clients.GROUPS, "queue-reader")}
@@ -27,7 +27,7 @@ POLL_S = 0.1
 
 @dataclass(frozen=True, slots=True)
 class Load:
-    """What the clients of a run do together."""
+    """The combined load of all clients."""
 
     producers: int
     partitions: int
@@ -38,7 +38,8 @@ class Load:
 
 
 class ClientProcesses:
-    """``servers`` tells where the cluster is reached, from within ``namespace`` if it is not empty."""
+    """The client processes. ``servers`` returns the cluster's addresses as seen from ``namespace``, which may be
+    empty."""
 
     def __init__(self, folder: Path, load: Load, servers: Callable[[], str], namespace: str) -> None:
         self._folder = folder
@@ -47,11 +48,14 @@ class ClientProcesses:
         self._namespace = namespace
         self._running: dict[str, asyncio.subprocess.Process] = {}
         self._lives = 0
-        self.parts: list[Path] = []  # what each process wrote, also those killed
-        self.checkpoints: list[CheckpointLine] = []  # of the groups, once ``finish`` is over
+        self.parts: list[Path] = []  # the history file of each process, including killed ones
+        self.checkpoints: list[CheckpointLine] = []  # set by ``finish``
 
     async def start(self) -> None:
-        """Raises CorgiError "closed" for a process that ends at once. Load comes last: it slows every start."""
+        """Start all clients. Producers and readers start last, because their load slows down every other start.
+
+        Raises CorgiError "closed" if a process exits immediately.
+        """
         for kind in ROLES:
             for number in range(1, WORKERS + 1):
                 await self._start_worker(kind, f"{kind}-{number}")
@@ -68,9 +72,9 @@ class ClientProcesses:
         await self._spawn("readers", [*readers, *admins])
 
     async def kill_worker(self, chance: random.Random) -> str:
-        """kill -9 of a group's member, and of one that works on queues; others follow."""
+        """Kill one group member and one queue worker with SIGKILL, and start replacements."""
         self._lives += 1
-        told = []
+        replaced = []
         for kind in (chance.choice(sorted(SEMANTICS)), QUEUES):
             name = chance.choice(sorted(name for name in self._running if name.split("-")[0] == kind))
             process = self._running.pop(name)
@@ -78,11 +82,12 @@ class ClientProcesses:
             await process.wait()
             successor = f"{kind}-{WORKERS + self._lives}"
             await self._start_worker(kind, successor)
-            told.append(f"{name}, then {successor}")
-        return "; ".join(told)
+            replaced.append(f"{name}, then {successor}")
+        return "; ".join(replaced)
 
     async def finish(self, mq: Corgi) -> list[str]:
-        """Producers first: then readers and groups know what the end is. What did not come to its end, in words."""
+        """Stop the producers first, so that the end offsets are final. Return a description of each unfinished
+        client."""
         unfinished = await self._end([name for name in self._running if name.startswith("producer")])
         unfinished += [text for group in SEMANTICS if (text := await self._reach_the_end(mq, group))]
         unfinished += [text for group in queue_clients.GROUPS if (text := await self._empty_queues(mq, group))]
@@ -120,7 +125,7 @@ class ClientProcesses:
         self.parts.append(part)
         assert process.stdout is not None
         if not await process.stdout.readline():
-            raise CorgiError("closed", f"the client process {name} ended at once", hint=f"see {name}.log")
+            raise CorgiError("closed", f"the client process {name} exited immediately", hint=f"see {name}.log")
 
     async def _end(self, names: Sequence[str]) -> list[str]:
         for name in names:
@@ -141,47 +146,47 @@ class ClientProcesses:
         return unfinished
 
     async def _reach_the_end(self, mq: Corgi, group: str) -> str:
-        """Wait until the group has done everything, and keep where it is; what is wrong, in words."""
+        """Wait until the group has no lag, and record its checkpoints. Return a description of any problem."""
 
-        async def look() -> str:
+        async def poll() -> str:
             described = await mq.groups.describe(group)
             if described.lag or not described.units:
-                return f"{described.state}, {described.lag} messages behind"
+                return f"{described.state}, {described.lag} messages of lag"
             self.checkpoints += [
                 CheckpointLine(group, unit.topic, unit.partition, max(unit.checkpoint, 0), (), SEMANTICS[group])
                 for unit in described.units
             ]
             return ""
 
-        return await self._wait(f"group {group}", look)
+        return await self._wait(f"group {group}", poll)
 
     async def _empty_queues(self, mq: Corgi, group: str) -> str:
-        """The same where each message is settled for itself: then all before the ends is done."""
+        """Wait until the group has settled every message, and record the end offsets as its checkpoints."""
         topic = queue_clients.TOPIC
 
-        async def look() -> str:
+        async def poll() -> str:
             ends = await mq.topics.offsets(topic)
             queues = await mq.queues.list(topic, group=group, most=5)
             if queues.total:
-                return f"{queues.total} queues have something to do, {queues.longest}"
+                return f"{queues.total} queues are not empty, {queues.longest}"
             semantics = queue_clients.GROUPS[group]
             self.checkpoints += [CheckpointLine(group, topic, at, end, (), semantics) for at, end in ends.items()]
             return ""
 
-        return await self._wait(f"group {group}", look)
+        return await self._wait(f"group {group}", poll)
 
-    async def _wait(self, who: str, look: Callable[[], Awaitable[str]]) -> str:
-        """Until there is nothing that ``look`` tells; else that."""
-        told = "nothing is known of it"
+    async def _wait(self, who: str, poll: Callable[[], Awaitable[str]]) -> str:
+        """Poll until ``poll`` returns an empty string. On timeout, return the problem that it reported last."""
+        problem = "its state is unknown"
         try:
             async with asyncio.timeout(self._load.patience_s * 2):
-                while told:
+                while problem:
                     try:
-                        told = await look()
+                        problem = await poll()
                     except CorgiError as error:
-                        told = str(error)
-                    if told:
+                        problem = str(error)
+                    if problem:
                         await asyncio.sleep(POLL_S)
         except TimeoutError:
-            return f"{who} did not reach the end: {told}"
+            return f"{who} did not reach the end: {problem}"
         return ""

@@ -1,7 +1,7 @@
-"""The clients of a run, as users write them: producers on a timetable, consumers, and administrators of topics.
+"""The clients of a chaos run: scheduled producers, consumers and topic administrators.
 
-Each works until ``stop`` is set and then brings what it began to its end. They see the broker through the public SDK
-only, and write down what they see; what it means is for the checks.
+Each client works until ``stop`` is set and then finishes its pending operations. Clients use only the public SDK and
+record their observations, which the history checks interpret.
 """
 
 from __future__ import annotations
@@ -27,16 +27,16 @@ from corgi.history.model import FAILED, OK, OPEN, REFUSED, UNKNOWN
 PUBLISH_TIMEOUT_S = 20.0
 TICK_S = 0.001
 KEYS = 16
-NEAR = 0.8  # how often a random reader begins among the last NEAR_RECORDS records of a partition
+NEAR = 0.8  # probability that a random reader starts within the last NEAR_RECORDS records of a partition
 NEAR_RECORDS = 500
-VISIT_RECORDS = 1_000  # after so many it leaves: else a long run's history is mostly theirs
-THERE = "exists"  # the state of a topic's register
+VISIT_RECORDS = 1_000  # per subscription; without a limit, random readers would dominate a long history
+EXISTS = "exists"  # the state of a topic's register
 CallStatus: TypeAlias = Literal["ok", "refused", "failed", "unknown"]
-MAYBE_STORED = "may be stored"  # how an error tells that some attempt has left the client
+MAYBE_STORED = "may be stored"  # the phrase by which an error reports that an attempt was sent
 
 
 class Producer:
-    """Publishes to every partition in turn by a timetable that does not wait: a late one does not move the others."""
+    """Publishes to each partition in turn on a fixed schedule. A slow publish does not delay the following ones."""
 
     ORDERED = True
 
@@ -76,7 +76,7 @@ class Producer:
         value = f"{name} {self._fill}"[: max(job.size, len(name))].encode()
         try:
             pending = mq.publish_nowait(job.topic, value, key=key, partition=partition)
-        except CorgiError:  # refused before it was taken: it is nowhere
+        except CorgiError:  # rejected by the client, so never sent
             self._recorder.ended(_ended(send, FAILED))
             return
         task = asyncio.create_task(self._outcome(pending, send))
@@ -94,13 +94,13 @@ class Producer:
 
 
 class SpoolingProducer(Producer):
-    """Publishes to a topic that chooses availability: what it gives to several nodes may overtake each other."""
+    """Publishes to an available topic. Messages that go through different nodes may be reordered."""
 
     ORDERED = False
 
 
 class Consumer:
-    """Reads the topic from the earliest message on for as long as the run lasts, and at the end up to its end."""
+    """Reads the topic from the earliest offset throughout the run, and finally up to its end."""
 
     def __init__(self, job: Job, recorder: Recorder, stop: asyncio.Event) -> None:
         self._job = job
@@ -140,7 +140,7 @@ class Consumer:
 
 
 class RandomReader:
-    """Comes and goes: subscribes to a partition at an offset by chance, reads a little, and starts anew elsewhere."""
+    """Repeatedly subscribes to a random partition at a random offset and reads a few records."""
 
     def __init__(self, job: Job, recorder: Recorder, stop: asyncio.Event) -> None:
         self._job = job
@@ -165,7 +165,7 @@ class RandomReader:
                 await self._visit(mq, f"{job.name}.{visit}", partition, position)
 
     async def _ask_ends(self, mq: Corgi) -> dict[int, int] | None:
-        """Ask for the ends, which claim to be current, and write the answer down."""
+        """Request the confirmed end offsets and record the response."""
         invoked = time.monotonic()
         try:
             ends = await mq.topics.offsets(self._job.topic)
@@ -197,7 +197,7 @@ class RandomReader:
 
 
 class Administrator:
-    """Makes and deletes one topic over and over, while another looks whether it is there."""
+    """Repeatedly creates and deletes one topic, while a second connection checks whether it exists."""
 
     def __init__(self, job: Job, recorder: Recorder, stop: asyncio.Event) -> None:
         self._job = job
@@ -213,19 +213,19 @@ class Administrator:
             asyncio.TaskGroup() as tasks,
         ):
             tasks.create_task(self._change(mq))
-            tasks.create_task(self._look(other))
+            tasks.create_task(self._observe(other))
 
     async def _change(self, mq: Corgi) -> None:
         name = self._job.topic
         while not self._stop.is_set():
             making = mq.topics.create(name, timeout=REQUEST_TIMEOUT_S)
-            await self._swap(None, THERE, making, refused="topic-exists")
+            await self._swap(None, EXISTS, making, refused="topic-exists")
             await asyncio.sleep(self._chance.random() * 0.3)
             deleting = mq.topics.delete(name, timeout=REQUEST_TIMEOUT_S)
-            await self._swap(THERE, None, deleting, refused="unknown-topic")
+            await self._swap(EXISTS, None, deleting, refused="unknown-topic")
             await asyncio.sleep(self._chance.random() * 0.3)
 
-    async def _look(self, mq: Corgi) -> None:
+    async def _observe(self, mq: Corgi) -> None:
         name = f"{self._job.name}.reader"
         while not self._stop.is_set():
             invoked = time.monotonic()
@@ -233,7 +233,7 @@ class Administrator:
             status: CallStatus = OK
             try:
                 await mq.topics.describe(self._job.topic)
-                seen = THERE
+                seen = EXISTS
             except CorgiError as error:
                 status = OK if error.code == "unknown-topic" else FAILED
             self._recorder.write(CallLine(name, self._register, "read", status, invoked, time.monotonic(), seen))
@@ -255,7 +255,7 @@ class Administrator:
 
 
 async def _ends(mq: Corgi, topic: str) -> dict[int, int]:
-    """The ends of all partitions, asked until there is an answer."""
+    """Return the end offsets of all partitions, retrying until the cluster responds."""
     while True:
         try:
             return await mq.topics.offsets(topic)
@@ -268,12 +268,12 @@ def _ended(send: SendLine, status: Literal["ok", "failed", "unknown"], offset: i
 
 
 class Client(Protocol):
-    """What a process runs."""
+    """The interface of every role."""
 
     def __init__(self, job: Job, recorder: Recorder, stop: asyncio.Event) -> None: ...
 
     async def run(self) -> None:
-        """Until ``stop`` is set, and what was begun has ended."""
+        """Run until ``stop`` is set and pending operations have ended."""
         ...
 
 

@@ -1,6 +1,6 @@
-"""A local cluster whose nodes and clients meet through links that can be broken, and whose processes can be stopped.
+"""A local cluster with a breakable network and processes that can be paused.
 
-What is done to a disk is in ``disks``; which fault is done when, in ``faults``.
+``disks`` damages data folders, and ``faults`` defines the kinds of faults.
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ TERMINATE_S = 15.0
 
 
 class ChaosCluster(LocalCluster):
-    """Use as ``LocalCluster``; ``network`` is there from ``start`` on: proxies, if no other is given."""
+    """A ``LocalCluster`` with a ``network``, available after ``start``. Proxies are the default network."""
 
     def __init__(self, options: LocalOptions, network: Namespaces | None = None) -> None:
-        """``network`` stays the caller's to close; all that is done here is done in its observer's namespace."""
+        """The caller closes ``network``, and must use the cluster from within the network's observer namespace."""
         super().__init__(options)
         self._namespaces = network
         self._proxies: Proxies | None = None
-        self._halted: set[int] = set()
+        self._paused: set[int] = set()
 
     @property
     def network(self) -> Network:
@@ -42,7 +42,7 @@ class ChaosCluster(LocalCluster):
 
     @property
     def native(self) -> str:
-        """Where clients reach the nodes."""
+        """The addresses at which clients reach the nodes."""
         return ",".join(self.client_address(node) for node in self.nodes)
 
     @property
@@ -51,7 +51,7 @@ class ChaosCluster(LocalCluster):
 
     @property
     def client_namespace(self) -> str:
-        """The path of the namespace that clients have to enter; empty where there are none."""
+        """The path of the namespace that clients must enter, or an empty string if the network has no namespaces."""
         return self._namespaces.path(CLIENTS) if self._namespaces is not None else ""
 
     def host(self, number: int) -> str:
@@ -68,26 +68,26 @@ class ChaosCluster(LocalCluster):
     def peer_address(self, member: LocalNode, *, dialled_by: LocalNode) -> str:
         if self._proxies is not None and dialled_by.node < member.node:
             return f"{LOOPBACK}:{self._proxies.port(dialled_by.node, member.node)}"
-        return member.native  # by proxies it is never dialled
+        return member.native  # with proxies, this address is never dialled
 
     def client_address(self, member: LocalNode) -> str:
         if self._proxies is not None:
             return f"{LOOPBACK}:{self._proxies.port(CLIENTS, member.node)}"
         return member.native
 
-    def halt(self, number: int) -> None:
-        """SIGSTOP."""
+    def pause(self, number: int) -> None:
+        """Send SIGSTOP to a node."""
         self._running(number).send_signal(signal.SIGSTOP)
-        self._halted.add(number)
+        self._paused.add(number)
 
-    def go_on(self, number: int) -> None:
-        """SIGCONT."""
-        if number in self._halted:
-            self._halted.discard(number)
+    def resume(self, number: int) -> None:
+        """Send SIGCONT to a node if it is paused."""
+        if number in self._paused:
+            self._paused.discard(number)
             self._running(number).send_signal(signal.SIGCONT)
 
     def terminate(self, number: int) -> None:
-        """SIGTERM, and wait until the process has ended. Raises CorgiError "timeout"."""
+        """Send SIGTERM and wait for the process to exit. Raises CorgiError "timeout"."""
         process = self._running(number)
         process.send_signal(signal.SIGTERM)
         try:
@@ -97,23 +97,23 @@ class ChaosCluster(LocalCluster):
         self.ended()
 
     def kill(self, number: int) -> float:
-        self._halted.discard(number)
+        self._paused.discard(number)
         at = super().kill(number)
         self.node(number).process = None
         return at
 
     def wipe(self, number: int) -> None:
-        """The disk of a node that does not run is lost; its next start is as one that rejoins."""
+        """Delete the data folder of a stopped node. At its next start it rejoins the cluster."""
         self.rescue_spool(number)
         shutil.rmtree(self.node(number).folder)
 
     def rescue_spool(self, number: int) -> None:
-        """Put the spool of a node that does not run aside, as an operator would: it has no other copy."""
+        """Move the spool of a stopped node to a safe place, as an operator would, because it has no replica."""
         for file in self.node(number).folder.glob("spool/*.spool"):
             file.rename(self.options.folder / file.name)
 
     def return_spools(self) -> None:
-        """Start the first node anew with all that was put aside, if there is any."""
+        """Restart the first node with all rescued spool files, if there are any."""
         node, files = self.nodes[0], list(self.options.folder.glob("*.spool"))
         if not files:
             return
@@ -125,24 +125,23 @@ class ChaosCluster(LocalCluster):
         self.start_nodes([node])
 
     def set_faults(self, number: int, *, slow_s: float = 0.0, full: bool = False, clock_ms: int = 0) -> None:
-        """From now on each write of the node's disk takes so much longer, it has no room for another segment, and the
-        node's clock is off by so much.
+        """Set a node's extra write latency, whether its disk is full, and its clock offset.
 
-        Only for nodes whose program is ``node_process``.
+        This works only for nodes that run ``node_process``.
         """
-        self._tell_disk(number, slow_s, full=full, clock_ms=clock_ms)
+        self._write_faults(number, slow_s, full=full, clock_ms=clock_ms)
         if self.node(number).pid:
             self._running(number).send_signal(signal.SIGUSR1)
 
-    def _tell_disk(self, number: int, slow_s: float, *, full: bool, clock_ms: int = 0) -> None:
+    def _write_faults(self, number: int, slow_s: float, *, full: bool, clock_ms: int = 0) -> None:
         path = self.node(number).config.with_suffix(SUFFIX)
         beside = path.with_suffix(".new")
         beside.write_text(json.dumps({"slow_s": slow_s, "full": full, "clock_ms": clock_ms}), encoding="utf-8")
         beside.rename(path)
 
     def resume_all(self) -> None:
-        for number in list(self._halted):
-            self.go_on(number)
+        for number in list(self._paused):
+            self.resume(number)
 
     def stop(self, *, grace_s: float = 3.0) -> None:
         self.resume_all()

@@ -1,4 +1,4 @@
-"""A process of a run's own that obeys: each command is a line of JSON, answered with a line. It ends with this one."""
+"""A child process controlled by JSON lines. It answers each command with a line, and exits with its parent."""
 
 from __future__ import annotations
 
@@ -14,10 +14,10 @@ STOP_S = 3.0
 
 
 class CommandProcess:
-    """``python -m MODULE ARGUMENT``; what it writes first is ``greeting``."""
+    """Runs ``python -m MODULE ARGUMENT``. ``greeting`` is the first line that the process prints."""
 
     def __init__(self, module: str, argument: object) -> None:
-        """Raises CorgiError "closed" for a process that ends without a word."""
+        """Raises CorgiError "closed" if the process exits without a greeting."""
         self._module = module
         self._lock = threading.Lock()
         self._process = subprocess.Popen(
@@ -37,8 +37,8 @@ class CommandProcess:
     def pid(self) -> int:
         return self._process.pid
 
-    def tell(self, command: Mapping[str, object]) -> None:
-        """Returns when it is done. Raises CorgiError "closed" when the process has ended."""
+    def send(self, command: Mapping[str, object]) -> None:
+        """Send a command and wait for its completion. Raises CorgiError "closed" if the process has exited."""
         assert self._process.stdin is not None
         with self._lock:
             try:
@@ -49,7 +49,7 @@ class CommandProcess:
             self._line()
 
     def close(self) -> None:
-        """End the process; safe to call twice."""
+        """Stop the process. Idempotent."""
         process = self._process
         for pipe in (process.stdin, process.stdout):
             if pipe is not None:

@@ -1,6 +1,6 @@
-"""One run from its start to its verdict: cluster, clients, faults, healing, drain, checks.
+"""The phases of a chaos run: start the cluster and clients, inject faults, heal, drain, and check.
 
-What is checked is the file that is left behind, read back: so ``corgi check`` says the same of it.
+The checks read the history back from its file, so ``corgi check`` gives the same verdicts later.
 """
 
 from __future__ import annotations
@@ -40,14 +40,14 @@ from corgi.server.local import LocalOptions
 from corgi.server.local_node import LocalNode
 
 WARM_S = 1.0
-AFTER_S = 2.0  # the load goes on for so long after the last fault
+AFTER_S = 2.0  # the load continues this long after the last fault
 HISTORY = "history.jsonl"
 SECONDS_MAX = 86_400.0
 
 
 @dataclass(frozen=True, slots=True)
 class ChaosOptions:
-    """``rate``: publishes per second to each partition, of all producers together. ``folder`` is empty or not there."""
+    """Options of a run. ``rate`` is the total of publishes per second to each partition. ``folder`` must be empty."""
 
     folder: Path
     seed: int
@@ -60,10 +60,10 @@ class ChaosOptions:
     size: int = 500
     suspicion_ms: int = 150
     write_gap_ms: int | None = None
-    patience_s: float = 30.0  # for whatever has to end once all is healed
-    program: str = "corgi.chaos.node_process"  # the module that is a node
-    network: Namespaces | None = None  # that of ``namespaces.made``, if the run is within it; None: proxies
-    network_reason: str = ""  # why the network is what it is, if that was not wanted
+    patience_s: float = 30.0  # for operations to end after the faults have healed
+    program: str = "corgi.chaos.node_process"  # the module that runs a node
+    network: Namespaces | None = None  # from ``namespaces.made``; None selects proxies
+    network_reason: str = ""  # why proxies are used although they were not requested
 
     def check(self) -> None:
         """Raises CorgiError "invalid-argument"."""
@@ -80,13 +80,15 @@ class ChaosOptions:
                 raise CorgiError("invalid-argument", f"{name} = {value:g}: expected {least:g} to {most:g}")
         for fault in self.faults:
             if fault not in KINDS:
-                hint = "there are " + ", ".join(KINDS)
-                raise CorgiError("invalid-argument", f"{fault!r} is no kind of fault", hint=hint)
+                hint = "choose from " + ", ".join(KINDS)
+                raise CorgiError("invalid-argument", f"{fault!r} is not a kind of fault", hint=hint)
         if self.folder.exists() and (not self.folder.is_dir() or any(self.folder.iterdir())):
-            raise CorgiError("invalid-argument", f"{self.folder} is not an empty folder", hint="name another: --dir")
+            raise CorgiError(
+                "invalid-argument", f"{self.folder} is not an empty folder", hint="choose another folder with --dir"
+            )
 
     def check_faults(self) -> None:
-        """Raises CorgiError "invalid-argument" for a kind of fault that such a network does not have."""
+        """Raise CorgiError "invalid-argument" if the network cannot inject one of the requested faults."""
         for fault in self.faults:
             if KINDS[fault].needs_packets and self.network is None:
                 hint = "it needs Linux and root: --network namespaces"
@@ -103,7 +105,7 @@ class ChaosOptions:
 
     @property
     def kinds(self) -> list[Kind]:
-        """What can be done to so many nodes: one node alone has no links to break and no copy of a lost disk."""
+        """The faults that apply to this cluster size. A single node has no peer links and no replica of a lost disk."""
         kinds = [KINDS[name] for name in self.faults]
         if self.nodes == 1:
             kinds = [
@@ -113,14 +115,17 @@ class ChaosOptions:
             ]
         elif self.nodes == 2:
             kinds = [k for k in kinds if k.part != "disk" or k.name == "torn-tail"]
-        if not 2 < self.nodes < REPLICAS_MAX:  # of more nodes not all would get their replicas back
+        if not 2 < self.nodes < REPLICAS_MAX:  # in a larger cluster, not every node would get its replicas back
             kinds = [k for k in kinds if k.part != "replicas"]
         return [kind for kind in kinds if self.network is not None or not kind.needs_packets]
 
 
 class Rejoin(NamedTuple):
-    """A node that was started again during a fault: when all was healed (monotonic seconds), how long it took from then
-    until it voted and until it held everything, and the bytes that it got of other nodes for that."""
+    """The recovery of a node that a fault restarted.
+
+    ``healed`` is when the fault ended (monotonic seconds). ``voting_s`` and ``whole_s`` are the times from then until
+    the node voted, and until it held all data. ``received_bytes`` counts the data that it fetched from other nodes.
+    """
 
     kind: str
     node: int
@@ -132,7 +137,7 @@ class Rejoin(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Run:
-    """What is left of a run."""
+    """The result of a run."""
 
     options: ChaosOptions
     history: History
@@ -147,17 +152,17 @@ class Run:
         return all(verdict.good for verdict in self.verdicts)
 
 
-Tell = Callable[[str], None]
+Report = Callable[[str], None]
 
 
-async def run_chaos(options: ChaosOptions, tell: Tell = lambda _: None, stop: asyncio.Event | None = None) -> Run:
-    """The whole run; ``tell`` is told what happens, ``stop`` ends the faults early: all is healed and checked then.
+async def run_chaos(options: ChaosOptions, report: Report = lambda _: None, stop: asyncio.Event | None = None) -> Run:
+    """Perform a run. ``report`` receives progress messages. Setting ``stop`` skips ahead to healing and checking.
 
-    Everything started is ended. Raises CorgiError when the run itself could not be made.
+    All processes are stopped before this returns. Raises CorgiError if the run could not be performed.
     """
     options.check()
     options.folder.mkdir(parents=True, exist_ok=True)
-    conductor = _Conductor(options, tell, stop or asyncio.Event())
+    conductor = _Conductor(options, report, stop or asyncio.Event())
     try:
         return await conductor.run()
     finally:
@@ -165,9 +170,9 @@ async def run_chaos(options: ChaosOptions, tell: Tell = lambda _: None, stop: as
 
 
 class _Conductor:
-    def __init__(self, options: ChaosOptions, tell: Tell, stop: asyncio.Event) -> None:
+    def __init__(self, options: ChaosOptions, report: Report, stop: asyncio.Event) -> None:
         self._options = options
-        self._tell = tell
+        self._report = report
         self._stop = stop
         local = LocalOptions(
             options.folder / "cluster",
@@ -187,7 +192,7 @@ class _Conductor:
     async def run(self) -> Run:
         options = self._options
         nodes = "one node" if options.nodes == 1 else f"{options.nodes} nodes"
-        self._tell(f"seed {options.seed}: {nodes}, {len(options.kinds)} kinds of faults, {options.network_words}")
+        self._report(f"seed {options.seed}: {nodes}, {len(options.kinds)} kinds of faults, {options.network_words}")
         await asyncio.to_thread(self._cluster.start)
         began = time.monotonic()
         async with connect(",".join(node.native for node in self._cluster.nodes)) as mq:
@@ -200,21 +205,22 @@ class _Conductor:
             await mq.topics.create(AVAILABLE, partitions=1, availability="available")
             await self._clients.start()
             await self._sleep(WARM_S)
-            await self._torment(mq, time.monotonic() + options.seconds)
+            await self._inject_faults(mq, time.monotonic() + options.seconds)
             await self._heal(mq)
             await self._sleep(AFTER_S)
-            self._tell("clients finish")
+            self._report("clients finish")
             self._unfinished += await self._clients.finish(mq)
             await asyncio.to_thread(self._cluster.return_spools)
             await self._wait_healthy(mq)
-            if all("clock" not in fault.kind for fault in self._faults):  # else nobody knows when what was done
+            # a wrong clock makes the times of events unreliable
+            if all("clock" not in fault.kind for fault in self._faults):
                 chance = random.Random(f"traces of {options.seed}")
                 groups = queue_clients.GROUPS
                 self._unfinished += await missing_in_traces(mq, queues, groups, chance, options.patience_s)
             path = options.folder / HISTORY
             with Recorder(path) as recorder:
-                await self._write_down(mq, recorder)
-        self._tell("judging the history")
+                await self._write_history(mq, recorder)
+        self._report("checking the history")
         limits = Limits(options.write_gap_ms / 1000 if options.write_gap_ms else None, options.patience_s)
         history, verdicts = await asyncio.to_thread(_verified, path, limits)
         return Run(options, history, verdicts, began, time.monotonic(), self._stop.is_set(), self._rejoins)
@@ -225,7 +231,7 @@ class _Conductor:
 
     # faults
 
-    async def _torment(self, mq: Corgi, until: float) -> None:
+    async def _inject_faults(self, mq: Corgi, until: float) -> None:
         options = self._options
         if not options.kinds:
             await self._sleep(until - time.monotonic())
@@ -235,7 +241,7 @@ class _Conductor:
                 return
             chance = random.Random(f"turn {number} of {options.seed}")
             running = {node.node: node.pid for node in self._cluster.nodes}
-            done: dict[int, str] = {}  # to which nodes, the last fault
+            done: dict[int, str] = {}  # the last fault of each node
             async with asyncio.TaskGroup() as tasks:
                 for at, kind in enumerate(turn.kinds):
                     node = await self._target(mq, turn, at)
@@ -243,8 +249,8 @@ class _Conductor:
                     victim = Victim(self._cluster, node, turn.hold_s[at], chance, healthy, self._clients.kill_worker)
                     tasks.create_task(self._inject(kind, victim, turn))
                     done[node] = kind.name
-            anew = {n: kind for n, kind in done.items() if self._cluster.node(n).pid != running[n]}
-            await self._note_rejoins(mq, anew)
+            restarted = {n: kind for n, kind in done.items() if self._cluster.node(n).pid != running[n]}
+            await self._note_rejoins(mq, restarted)
             await self._sleep(turn.calm_s)
 
     async def _target(self, mq: Corgi, turn: Turn, at: int) -> int:
@@ -254,9 +260,9 @@ class _Conductor:
         return wanted
 
     async def _inject(self, kind: Kind, victim: Victim, turn: Turn) -> None:
-        """Two faults at once may take a majority away, as often as not until one of them ends: no limit is promised."""
+        """Inject one fault. Two simultaneous faults may remove the majority, so they have no write gap limit."""
         began = time.monotonic()
-        self._tell(f"{kind.name}: node {victim.node}, {victim.hold_s:.1f} s")
+        self._report(f"{kind.name}: node {victim.node}, {victim.hold_s:.1f} s")
         detail = await kind.act(victim)
         others = [other.name for other in turn.kinds if other is not kind]
         if others:
@@ -268,7 +274,7 @@ class _Conductor:
         )
 
     async def _heal(self, mq: Corgi) -> None:
-        self._tell("healing")
+        self._report("healing")
         self._cluster.network.heal()
         self._cluster.resume_all()
         for node in self._cluster.nodes:
@@ -279,20 +285,23 @@ class _Conductor:
         self._healed = time.monotonic()
         await self._wait_healthy(mq)
 
-    async def _note_rejoins(self, mq: Corgi, anew: dict[int, str]) -> None:
-        """Wait until all is well, and note how long that took the nodes that were started ``anew``, by which fault."""
+    async def _note_rejoins(self, mq: Corgi, restarted: dict[int, str]) -> None:
+        """Wait until the cluster is healthy, and record the recovery of the ``restarted`` nodes (node -> fault)."""
         ended = time.monotonic()
         healed = await self._wait_healthy(mq)
         if healed is None:
             return
-        for node, kind in anew.items():
+        for node, kind in restarted.items():
             received = healed.received_bytes(node)
             self._rejoins.append(Rejoin(kind, node, ended, healed.voting_s, healed.whole_s, received))
 
     async def _wait_healthy(self, mq: Corgi) -> Healed | None:
-        """None if one does not recover: that is a finding. Raises CorgiError when a node cannot be started."""
+        """Wait for a healthy cluster. If it does not recover, record that and return None.
+
+        Raises CorgiError if a node cannot be started.
+        """
         for node, code in self._cluster.ended():
-            self._unfinished.append(f"node {node.node} ended by itself, with {code}; see {node.log}")
+            self._unfinished.append(f"node {node.node} exited unexpectedly with {code}; see {node.log}")
             await asyncio.to_thread(self._cluster.start_nodes, [node])
         try:
             return await wait_healthy(mq, self._options.nodes, self._options.patience_s)
@@ -303,9 +312,9 @@ class _Conductor:
             self._stop.set()
             return None
 
-    # the record
+    # the history
 
-    async def _write_down(self, mq: Corgi, recorder: Recorder) -> None:
+    async def _write_history(self, mq: Corgi, recorder: Recorder) -> None:
         recorder.head("corgi chaos")
         for part in self._clients.parts:
             recorder.copy(part)
@@ -322,7 +331,7 @@ class _Conductor:
             recorder.write(UnfinishedLine(text))
 
     async def _drain(self, mq: Corgi, recorder: Recorder) -> None:
-        self._tell("draining every node")
+        self._report("draining every node")
         for topic in (TOPIC, AVAILABLE, OUT, FAR, queue_clients.TOPIC, queue_clients.MADE):
             await self._drain_topic(mq, recorder, topic)
 
@@ -331,7 +340,7 @@ class _Conductor:
             async with asyncio.timeout(self._options.patience_s * 2):
                 ends = await mq.topics.offsets(topic)
         except (TimeoutError, CorgiError) as error:
-            self._unfinished.append(f"the ends of {topic} could not be learned: {error}")
+            self._unfinished.append(f"the ends of {topic} could not be read: {error}")
             return
         for node in self._cluster.nodes:
             whole: list[DrainLine] = []
@@ -344,8 +353,7 @@ class _Conductor:
                 recorder.write(line)
 
     async def _drain_node(self, node: LocalNode, topic: str, ends: dict[int, int], whole: list[DrainLine]) -> None:
-        """Add to ``whole`` what the node serves, a partition only if it was read to its end: what could not be read is
-        not lost yet."""
+        """Append the node's records to ``whole``. Skip a partition that was only partly read, or it would look lost."""
         part: list[DrainLine] = []
         async with contextlib.aclosing(_drained(node.host, node.port, topic, ends)) as parts:
             async for partition, records in parts:
@@ -356,7 +364,7 @@ class _Conductor:
         whole += part
 
     async def _sleep(self, seconds: float) -> None:
-        """Or until the run is to stop."""
+        """Sleep, but return early if the run is stopped."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(max(0.0, seconds)):
                 await self._stop.wait()
@@ -378,7 +386,7 @@ def _verified(path: Path, limits: Limits) -> tuple[History, list[Verdict]]:
 
 
 def remove_data(folder: Path) -> None:
-    """What the nodes wrote; history, logs and pictures stay."""
+    """Delete the nodes' data folders. The history, logs and timeline are kept."""
     for node in (folder / "cluster").glob("node-*"):
         if node.is_dir():
             shutil.rmtree(node, ignore_errors=True)

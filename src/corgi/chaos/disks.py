@@ -1,7 +1,7 @@
-"""What may happen to the disk of a node that does not run: torn writes, lost tails, flipped bits, old copies.
+"""Disk damage for stopped nodes: torn writes, lost tails, flipped bits and restored old copies.
 
-Finds its way in a log by the headers of its segments and batches alone; everything that it does is drawn from the
-``chance`` that it is given and told in words.
+The functions navigate a log by its segment and batch headers alone. They draw from ``chance``, and return a description
+of the damage.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ SECTOR = 512
 
 
 class Batch(NamedTuple):
-    """A whole batch in a segment's file."""
+    """A complete batch in a segment file."""
 
     path: Path
     at: int
@@ -45,7 +45,7 @@ class Batch(NamedTuple):
 
 
 def batches(wal: Path, identity: LogIdentity) -> list[Batch]:
-    """All batches of a log in order. Raises CorgiError "log-damaged" if there are none."""
+    """Return all batches of a log in order. Raises CorgiError "log-damaged" if there are none."""
     found: list[Batch] = []
     for number in segment_numbers(wal):
         path = segment_path(wal, number)
@@ -65,7 +65,7 @@ def batches(wal: Path, identity: LogIdentity) -> list[Batch]:
 
 
 def tear(wal: Path, identity: LogIdentity, chance: random.Random) -> str:
-    """A write that was under way when the node died reached the disk in part; nothing relied on it."""
+    """Append part of a batch, as if the node had died during a write that it had not yet acknowledged."""
     last = batches(wal, identity)[-1]
     size = chance.randrange(SECTOR, TORN_BYTES, 8)
     position = Position(last.header.segment * last.path.stat().st_size + last.end)
@@ -74,17 +74,17 @@ def tear(wal: Path, identity: LogIdentity, chance: random.Random) -> str:
     for at in range(0, len(torn), SECTOR):
         if at and chance.random() < 0.5:
             torn[at : at + SECTOR] = bytes(len(torn[at : at + SECTOR]))
-    room = last.path.stat().st_size - last.end
-    if last.header.flags or room < len(torn):
-        return "no room for a torn write"
+    space = last.path.stat().st_size - last.end
+    if last.header.flags or space < len(torn):
+        return "no space for a torn write"
     with last.path.open("r+b") as file:
         file.seek(last.end)
         file.write(torn)
-    return f"{len(torn)} bytes of a torn batch behind batch {last.header.number}"
+    return f"{len(torn)} bytes of a torn batch after batch {last.header.number}"
 
 
 def flip(wal: Path, identity: LogIdentity, chance: random.Random, *, sealed: bool) -> str:
-    """One to three bits of a batch are flipped, in the segment being written or in an older one if there is any."""
+    """Flip one to three bits of a batch in the current segment, or with ``sealed`` in an older one if there is any."""
     every = batches(wal, identity)
     current = every[-1].path
     old = [batch for batch in every if batch.path != current]
@@ -104,7 +104,7 @@ def flip(wal: Path, identity: LogIdentity, chance: random.Random, *, sealed: boo
 
 
 def lose_tail(wal: Path, identity: LogIdentity, chance: random.Random) -> str:
-    """The last synced batches are gone, as on a disk that lies about what it has written."""
+    """Erase the last synced batches, like a disk that falsely reports writes as durable."""
     every = batches(wal, identity)
     segment = [batch for batch in every if batch.path == every[-1].path]
     lost = segment[-min(len(segment) - 1, chance.choice((1, 2, 5, 20))) :]
@@ -117,7 +117,7 @@ def lose_tail(wal: Path, identity: LogIdentity, chance: random.Random) -> str:
 
 
 def cut_segment(wal: Path, chance: random.Random, *, delete: bool) -> str:
-    """A segment of the log, old or new, is shorter than it was made, or gone altogether."""
+    """Truncate or delete a random segment of the log."""
     number = chance.choice(segment_numbers(wal))
     path = segment_path(wal, number)
     if delete:
@@ -129,13 +129,13 @@ def cut_segment(wal: Path, chance: random.Random, *, delete: bool) -> str:
 
 
 def copy_folder(folder: Path, to: Path) -> None:
-    """A copy of a node's whole folder; holes stay holes."""
+    """Copy a node's data folder."""
     shutil.rmtree(to, ignore_errors=True)
     shutil.copytree(folder, to)
 
 
-def put_back(folder: Path, copy: Path) -> None:
-    """An earlier copy takes the folder's place."""
+def restore(folder: Path, copy: Path) -> None:
+    """Replace a data folder with an earlier copy."""
     shutil.rmtree(folder)
     copy.rename(folder)
 

@@ -1,6 +1,6 @@
-"""What one node serves of a topic at the very end: every partition from its start to its end, from this node alone.
+"""The final read of a topic from one specific node.
 
-The SDK reads wherever it likes; here each replica has to answer for itself, so this speaks the protocol.
+The SDK chooses the node that it reads from, so this module uses the native protocol directly.
 """
 
 from __future__ import annotations
@@ -23,16 +23,16 @@ READ_BYTES = 256 * 1024
 
 
 class Drained(NamedTuple):
-    """A part of what a node serves, in order."""
+    """Consecutive records of one partition."""
 
     partition: int
     records: tuple[tuple[int, bytes], ...]
 
 
 async def drain(host: str, port: int, topic: str, ends: dict[int, int]) -> AsyncGenerator[Drained, None]:
-    """Everything of the partitions, up to at least ``ends``; waits until the node has applied that much.
+    """Yield all records of the partitions up to at least ``ends``, waiting until the node has applied them.
 
-    Raises CorgiError; the caller bounds the time.
+    Raises CorgiError. The caller must set a timeout.
     """
     caller = _Caller()
     await caller.open(host, port)
@@ -45,7 +45,7 @@ async def drain(host: str, port: int, topic: str, ends: dict[int, int]) -> Async
                     Fetch(0, 0, FETCH_BYTES, ((topic_id, partition, Offset(position), FETCH_BYTES),))
                 )
                 if not isinstance(answer, FetchReply):
-                    raise CorgiError("malformed-frame", "the answer to Fetch was another")
+                    raise CorgiError("malformed-frame", "the node answered Fetch with another type of message")
                 number, applied, _, lengths = answer.partitions[0]
                 if number:
                     error = error_from_number(number)
@@ -58,7 +58,7 @@ async def drain(host: str, port: int, topic: str, ends: dict[int, int]) -> Async
                     position = records[-1][0] + 1
                     yield Drained(partition, records)
                 elif answer.onward and answer.onward[0] > position:
-                    position = answer.onward[0]  # nothing there was for a reader
+                    position = answer.onward[0]  # that range had no readable records
                 elif position >= max(applied, end):
                     if position == 0:
                         yield Drained(partition, ())
@@ -78,7 +78,7 @@ async def _topic_id(caller: _Caller, topic: str) -> TopicId:
 
 
 def _records(payload: memoryview, lengths: tuple[int, ...], position: int) -> tuple[tuple[int, bytes], ...]:
-    """From ``position`` on, which may lie within the first batch."""
+    """Return the records from ``position`` on, which may be inside the first batch."""
     out: list[tuple[int, bytes]] = []
     at = 0
     for length in lengths:
@@ -91,7 +91,7 @@ def _records(payload: memoryview, lengths: tuple[int, ...], position: int) -> tu
 
 
 class _Caller:
-    """One connection, one request at a time."""
+    """A connection that sends one request at a time."""
 
     def __init__(self) -> None:
         self._session = CallerSession(Scratch())

@@ -1,7 +1,7 @@
-"""The kinds of faults: what each does to a running cluster, and how it is undone.
+"""The kinds of faults, each of which is injected, held and undone.
 
-A fault is done to one node, or to the links around it, for a time drawn from the seed. Disks are lost on one node at a
-time, and only while every other node votes: with a majority gone no protocol keeps its promises.
+A fault affects one node or its links, for a time drawn from the seed. Only one disk is lost at a time, and only while
+all other nodes vote, because no protocol survives the loss of a majority.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ from corgi.log.record import LogIdentity
 Part: TypeAlias = Literal["process", "links", "disk", "replicas"]
 RESETS = 5
 SPOOLING_S = 1.5
-DRAIN_S = 30.0  # for which a drain is waited for, before it is taken back
-SHARES = (0.0, 0.01, 0.05, 0.2)  # of packets that are lost, repeated, or overtaken
-GAP_MAX_S = 2.0  # of one fault that leaves a majority; far above what a takeover needs, below a wait until it is over
-FULL_S = 20.0  # in which a node should have filled the segments that it has
+DRAIN_S = 30.0  # the longest wait for a drain before it is cancelled
+SHARES = (0.0, 0.01, 0.05, 0.2)  # probabilities that a packet is lost, duplicated or reordered
+GAP_MAX_S = 2.0  # for a single fault that leaves a majority: far above a failover, but below the fault's duration
+FULL_S = 20.0  # for a node to fill its remaining segments
 
 
 @dataclass(frozen=True, slots=True)
 class Victim:
-    """Of what the faults of a run are done to: the cluster, one of its nodes, for how long, and chance."""
+    """The target of a fault: a node of the cluster, the duration, and a random source."""
 
     cluster: ChaosCluster
     node: int
     hold_s: float
     chance: random.Random
     healthy: Callable[[], Awaitable[object]]  # returns when all nodes vote and follow
-    kill_worker: Callable[[random.Random], Awaitable[str]]  # one of the groups' members, and start another
+    kill_worker: Callable[[random.Random], Awaitable[str]]  # kills a group member and starts a replacement
 
     @property
     def others(self) -> list[int]:
@@ -62,7 +62,7 @@ class Victim:
         await asyncio.to_thread(self.cluster.kill, self.node)
 
     async def start(self) -> str:
-        """Start the node again; one whose log is damaged beyond its own repair rejoins with an empty disk."""
+        """Restart the node. If it cannot repair its log, wipe its disk and let it rejoin."""
         nodes = [self.cluster.node(self.node)]
         try:
             await asyncio.to_thread(self.cluster.start_nodes, nodes)
@@ -81,15 +81,15 @@ Act: TypeAlias = Callable[[Victim], Awaitable[str]]
 
 @dataclass(frozen=True, slots=True)
 class Kind:
-    """``act`` does it, holds it, undoes it, and tells in words what it was."""
+    """A kind of fault. ``act`` injects, holds and undoes it, and returns a description."""
 
     name: str
     part: Part
     act: Act
     summary: str
-    aims_at_leader: float = 0.7  # how often it is the node that leads most
-    leaves_majority: bool = True  # of three nodes or more, when it is done alone
-    needs_packets: bool = False  # a network that can lose, repeat and reorder them
+    aims_at_leader: float = 0.7  # probability of targeting the node that leads the most Paxos groups
+    leaves_majority: bool = True  # in a cluster of three or more nodes, if it is the only fault
+    needs_packets: bool = False  # needs a network that can lose, duplicate and reorder packets
 
 
 async def kill(victim: Victim) -> str:
@@ -108,9 +108,9 @@ async def kill_all(victim: Victim) -> str:
 
 
 async def pause(victim: Victim) -> str:
-    victim.cluster.halt(victim.node)
+    victim.cluster.pause(victim.node)
     await victim.wait()
-    victim.cluster.go_on(victim.node)
+    victim.cluster.resume(victim.node)
     return ""
 
 
@@ -122,15 +122,15 @@ async def restart(victim: Victim) -> str:
 
 async def isolate(victim: Victim) -> str:
     victim.cluster.network.isolate(victim.node)
-    return await _over(victim)
+    return await _hold_and_heal(victim)
 
 
 async def scatter(victim: Victim) -> str:
-    """Clients reach all nodes, for long enough to turn to their spools."""
+    """Isolate all nodes from each other, for long enough that clients start using the spools."""
     for node in victim.cluster.nodes:
         victim.cluster.network.isolate(node.node)
     await asyncio.sleep(SPOOLING_S)
-    return await _over(victim)
+    return await _hold_and_heal(victim)
 
 
 async def one_way(victim: Victim) -> str:
@@ -139,11 +139,11 @@ async def one_way(victim: Victim) -> str:
     for other in victim.others:
         source, target = (other, victim.node) if deaf else (victim.node, other)
         network.hold(source, target)
-    return await _over(victim) + ("; it hears nobody" if deaf else "; nobody hears it")
+    return await _hold_and_heal(victim) + ("; incoming traffic blocked" if deaf else "; outgoing traffic blocked")
 
 
 async def chain(victim: Victim) -> str:
-    """Two nodes that only a third one joins; with more nodes every one sees its neighbours only."""
+    """Arrange the nodes in a line in which each reaches only its neighbours."""
     nodes = [node.node for node in victim.cluster.nodes]
     middle = nodes.index(victim.node)
     line = nodes[middle + 1 :] + nodes[: middle + 1]
@@ -151,24 +151,24 @@ async def chain(victim: Victim) -> str:
     for at, one in enumerate(line):
         for other in line[at + 2 :]:
             network.cut(one, other)
-    return await _over(victim) + f"; {' - '.join(map(str, line))}"
+    return await _hold_and_heal(victim) + f"; {' - '.join(map(str, line))}"
 
 
 async def bridge(victim: Victim) -> str:
-    """Two halves that see each other through one node only."""
+    """Split the cluster into two halves that are connected through one node only."""
     others = victim.others
     victim.chance.shuffle(others)
     half = len(others) // 2
     for one in others[:half]:
         for other in others[half:]:
             victim.cluster.network.cut(one, other)
-    return await _over(victim) + f"; {others[:half]} - {victim.node} - {others[half:]}"
+    return await _hold_and_heal(victim) + f"; {others[:half]} - {victim.node} - {others[half:]}"
 
 
 async def refuse(victim: Victim) -> str:
     for other in victim.others:
         victim.cluster.network.refuse(victim.node, other)
-    return await _over(victim)
+    return await _hold_and_heal(victim)
 
 
 async def reset(victim: Victim) -> str:
@@ -186,58 +186,58 @@ async def slow_links(victim: Victim) -> str:
             delay_s = victim.chance.choice((0.0, 0.02, 0.1, 0.4))
             victim.cluster.network.slow(source, target, delay_s)
             delays[f"{source}→{target}"] = round(delay_s * 1000)
-    return await _over(victim) + f"; ms: {delays}"
+    return await _hold_and_heal(victim) + f"; ms: {delays}"
 
 
 async def lossy_links(victim: Victim) -> str:
     network = victim.cluster.network
     assert isinstance(network, PacketNetwork)
-    told = {}
+    detail = {}
     for other in victim.others:
         for source, target in ((victim.node, other), (other, victim.node)):
             loss, twice, astray = (victim.chance.choice(SHARES) for _ in range(3))
             network.lose(source, target, loss=loss, twice=twice, astray=astray)
-            told[f"{source}→{target}"] = f"{loss:.0%} lost, {twice:.0%} twice, {astray:.0%} astray"
-    return await _over(victim) + "; " + ", ".join(f"{way}: {how}" for way, how in told.items())
+            detail[f"{source}→{target}"] = f"{loss:.0%} lost, {twice:.0%} duplicated, {astray:.0%} reordered"
+    return await _hold_and_heal(victim) + "; " + ", ".join(f"{way}: {how}" for way, how in detail.items())
 
 
 async def hide(victim: Victim) -> str:
-    """Clients do not reach the node; the nodes do."""
+    """Make the node unreachable for clients but not for other nodes."""
     if victim.chance.random() < 0.5:
         victim.cluster.network.refuse(CLIENTS, victim.node)
     else:
         victim.cluster.network.cut(CLIENTS, victim.node)
-    return await _over(victim)
+    return await _hold_and_heal(victim)
 
 
 async def torn_tail(victim: Victim) -> str:
     await victim.kill()
-    told = disks.tear(victim.wal, victim.identity, victim.chance)
-    return told + await victim.start()
+    detail = disks.tear(victim.wal, victim.identity, victim.chance)
+    return detail + await victim.start()
 
 
 async def lost_tail(victim: Victim) -> str:
     await victim.kill()
-    told = disks.lose_tail(victim.wal, victim.identity, victim.chance)
-    return told + await victim.start()
+    detail = disks.lose_tail(victim.wal, victim.identity, victim.chance)
+    return detail + await victim.start()
 
 
 async def bit_flip(victim: Victim) -> str:
     await victim.kill()
-    told = disks.flip(victim.wal, victim.identity, victim.chance, sealed=victim.chance.random() < 0.5)
-    return told + await victim.start()
+    detail = disks.flip(victim.wal, victim.identity, victim.chance, sealed=victim.chance.random() < 0.5)
+    return detail + await victim.start()
 
 
 async def truncate(victim: Victim) -> str:
     await victim.kill()
-    told = disks.cut_segment(victim.wal, victim.chance, delete=False)
-    return told + await victim.start()
+    detail = disks.cut_segment(victim.wal, victim.chance, delete=False)
+    return detail + await victim.start()
 
 
 async def delete(victim: Victim) -> str:
     await victim.kill()
-    told = disks.cut_segment(victim.wal, victim.chance, delete=True)
-    return told + await victim.start()
+    detail = disks.cut_segment(victim.wal, victim.chance, delete=True)
+    return detail + await victim.start()
 
 
 async def wipe(victim: Victim) -> str:
@@ -248,18 +248,18 @@ async def wipe(victim: Victim) -> str:
 
 
 async def old_disk(victim: Victim) -> str:
-    """No other node restarts between the copy and its return: what they remember does not outlast that."""
+    """Restore an older copy of the disk. No other node restarts in between, or it would forget the newer state."""
     folder = victim.cluster.node(victim.node).folder
     copy = folder.with_name(f"{folder.name}.old")
     await victim.kill()
     await asyncio.to_thread(disks.copy_folder, folder, copy)
-    told = await victim.start()
+    detail = await victim.start()
     await victim.healthy()
     await victim.wait()
     await victim.kill()
     victim.cluster.rescue_spool(victim.node)
-    await asyncio.to_thread(disks.put_back, folder, copy)
-    return told + await victim.start() + f"a copy {victim.hold_s:.1f} s old"
+    await asyncio.to_thread(disks.restore, folder, copy)
+    return detail + await victim.start() + f"a copy {victim.hold_s:.1f} s old"
 
 
 async def slow_disk(victim: Victim) -> str:
@@ -271,7 +271,7 @@ async def slow_disk(victim: Victim) -> str:
 
 
 async def full_disk(victim: Victim) -> str:
-    """The node notices when its last segment is full; then it stays so for a while."""
+    """Wait until the node has filled its last segment, then keep the disk full for a while."""
     victim.cluster.set_faults(victim.node, full=True)
     deadline = time.monotonic() + FULL_S
     noticed = False
@@ -280,7 +280,7 @@ async def full_disk(victim: Victim) -> str:
         noticed = has_event(victim.cluster.node(victim.node).log, "disk-full", since=deadline - FULL_S)
     await victim.wait()
     victim.cluster.set_faults(victim.node)
-    return "" if noticed else "the node still had room all the time"
+    return "" if noticed else "the node never ran out of space"
 
 
 async def kill_worker(victim: Victim) -> str:
@@ -288,7 +288,7 @@ async def kill_worker(victim: Victim) -> str:
 
 
 async def clock_jump(victim: Victim) -> str:
-    """Within what is trusted, and far beyond; back at the end, which is a jump as well."""
+    """Set the clock within or far beyond the tolerated skew. Setting it back is a second jump."""
     offset_ms = victim.chance.choice((-20_000, -1_500, 700, 3_000, 60_000))
     victim.cluster.set_faults(victim.node, clock_ms=offset_ms)
     await victim.wait()
@@ -297,19 +297,22 @@ async def clock_jump(victim: Victim) -> str:
 
 
 async def move(victim: Victim) -> str:
-    """Every node holds everything before and afterwards, as the other faults expect. Meanwhile the groups have a
-    replica less, so a node is killed on the way only where that leaves a majority."""
+    """Drain a node, cancel the drain, and kill a node while the replicas move back.
+
+    Other faults expect every node to hold all data, which is true before and after. In between the Paxos groups have
+    one replica less, so the victim is chosen to leave a majority.
+    """
     cluster = victim.cluster
     async with connect(",".join(node.native for node in cluster.nodes)) as mq:
         await mq.nodes.drain(victim.node, force=True)
-        with contextlib.suppress(CorgiError):  # taking it back half way is a fault as good
+        with contextlib.suppress(CorgiError):  # cancelling an unfinished drain is just as good a fault
             await asyncio.to_thread(cluster.settle, DRAIN_S)
         await victim.wait()
         await mq.nodes.drain(victim.node, stay=True)
     await asyncio.sleep(victim.chance.random())
     killed = replace(victim, node=victim.chance.choice(victim.others) if len(cluster.nodes) > 3 else victim.node)
     await killed.kill()
-    return f"node {killed.node} was killed on the way back" + await killed.start()
+    return f"node {killed.node} was killed while the replicas moved back" + await killed.start()
 
 
 KINDS: dict[str, Kind] = {
@@ -321,38 +324,38 @@ KINDS: dict[str, Kind] = {
         Kind("clock-jump", "process", clock_jump, "a node's clock is set, and set back some time later"),
         Kind("kill-worker", "process", kill_worker, "kill -9 of a consumer group's member and of a worker of queues"),
         Kind("kill-all", "process", kill_all, "kill -9 of every node at once", leaves_majority=False),
-        Kind("isolate", "links", isolate, "a node neither hears the others nor is heard"),
-        Kind("scatter", "links", scatter, "no node hears another", leaves_majority=False),
-        Kind("one-way", "links", one_way, "a node is not heard, or does not hear"),
+        Kind("isolate", "links", isolate, "a node is partitioned from all others"),
+        Kind("scatter", "links", scatter, "all nodes are partitioned from each other", leaves_majority=False),
+        Kind("one-way", "links", one_way, "a node's incoming or outgoing traffic is blocked"),
         Kind("chain", "links", chain, "each node reaches its neighbours in a line only"),
         Kind("bridge", "links", bridge, "two halves, joined by one node only"),
         Kind("refuse", "links", refuse, "connections to a node are broken and refused"),
         Kind("reset", "links", reset, "connections of a node break again and again"),
-        Kind("slow-links", "links", slow_links, "what a node sends or is sent comes up to 400 ms late"),
+        Kind("slow-links", "links", slow_links, "a node's traffic is delayed by up to 400 ms"),
         Kind(
             "lossy-links", "links", lossy_links, "packets of a node are lost, repeated, reordered", needs_packets=True
         ),
         Kind("hide", "links", hide, "clients do not reach a node"),
         Kind("slow-disk", "disk", slow_disk, "each write of a node's disk takes 20 to 400 ms more"),
-        Kind("full-disk", "disk", full_disk, "there is no room for another segment of a node's log", 0.3),
+        Kind("full-disk", "disk", full_disk, "there is no space for another segment of a node's log", 0.3),
         Kind("torn-tail", "disk", torn_tail, "kill -9, half of a last write is on disk"),
         Kind("lost-tail", "disk", lost_tail, "kill -9, the last synced writes are gone"),
         Kind("bit-flip", "disk", bit_flip, "kill -9, bits are flipped in the log"),
         Kind("truncate", "disk", truncate, "kill -9, a segment of the log is cut short"),
         Kind("delete", "disk", delete, "kill -9, a segment of the log is gone"),
         Kind("wipe", "disk", wipe, "kill -9, the disk is empty"),
-        Kind("old-disk", "disk", old_disk, "kill -9, an older copy of the disk is put back"),
+        Kind("old-disk", "disk", old_disk, "kill -9, an older copy of the disk is restored"),
         Kind("move", "replicas", move, "a node is drained and gets its replicas back, with a kill -9 on the way"),
     )
 }
 
 
-async def _over(victim: Victim) -> str:
-    """Hold what was done to the links, then heal them, in one of two ways."""
+async def _hold_and_heal(victim: Victim) -> str:
+    """Hold the link fault, then heal it with or without resetting connections."""
     await victim.wait()
     broken = victim.chance.random() < 0.5
     network = victim.cluster.network
     network.heal(reset=broken)
     if broken:
         return "connections broke"
-    return "what was lost was sent again" if isinstance(network, PacketNetwork) else "what was sent came late"
+    return "lost packets were retransmitted" if isinstance(network, PacketNetwork) else "held data arrived late"

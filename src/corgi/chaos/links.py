@@ -1,11 +1,9 @@
-"""A link between two processes that can be broken in every way in which networks break, without any privilege.
+"""A TCP proxy that injects network faults without needing privileges.
 
-A ``Link`` listens where the dialling side believes the other to be and passes bytes on to where it really is. Each
-direction can be held: nothing passes, neither bytes nor the end of a connection, as if every packet was dropped; what
-was sent meanwhile arrives when the direction is released, as TCP would send it again. It can be slow. The link can
-refuse connections, and reset those that are there. Nothing is ever changed, reordered or lost within a connection.
-
-Knows nothing of what the bytes mean.
+A ``Link`` listens at the address that the dialling side knows, and forwards bytes to the real address without
+interpreting them. Each direction can be delayed or held. A held direction passes neither data nor a close, as if all
+packets were dropped; the data arrives on release, as with TCP retransmission. A link can also refuse and reset
+connections. It never changes, reorders or loses data within a connection.
 """
 
 from __future__ import annotations
@@ -15,13 +13,13 @@ import contextlib
 from collections import deque
 from typing import cast
 
-OUT, IN = 0, 1  # from the side that dialled, and towards it
-HELD_BYTES_MAX = 4 << 20  # then the sender is no longer read: its own buffers fill, as they would
+OUT, IN = 0, 1  # from the dialling side, and towards it
+HELD_BYTES_MAX = 4 << 20  # above this the proxy stops reading, so the sender's own buffers fill
 LOOPBACK = "127.0.0.1"
 
 
 class Link:
-    """One way between a dialling process and a listening one; any number of connections."""
+    """The proxy between one dialling and one listening process, for any number of connections."""
 
     def __init__(self, host: str, port: int) -> None:
         """``host`` and ``port`` of the listening side."""
@@ -35,13 +33,13 @@ class Link:
         self._joining: set[asyncio.Task[None]] = set()
 
     async def listen(self) -> int:
-        """Begin to pass on; returns the port."""
+        """Start forwarding, and return the proxy's port."""
         loop = asyncio.get_running_loop()
         self._server = await loop.create_server(lambda: _End(self, OUT), LOOPBACK, 0)
         return int(self._server.sockets[0].getsockname()[1])
 
     def set(self, *, held: list[bool], delay_s: list[float], refused: bool) -> None:
-        """Make the link so from now on; what a released direction held is passed on."""
+        """Set the link's condition. A released direction forwards the data that it held."""
         self.held, self.delay_s, self.refused = list(held), list(delay_s), refused
         if refused:
             self.reset()
@@ -52,7 +50,7 @@ class Link:
             end.pass_on()
 
     def reset(self) -> None:
-        """Break every connection, for both sides at once."""
+        """Reset every connection on both sides."""
         for end in list(self._ends):
             end.abort()
 
@@ -79,7 +77,7 @@ class Link:
         self._ends.discard(end)
 
     async def _join(self, end: _End) -> None:
-        """Dial the listening side, as soon as a handshake could pass."""
+        """Connect to the listening side as soon as a handshake could pass."""
         while any(self.held):
             await self._released.wait()
         if end.lost:
@@ -96,7 +94,7 @@ class Link:
 
 
 class _End(asyncio.Protocol):
-    """One end of a connection: what arrives here leaves at ``other``. ``direction`` is that of what arrives."""
+    """One end of a proxied connection. Data that arrives here, in ``direction``, is written to ``other``."""
 
     def __init__(self, link: Link, direction: int) -> None:
         self.other: _End | None = None
@@ -104,7 +102,7 @@ class _End(asyncio.Protocol):
         self._link = link
         self._direction = direction
         self._transport: asyncio.Transport | None = None
-        self._waiting: deque[tuple[float, bytes | None]] = deque()  # when it may leave, and what; None: the end
+        self._waiting: deque[tuple[float, bytes | None]] = deque()  # (due time, data); None is the close
         self._waiting_bytes = 0
         self._timer: asyncio.TimerHandle | None = None
 
@@ -147,12 +145,12 @@ class _End(asyncio.Protocol):
             self._transport.write(data)
 
     def end(self) -> None:
-        """The other side has closed, and everything that it sent has been passed on."""
+        """Close this end, after the other side has closed and all its data was forwarded."""
         if self._transport is not None and not self.lost:
             self._transport.close()
 
     def abort(self) -> None:
-        """Break this connection on both sides."""
+        """Reset this connection on both sides."""
         for end in (self, self.other):
             if end is not None:
                 end._waiting.clear()
@@ -161,7 +159,7 @@ class _End(asyncio.Protocol):
                 self._link.closed(end)
 
     def pass_on(self) -> None:
-        """Let go of what may leave now."""
+        """Forward the data that is due."""
         if self._timer is not None:
             self._timer.cancel()
             self._timer = None

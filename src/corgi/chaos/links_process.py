@@ -1,9 +1,9 @@
-"""The process that holds all links of a cluster, so that they are as quick when their master is busy.
+"""The process that runs all proxies of a cluster, so that a busy conductor does not slow them down.
 
-    python -m corgi.chaos.links_process '[["127.0.0.1", 7450], …]'
+Usage: ``python -m corgi.chaos.links_process '[["127.0.0.1", 7450], …]'``
 
-Writes the ports of the links as one line of JSON, then carries out a command a line, {"link", "held", "delay_s",
-"refused", "reset"}, and answers each with an empty line. It ends when stdin does.
+It prints the proxies' ports as one line of JSON. It then executes one command per line, {"link", "held", "delay_s",
+"refused", "reset"}, and answers each with an empty line. It exits when stdin closes.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from corgi.chaos.links import Link
 
 
 async def serve(targets: list[tuple[str, int]]) -> None:
-    """Until stdin ends."""
+    """Execute commands until stdin closes."""
     links = [Link(host, port) for host, port in targets]
     ports = [await link.listen() for link in links]
     os.write(1, json.dumps(ports).encode() + b"\n")
@@ -38,7 +38,6 @@ async def serve(targets: list[tuple[str, int]]) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    """See the module."""
     (targets,) = arguments
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         runner.run(serve([(str(host), int(port)) for host, port in json.loads(targets)]))

@@ -1,4 +1,4 @@
-"""What the nodes' own logs tell of a run, whose clock is every process's: who led which group from when on."""
+"""Events from the nodes' log files. All processes of a run share one monotonic clock."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ LEADING = "leading"
 
 
 def leaderships(logs: Iterable[Path]) -> list[tuple[int, int, float]]:
-    """(group, node, monotonic seconds) whenever a node began to lead a group, by time."""
+    """Return (Paxos group, node, monotonic seconds) for each time that a node became leader, sorted by time."""
     found = [
         (int(event["group"]), int(event["node"]), float(event["monotonic_s"]))
         for log in logs
@@ -21,7 +21,7 @@ def leaderships(logs: Iterable[Path]) -> list[tuple[int, int, float]]:
 
 
 def has_event(log: Path, name: str, *, since: float) -> bool:
-    """Whether a node noted the event at ``since`` (monotonic seconds) or later."""
+    """Return whether the node logged the event at or after ``since`` (monotonic seconds)."""
     return any(float(event["monotonic_s"]) >= since for event in _events(log, name))
 
 
@@ -30,7 +30,7 @@ def _events(log: Path, name: str) -> Iterator[dict[str, Any]]:
         if line.startswith("{") and name in line:
             try:
                 event = json.loads(line)
-            except ValueError:  # the line of a node that was killed while it wrote
+            except ValueError:  # the node was killed while it wrote this line
                 continue
             if event.get("event") == name:
                 yield event

@@ -1,7 +1,7 @@
-"""Network namespaces of Linux, as far as a run needs them: make, enter, leave.
+"""Creating, entering and leaving Linux network namespaces.
 
-They have no names and are mounted nowhere: a namespace lives as long as a process in it or an open file of it. So
-nothing is left behind, however a run ends, and runs side by side cannot meet.
+The namespaces are anonymous and not mounted, so each exists only while a process or an open file refers to it. A run
+therefore leaves nothing over however it ends, and concurrent runs cannot interfere.
 """
 
 from __future__ import annotations
@@ -23,20 +23,20 @@ DEVICE = "corgi0"
 MTU = 9_000  # as in many data centres; smaller packets would cost the switch more
 QUEUE = 2_000  # packets that wait for the switch
 _NEW_NETWORK = 0x40000000  # CLONE_NEWNET
-_TUNSETIFF, _TUN_PLAIN = 0x400454CA, 0x1001  # a TUN device whose packets have no head of its own
+_TUNSETIFF, _TUN_PLAIN = 0x400454CA, 0x1001  # a TUN device without a packet information header
 _SET_FLAGS, _SET_ADDRESS, _SET_NETMASK, _SET_MTU, _SET_QUEUE = 0x8914, 0x8916, 0x891C, 0x8922, 0x8943
 _UP_AND_RUNNING = 0x41
 
 
 def unshare() -> None:
-    """The thread goes to a new, empty namespace. Raises OSError."""
+    """Move the calling thread to a new, empty namespace. Raises OSError."""
     if sys.platform != "linux":
-        raise OSError(errno.ENOSYS, "only Linux has them")
+        raise OSError(errno.ENOSYS, "network namespaces need Linux")
     _called(_libc().unshare(_NEW_NETWORK), "unshare")
 
 
 def enter(path: str) -> None:
-    """The thread, and every thread that it starts from here on, goes to the namespace of ``path``. Raises OSError."""
+    """Move the calling thread, and threads that it starts later, to the namespace at ``path``. Raises OSError."""
     file = os.open(path, os.O_RDONLY)
     try:
         _called(_libc().setns(file, _NEW_NETWORK), "setns")
@@ -46,7 +46,7 @@ def enter(path: str) -> None:
 
 @contextlib.contextmanager
 def standing_in(path: str) -> Iterator[None]:
-    """The calling thread is in a namespace meanwhile, and so are threads that it starts; other threads are not."""
+    """Run the block in a namespace. This affects the calling thread and threads that it starts, but no others."""
     home = os.open(OWN, os.O_RDONLY)
     try:
         enter(path)
@@ -59,7 +59,7 @@ def standing_in(path: str) -> Iterator[None]:
 
 
 def open_device(address: str, prefix: int) -> int:
-    """A TUN device with an address in the thread's namespace, where the loopback is up too; the file of its packets.
+    """Create a TUN device in the thread's namespace, bring up the loopback, and return the device's file descriptor.
 
     Raises OSError.
     """

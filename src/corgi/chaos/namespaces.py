@@ -1,10 +1,10 @@
-"""A network of packets: every node in a network namespace of its own, the clients in another, a switch between them.
+"""A packet-level network: one namespace for each node and one for the clients, joined by a switch.
 
-It needs Linux and the privilege to make namespaces (root has it), and touches nothing of the machine's own network: the
-namespaces reach each other only, through a switch of the run's own (``switch_process``) that loses, delays, repeats and
-reorders packets. So TCP does what it does in a broken network: it sends again, backs off, and breaks when told to.
+It needs Linux and the privilege to create namespaces, and does not touch the machine's own network. The namespaces
+reach only each other, through ``switch_process``, which drops, delays, duplicates and reorders packets. TCP therefore
+retransmits, backs off and resets as it does on a real faulty network.
 
-Whoever starts nodes and asks them stands in one more namespace, whose links never break.
+The conductor runs in an additional observer namespace, whose links never fail.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ _CLIENTS_HOST, _OBSERVER_HOST = 100, 101
 
 
 class Namespaces(PacketNetwork):
-    """Use ``made`` to get one."""
+    """The network. Create it with ``made``."""
 
     def __init__(self, nodes: int) -> None:
-        """Raises CorgiError "invalid-argument" when the kernel or the privileges do not suffice."""
+        """Raises CorgiError "invalid-argument" if the kernel lacks support or the process lacks privileges."""
         super().__init__(range(1, nodes + 1))
         ends = [self.host(end) for end in (CLIENTS, *self.nodes)] + [f"{_SUBNET}.{_OBSERVER_HOST}"]
         seed = random.SystemRandom().randrange(2**32)
@@ -42,16 +42,16 @@ class Namespaces(PacketNetwork):
         self._conditions: dict[tuple[int, int], Condition] = {}
 
     def host(self, end: int) -> str:
-        """The address of a node, or of the clients."""
+        """Return the address of a node, or of the clients."""
         return f"{_SUBNET}.{end or _CLIENTS_HOST}"
 
     def path(self, end: int) -> str:
-        """Of the namespace in which a node, or every client, is to run; for ``namespace.enter``."""
+        """Return the path of the namespace of a node or of the clients, for ``namespace.enter``."""
         return self._paths[end]
 
     @property
     def observer(self) -> str:
-        """The path of the namespace from which every node is reached, always."""
+        """The path of the namespace from which every node is always reachable."""
         return self._paths[-1]
 
     def hold(self, source: int, target: int) -> None:
@@ -69,13 +69,13 @@ class Namespaces(PacketNetwork):
             self._set(source, target, self._condition(source, target)._replace(refused=True))
 
     def reset(self, one: int, other: int) -> None:
-        self._tell(one, other, reset=True)
+        self._apply(one, other, reset=True)
 
     def heal(self, *, reset: bool = False) -> None:
-        """What was lost meanwhile is sent again by TCP; with ``reset`` it is answered with a reset then."""
+        """Heal all links. TCP retransmits lost packets, and with ``reset`` those are answered with a reset."""
         for (source, target), condition in list(self._conditions.items()):
             del self._conditions[source, target]
-            self._tell(source, target, reset=reset and condition.held)
+            self._apply(source, target, reset=reset and condition.held)
 
     def close(self) -> None:
         self._process.close()
@@ -85,18 +85,18 @@ class Namespaces(PacketNetwork):
 
     def _set(self, source: int, target: int, condition: Condition) -> None:
         self._conditions[source, target] = condition
-        self._tell(source, target)
+        self._apply(source, target)
 
-    def _tell(self, source: int, target: int, *, reset: bool = False) -> None:
+    def _apply(self, source: int, target: int, *, reset: bool = False) -> None:
         condition = self._condition(source, target)
-        self._process.tell({"source": source, "target": target, "condition": condition, "reset": reset})
+        self._process.send({"source": source, "target": target, "condition": condition, "reset": reset})
 
 
 @contextlib.contextmanager
 def made(nodes: int) -> Iterator[Namespaces]:
-    """The network, with the calling thread standing in its observer's namespace; to be entered before any event loop.
+    """Create the network and move the calling thread to its observer namespace. Enter before starting an event loop.
 
-    Raises CorgiError "invalid-argument" when it cannot be made.
+    Raises CorgiError "invalid-argument" if the network cannot be created.
     """
     network = Namespaces(nodes)
     try:
@@ -108,7 +108,7 @@ def made(nodes: int) -> Iterator[Namespaces]:
 
 @contextlib.contextmanager
 def chosen(wanted: Literal["auto", "namespaces", "proxies"], nodes: int) -> Iterator[tuple[Namespaces | None, str]]:
-    """As ``made``, or None for proxies; and why it is proxies, if those were not asked for."""
+    """Yield the network as ``made`` does, or None for proxies, together with the reason for any fallback to proxies."""
     with contextlib.ExitStack() as stack:
         network, reason = None, ""
         if wanted != "proxies":

@@ -1,4 +1,4 @@
-"""The network of a cluster under test, whatever it is made of: who reaches whom, and how well."""
+"""The interface for injecting network faults, implemented by proxies and by namespaces."""
 
 from __future__ import annotations
 
@@ -9,50 +9,50 @@ CLIENTS = 0  # stands for all clients where a node is expected
 
 
 class Network(ABC):
-    """Between any two nodes, and between the clients and each node, there is a link that can be broken."""
+    """A network with a breakable link between every two nodes, and between the clients and each node."""
 
     def __init__(self, nodes: Iterable[int]) -> None:
         self.nodes: Sequence[int] = sorted(nodes)
 
     @abstractmethod
     def hold(self, source: int, target: int) -> None:
-        """From now on nothing that ``source`` sends reaches ``target``."""
+        """Block all traffic from ``source`` to ``target``."""
 
     @abstractmethod
     def slow(self, source: int, target: int, delay_s: float) -> None:
-        """What ``source`` sends arrives so much later."""
+        """Delay the traffic from ``source`` to ``target``."""
 
     @abstractmethod
     def refuse(self, one: int, other: int) -> None:
-        """Break what is connected, and refuse what dials."""
+        """Reset existing connections and refuse new ones."""
 
     @abstractmethod
     def reset(self, one: int, other: int) -> None:
-        """Break what is connected, once."""
+        """Reset existing connections once."""
 
     @abstractmethod
     def heal(self, *, reset: bool = False) -> None:
-        """Everything passes at once. ``reset``: where nothing passed, connections break."""
+        """Remove all faults. With ``reset``, connections on blocked links are reset."""
 
     @abstractmethod
     def close(self) -> None:
-        """End every process of the network; safe to call twice."""
+        """Stop the network's processes. Idempotent."""
 
     def cut(self, one: int, other: int) -> None:
-        """Nothing passes, in either direction."""
+        """Block the traffic in both directions."""
         self.hold(one, other)
         self.hold(other, one)
 
     def isolate(self, node: int, others: Iterable[int] = ()) -> None:
-        """Cut a node off from ``others``, by default from all nodes; clients reach it still."""
+        """Partition a node from ``others``, by default from all nodes. Clients still reach it."""
         for other in others or self.nodes:
             if other != node:
                 self.cut(node, other)
 
 
 class PacketNetwork(Network):
-    """One that carries packets: what a link loses is lost, and to send it again is up to both ends."""
+    """A network that carries packets. The endpoints must retransmit the packets that it drops."""
 
     @abstractmethod
     def lose(self, source: int, target: int, *, loss: float, twice: float, astray: float) -> None:
-        """So often a packet of ``source`` is lost, comes twice, or is overtaken."""
+        """Set the probabilities that a packet from ``source`` is dropped, duplicated or reordered."""

@@ -1,12 +1,10 @@
-"""A node whose disk can be made slow or full and whose clock can be set from outside, without privileges; otherwise
-what `corgi server` runs.
+"""A node like ``corgi server`` whose disk can be made slow or full, and whose clock can be set, without privileges.
 
-    python -m corgi.chaos.node_process [--in-namespace PATH] --config FILE --output json --stop-with-stdin
-        [--bootstrap | --rejoin]
+Usage: ``python -m corgi.chaos.node_process [--in-namespace PATH] --config FILE --output json --stop-with-stdin
+[--bootstrap | --rejoin]``
 
-Its log has small segments, so that a short run fills, seals and recycles many of them. How its disk and its
-clock go wrong is in FILE with the suffix ``.disk``, JSON {"slow_s", "full", "clock_ms"}, which is read at the start and
-at each SIGUSR1.
+Its log segments are small, so that a short run fills, seals and recycles many of them. It reads the current faults at
+startup and on each SIGUSR1 from FILE with the suffix ``.disk``, as JSON {"slow_s", "full", "clock_ms"}.
 """
 
 from __future__ import annotations
@@ -44,7 +42,7 @@ IN_NAMESPACE = "--in-namespace"
 
 
 class InjectedFaults:
-    """What disk and clock do wrong at the moment."""
+    """The current disk and clock faults."""
 
     def __init__(self, path: Path) -> None:
         self._path = path
@@ -56,14 +54,14 @@ class InjectedFaults:
 
     def read(self) -> None:
         if self._path.exists():
-            told = json.loads(self._path.read_text(encoding="utf-8"))
-            self.slow_s, self.full = float(told["slow_s"]), bool(told["full"])
-            self.clock_ms = int(told.get("clock_ms", 0))
+            fields = json.loads(self._path.read_text(encoding="utf-8"))
+            self.slow_s, self.full = float(fields["slow_s"]), bool(fields["full"])
+            self.clock_ms = int(fields.get("clock_ms", 0))
 
     def make_segment(self, *arguments: Any) -> None:
-        """As ``runtime.segments.make_segment``, if the disk has room."""
+        """Call ``runtime.segments.make_segment``, unless the disk is set to be full."""
         if self.full:
-            raise OSError(errno.ENOSPC, "No space left on device (so corgi chaos wants it)")
+            raise OSError(errno.ENOSPC, "No space left on device (injected by corgi chaos)")
         make_segment(*arguments)
 
     def _signalled(self, number: int, frame: FrameType | None) -> None:
@@ -71,7 +69,8 @@ class InjectedFaults:
 
 
 class WrongClock(MonotonicClock):
-    """The machine's clock, off by what was set. Only the time of day: nothing sets a monotonic clock."""
+    """The machine's clock with the injected offset. Only wall time is affected, since monotonic clocks cannot be
+    set."""
 
     __slots__ = ("_faults",)
 
@@ -83,7 +82,7 @@ class WrongClock(MonotonicClock):
 
 
 class SlowSyncer:
-    """Writes reach the disk as late as was set."""
+    """A syncer that delays each write by the injected latency."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, faults: InjectedFaults) -> None:
         self._loop = loop
@@ -109,7 +108,6 @@ class SlowSyncer:
 
 
 def main(arguments: list[str]) -> int:
-    """See the module."""
     if IN_NAMESPACE in arguments:
         enter(arguments[arguments.index(IN_NAMESPACE) + 1])
     config = Path(arguments[arguments.index("--config") + 1])
@@ -130,8 +128,8 @@ def main(arguments: list[str]) -> int:
         return run_node(settings, mode, software="corgi chaos", on_ready=_ready, stop_with_stdin=True, disk=disk)
 
 
-def _ready(told: dict[str, Any]) -> None:
-    sys.stdout.write(json.dumps(told) + "\n")
+def _ready(fields: dict[str, Any]) -> None:
+    sys.stdout.write(json.dumps(fields) + "\n")
     sys.stdout.flush()
 
 

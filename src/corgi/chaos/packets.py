@@ -1,6 +1,6 @@
-"""IPv4 packets as far as a network has to know them: where they go, which TCP connection they belong to, and resets.
+"""Minimal IPv4 and TCP handling for the switch: destinations, connections and resets.
 
-Pure: bytes in, bytes out. What is no IPv4 packet, or cut short, belongs nowhere.
+The functions are pure. Truncated and non-IPv4 packets have no destination.
 """
 
 from __future__ import annotations
@@ -18,34 +18,37 @@ _FRAGMENT = 0x1FFF
 
 
 def address(text: str) -> bytes:
-    """As it is in a packet."""
+    """Return an address in its packed form."""
     return socket.inet_aton(text)
 
 
 def destination(packet: bytes) -> bytes:
-    """Empty for what goes nowhere."""
+    """Return the packed destination address, or empty bytes if there is none."""
     if len(packet) < _IP.size or packet[0] >> 4 != 4:
         return b""
     return packet[16:20]
 
 
 def segment_at(packet: bytes) -> int:
-    """Where the header of a TCP segment begins; 0 for everything else. ``packet`` has a destination."""
+    """Return the offset of the TCP header, or 0 for other protocols. ``packet`` must have a destination."""
     at = (packet[0] & 15) * 4
     whole = packet[9] == _TCP and not int.from_bytes(packet[6:8], "big") & _FRAGMENT
     return at if whole and at >= _IP.size and len(packet) >= at + _SEGMENT.size else 0
 
 
 def resets(packet: bytes, at: int) -> tuple[bytes, bytes]:
-    """Packets that end the connection of a TCP segment (RFC 9293, 3.10.7): one for who sent it, as if its destination
-    refused it, and one for its destination, as if the sender gave it up. ``at`` is ``segment_at``."""
+    """Return the two RST packets that end the connection of a TCP segment (RFC 9293, 3.10.7).
+
+    The first goes to the sender, as if the destination had refused the segment. The second goes to the destination, as
+    if the sender had aborted. ``at`` is the result of ``segment_at``.
+    """
     source, target = packet[12:16], packet[16:20]
     near, far, sequence, acknowledged, offset, flags, *_ = _SEGMENT.unpack_from(packet, at)
-    told = len(packet) - at - (offset >> 4) * 4 + bool(flags & SYN) + bool(flags & FIN)
+    length = len(packet) - at - (offset >> 4) * 4 + bool(flags & SYN) + bool(flags & FIN)
     if flags & ACK:
         back = _reset(target, source, far, near, acknowledged, 0, RST)
     else:
-        back = _reset(target, source, far, near, 0, (sequence + told) & 0xFFFFFFFF, RST | ACK)
+        back = _reset(target, source, far, near, 0, (sequence + length) & 0xFFFFFFFF, RST | ACK)
     return back, _reset(source, target, near, far, sequence, acknowledged, RST | (flags & ACK))
 
 
@@ -59,7 +62,7 @@ def _reset(source: bytes, target: bytes, near: int, far: int, sequence: int, ack
 
 
 def _checksum(data: bytes | bytearray) -> int:
-    """RFC 1071, of an even number of bytes."""
+    """Return the RFC 1071 checksum of an even number of bytes."""
     total: int = sum(struct.unpack(f"!{len(data) // 2}H", data))
     while total >> 16:
         total = (total & 0xFFFF) + (total >> 16)

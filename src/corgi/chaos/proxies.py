@@ -1,7 +1,7 @@
-"""A network of proxies, for which nothing is needed: who dials reaches a link of the run's own, which passes bytes on.
+"""A network of TCP proxies, which needs no privileges.
 
-Between nodes there is one link for each pair, dialled by the lower id; clients reach each node through a link of its
-own. All links live in one process (``links_process``), which ends with this one.
+Each pair of nodes has one link, which the lower id dials, and clients have one link to each node. All links run in one
+child process, ``links_process``.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ from corgi.chaos.network import CLIENTS, Network
 
 @dataclass(slots=True)
 class _State:
-    """How one link is."""
+    """The condition of one link."""
 
     held: list[bool] = field(default_factory=lambda: [False, False])
     delay_s: list[float] = field(default_factory=lambda: [0.0, 0.0])
@@ -25,7 +25,7 @@ class _State:
 
 
 class Proxies(Network):
-    """Made with the nodes' real ports; ``port(a, b)`` is where ``a`` believes ``b`` to listen."""
+    """Proxies in front of the nodes' real ports. ``port(a, b)`` is the port that ``a`` dials to reach ``b``."""
 
     def __init__(self, ports: Mapping[int, int]) -> None:
         super().__init__(ports)
@@ -38,37 +38,37 @@ class Proxies(Network):
         self._ports = cast("list[int]", self._process.greeting)
 
     def port(self, dialling: int, listening: int) -> int:
-        """Of the link between the two; ``dialling`` is CLIENTS or the lower node."""
+        """Return the port of a link. ``dialling`` is CLIENTS or the lower node id."""
         return self._ports[self._links[dialling, listening]]
 
     def hold(self, source: int, target: int) -> None:
         number, direction = self._direction(source, target)
         self._states[number].held[direction] = True
-        self._tell(number)
+        self._apply(number)
 
     def slow(self, source: int, target: int, delay_s: float) -> None:
         number, direction = self._direction(source, target)
         self._states[number].delay_s[direction] = delay_s
-        self._tell(number)
+        self._apply(number)
 
     def refuse(self, one: int, other: int) -> None:
         number, _ = self._direction(one, other)
         self._states[number].refused = True
-        self._tell(number)
+        self._apply(number)
 
     def reset(self, one: int, other: int) -> None:
         number, _ = self._direction(one, other)
-        self._tell(number, reset=True)
+        self._apply(number, reset=True)
 
     def heal(self, *, reset: bool = False) -> None:
-        """What was held arrives, or with ``reset`` is thrown away with its connections."""
+        """Heal all links. Held data is delivered, or with ``reset`` discarded together with its connections."""
         for number, state in enumerate(self._states):
             if any(state.held) or any(state.delay_s) or state.refused:
                 broken = any(state.held)
                 self._states[number] = _State()
-                if reset and broken:  # while they are still held, so that nothing of them is passed on
+                if reset and broken:  # reset while still held, so that no held data is delivered
                     self._send(number, _State([True, True]), reset=True)
-                self._tell(number)
+                self._apply(number)
 
     def close(self) -> None:
         self._process.close()
@@ -78,11 +78,11 @@ class Proxies(Network):
             return self._links[source, target], OUT
         return self._links[target, source], IN
 
-    def _tell(self, number: int, *, reset: bool = False) -> None:
+    def _apply(self, number: int, *, reset: bool = False) -> None:
         self._send(number, self._states[number], reset=reset)
 
     def _send(self, number: int, state: _State, *, reset: bool) -> None:
-        self._process.tell(
+        self._process.send(
             {
                 "link": number,
                 "held": state.held,

@@ -1,7 +1,7 @@
-"""Clients of a topic with queues, as users write them: who publishes there, at once or for later, and who handles it.
+"""The clients of the queue topic: a producer of immediate and delayed messages, workers, and single-queue readers.
 
-Messages that are to come later, and were cancelled perhaps, are told as what any producer sends; what workers and
-readers of single queues do is told as any consumer group's.
+Delayed messages, including cancelled ones, are recorded as ordinary sends. Workers and readers are recorded like
+members of any consumer group.
 """
 
 from __future__ import annotations
@@ -25,21 +25,21 @@ from corgi.history.lines import SendLine, UnfinishedLine
 from corgi.history.model import FAILED, OK, OPEN, UNKNOWN
 
 TOPIC = "chaos-queues"
-MADE = "chaos-made"  # co-located with it
-RATE = 20.0  # messages a second, whatever other producers do
-QUEUES = 40  # some get most
-READ = 4  # of them by readers of single queues, who meet each other there
-LATER = 0.2  # share of the messages that come later
-LATER_S = 6.0  # at most so much
-CANCELLED = 0.4  # of them
-CLOSE_S = 0.05  # to the time when it is due
-SOON_S = 1.0  # what comes later when everything ends was noted by a clock that was wrong, and is cancelled
-ATTEMPTS = 50  # so many that nothing is given up
+MADE = "chaos-made"  # colocated with TOPIC
+RATE = 20.0  # messages per second, independent of the other producers
+QUEUES = 40  # a few of them get most messages
+READ = 4  # queues that single-queue readers compete for
+LATER = 0.2  # share of delayed messages
+LATER_S = 6.0  # the longest delay
+CANCELLED = 0.4  # share of the delayed messages
+CLOSE_S = 0.05  # a cancellation is sent within this time of the due time
+SOON_S = 1.0  # a timer due later than this at the end was set by a wrong clock, and is cancelled
+ATTEMPTS = 50  # high enough that no message is dead-lettered
 POLL_S = 0.1
 
 
 class QueueProducer:
-    """Publishes to queues by chance, until ``stop`` is set. Then it waits until nothing is to come any more."""
+    """Publishes to random queues until ``stop`` is set, then waits until no timer is pending."""
 
     def __init__(self, job: Job, recorder: Recorder, stop: asyncio.Event) -> None:
         self._job = job
@@ -47,7 +47,7 @@ class QueueProducer:
         self._stop = stop
         self._chance = random.Random(job.seed)
         self._tasks: set[asyncio.Task[None]] = set()
-        self._timers: dict[str, SendLine] = {}  # of messages that are stored, and not cancelled
+        self._timers: dict[str, SendLine] = {}  # sends of the timers that are stored and not cancelled
 
     async def run(self) -> None:
         job = self._job
@@ -86,7 +86,7 @@ class QueueProducer:
             self._recorder.ended(structs.replace(send, status=OK, ended=time.monotonic(), offset=receipt.offset))
 
     async def _send_later(self, mq: Corgi, send: SendLine, later_s: float) -> None:
-        """Raises CorgiError if it may be stored or not."""
+        """Publish a delayed message. Raises CorgiError if the outcome is unknown."""
         value, key = send.values[0].encode(), send.key
         if self._chance.random() < 0.5:
             timer = await mq.publish(send.topic, value, key=key, delay=later_s)
@@ -100,8 +100,8 @@ class QueueProducer:
             await self._cancel(timer)
 
     async def _cancel(self, timer: Timer) -> None:
-        """Until there is an answer; without one it may be cancelled or not. What is not among ``_timers`` is in doubt
-        already."""
+        """Cancel a timer, retrying until the outcome is known. A timer that is not in ``_timers`` is already in
+        doubt."""
         deadline = time.monotonic() + self._job.patience_s
         status: Literal["failed", "unknown"] = UNKNOWN
         while status == UNKNOWN and time.monotonic() < deadline:
@@ -117,27 +117,27 @@ class QueueProducer:
             self._timers[timer.id] = structs.replace(send, status=status, ended=time.monotonic())
 
     async def _wait_for_timers(self, mq: Corgi) -> None:
-        """Everything is published that was to come. A clock that was ahead may have noted times that are far."""
+        """Wait until all timers have fired. Cancel distant ones, which a clock that was ahead may have set."""
         deadline = time.monotonic() + self._job.patience_s
-        told = "nobody told"
+        problem = "no response"
         while time.monotonic() < deadline:
             try:
                 coming = await mq.timers.list(self._job.topic, most=1_000)
             except CorgiError as error:
-                told = str(error)
+                problem = str(error)
             else:
                 if not coming.total:
                     return
-                told = f"{coming.total} are to come"
+                problem = f"{coming.total} are pending"
                 late = [timer for timer in coming.next if timer.due / 1000 > time.time() + SOON_S]
                 for timer in late:
                     await self._cancel(timer)
             await asyncio.sleep(POLL_S)
-        self._recorder.write(UnfinishedLine(f"{self._job.name} still waits for messages that were to come: {told}"))
+        self._recorder.write(UnfinishedLine(f"{self._job.name} still waits for delayed messages: {problem}"))
 
 
 class _QueueWork(Worker):
-    """What comes back to a worker that had let it go is told as another one's."""
+    """A worker that records a redelivered earlier message under a new process name."""
 
     attempts = ATTEMPTS
 
@@ -156,7 +156,7 @@ class QueueWorker(_QueueWork):
 
 
 class QueueWorkerOnce(ExactlyOnce, _QueueWork):
-    """Makes one message of each, stored as one act with its settlement."""
+    """Produces one result for each message, stored atomically with its acknowledgement."""
 
     group = "ledger"
     made = MADE
@@ -166,7 +166,7 @@ GROUPS = {worker.group: worker.semantics for worker in (QueueWorker, QueueWorker
 
 
 class QueueReader(_QueueWork):
-    """Reads one queue for a while, and then another one; whoever had it goes on without it."""
+    """Reads one queue for a while and then another, taking each over from its current consumer."""
 
     group = "inbox"
 
@@ -179,7 +179,7 @@ class QueueReader(_QueueWork):
                 except TimeoutError:
                     pass
                 except CorgiError as error:
-                    if error.code not in ("consumer-fenced", "not-delivered"):  # another reader has it by now
+                    if error.code not in ("consumer-fenced", "not-delivered"):  # another reader has taken over
                         self._recorder.write(UnfinishedLine(f"{self._job.name}: its queue ended: {error}"))
                 await asyncio.sleep(self._chance.random())
 

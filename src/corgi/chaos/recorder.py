@@ -1,4 +1,4 @@
-"""Writes what a client does and sees, one line when it is over; what has no outcome at the end is written as open."""
+"""The history writer of a client. It writes each operation when it ends, and unfinished ones as open on exit."""
 
 from __future__ import annotations
 
@@ -13,33 +13,33 @@ BUFFER_BYTES = 1 << 20
 
 
 class Recorder:
-    """A file of lines; a context manager."""
+    """A history file, used as a context manager."""
 
     def __init__(self, path: Path, *, at_once: bool = False) -> None:
-        """``at_once``: a line that was written outlives the process, even if it is killed."""
+        """With ``at_once``, lines are unbuffered and survive a kill of the process."""
         self._file = path.open("wb", buffering=0 if at_once else BUFFER_BYTES)
         self._open: dict[tuple[str, str], SendLine] = {}
 
     def head(self, software: str) -> None:
-        """The first line of a whole history; the files of its parts have none."""
+        """Write the first line of a complete history. Partial files do not have one."""
         self.write(HistoryLine(1, software))
 
     def write(self, line: Line) -> None:
         self._file.write(encode_line(line))
 
     def copy(self, part: Path) -> None:
-        """Append the lines of another file, which may lack the end of its last line if its writer was killed."""
+        """Append the lines of another file. Skip an incomplete last line, which a killed writer may leave."""
         for line in part.read_bytes().splitlines(keepends=True):
             if line.endswith(b"\n"):
                 self._file.write(line)
 
     def began(self, send: SendLine) -> None:
-        """``send`` is under way; its status is ``open``."""
+        """Remember a send that has started. Its status must be ``open``."""
         assert send.status == OPEN
         self._open[send.process, send.values[0]] = send
 
     def ended(self, send: SendLine) -> None:
-        """The same send with its outcome."""
+        """Write a send with its outcome."""
         del self._open[send.process, send.values[0]]
         self.write(send)
 

@@ -1,4 +1,4 @@
-"""What a run says in numbers: verdicts, write gaps and rejoins per kind of fault, leadership changes."""
+"""The figures of a run: verdicts, write gaps and rejoins for each kind of fault, and leadership changes."""
 
 from __future__ import annotations
 
@@ -12,20 +12,19 @@ from corgi.history.model import OK
 
 
 class KindFigures(NamedTuple):
-    """Of all faults of one kind: how often it was done, the write gaps around it (ms), and how
-    nodes rejoined."""
+    """The figures for one kind of fault: its count, the write gaps around it (ms), and how nodes rejoined."""
 
     kind: str
     times: int
     gap_ms_median: float
     gap_ms_max: float
     leadership_changes: int
-    rejoin_s_max: float  # until a node that it had started again held everything; 0 if there was none
-    received_bytes_max: int  # of such a node
+    rejoin_s_max: float  # until a restarted node held all data; 0 if no node was restarted
+    received_bytes_max: int  # fetched by a restarted node
 
 
 def figures(run: Run) -> list[KindFigures]:
-    """By kind, in alphabetical order. A change of leadership counts for every fault during which it happened."""
+    """Return the figures by kind, alphabetically. A leadership change counts for every fault that was active."""
     gaps: dict[str, list[float]] = defaultdict(list)
     changes: dict[str, int] = defaultdict(int)
     for gap in fault_gaps(run.history):
@@ -48,7 +47,7 @@ def figures(run: Run) -> list[KindFigures]:
 
 
 def described(run: Run) -> dict[str, Any]:
-    """What --output json prints, and report.json holds."""
+    """Return the document that ``--output json`` prints and ``report.json`` holds."""
     history = run.history
     statuses = [send.status for send in history.sends]
     return {

@@ -1,7 +1,7 @@
-"""Which fault is done when, to whom: drawn from the seed alone.
+"""The fault schedule, which depends only on the seed.
 
-All kinds take turns in an order by chance, so that a short run has many of them and a long one each several times. Now
-and then a fault of the links meets one of the processes.
+The kinds take turns in random order, so a short run has many different ones and a long run has each several times. Some
+process faults are combined with a link fault.
 """
 
 from __future__ import annotations
@@ -12,23 +12,23 @@ from typing import NamedTuple
 
 from corgi.chaos.faults import Kind
 
-TOGETHER = 0.25  # how often a fault of a process meets one of the links
+TOGETHER = 0.25  # probability that a process fault is combined with a link fault
 HOLD_S = (0.5, 3.0)
 CALM_S = (0.5, 1.5)
 
 
 class Turn(NamedTuple):
-    """``kinds`` are done together. ``hold_s`` each of them, ``calm_s`` after everything is well again."""
+    """Faults that are injected together, each for its ``hold_s``, followed by ``calm_s`` of a healthy cluster."""
 
     kinds: tuple[Kind, ...]
     hold_s: tuple[float, ...]
-    aims: tuple[float, ...]  # against Kind.aims_at_leader
-    places: tuple[int, ...]  # which node otherwise, 0 …
+    aims: tuple[float, ...]  # compared with Kind.aims_at_leader
+    places: tuple[int, ...]  # the node index to use when not targeting the leader
     calm_s: float
 
 
 def turns(kinds: Sequence[Kind], nodes: int, seed: int) -> Iterator[Turn]:
-    """Without an end."""
+    """Yield turns indefinitely."""
     chance = random.Random(f"schedule {seed}")
     deck: list[Kind] = []
     links = [kind for kind in kinds if kind.part == "links"]

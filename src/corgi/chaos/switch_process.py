@@ -1,12 +1,12 @@
-"""The process that is the network between namespaces: it makes one for each end, and is the switch between them.
+"""The process that creates a namespace for each end of the network and switches packets between them.
 
-    python -m corgi.chaos.switch_process '{"ends": ["10.77.0.1", …], "seed": 1}'
+Usage: ``python -m corgi.chaos.switch_process '{"ends": ["10.77.0.1", …], "seed": 1}'``
 
-Writes a line of JSON: {"namespaces": [a path for each end]}, or {"error"} when kernel or privileges do not suffice.
-Then it carries out a command a line, {"source", "target", "condition": [as Condition], "reset"}, and answers each
-with an empty line. It ends when stdin does, and every namespace with its last process.
+It prints one line of JSON: {"namespaces": [a path for each end]}, or {"error"} if kernel support or privileges are
+missing. It then executes one command per line, {"source", "target", "condition": [as Condition], "reset"}, and answers
+each with an empty line. It exits when stdin closes, and each namespace disappears with its last process.
 
-It is itself in a namespace without any device, so that it can reach nothing but the ends.
+The process itself runs in a namespace without devices, so it can reach only the ends.
 """
 
 from __future__ import annotations
@@ -26,11 +26,11 @@ from corgi.chaos.switch import Condition, Out, Switch
 
 PREFIX = 24
 READ_BYTES = 64 * 1024
-PACKETS_PER_TURN = 64  # of one end, then the others have their turn
+PACKETS_PER_TURN = 64  # read from one end before serving the others
 
 
 class Devices:
-    """The ends of the switch, each a device in a namespace of its own."""
+    """The ends of the switch: one TUN device in each namespace."""
 
     def __init__(self, addresses: Sequence[str]) -> None:
         """Raises OSError."""
@@ -44,11 +44,11 @@ class Devices:
 
     @property
     def paths(self) -> list[str]:
-        """By which others enter the namespaces, while this process lives."""
+        """The paths for entering the namespaces, valid while this process runs."""
         return [f"/proc/{os.getpid()}/fd/{file}" for file in self._namespaces]
 
     def send(self, packets: Iterable[Out]) -> None:
-        """What a device does not take is lost."""
+        """Write the packets, dropping those that a device does not accept."""
         for end, packet in packets:
             try:
                 os.write(self.files[end], packet)
@@ -57,12 +57,12 @@ class Devices:
 
 
 def serve(switch: Switch, devices: Devices) -> None:
-    """Until stdin ends."""
+    """Switch packets and execute commands until stdin closes."""
     ends = {file: end for end, file in enumerate(devices.files)}
     poll = select.epoll()
     for file in (0, *devices.files):
         poll.register(file, select.EPOLLIN)
-    told = b""
+    partial_line = b""
     while True:
         due = switch.next_due
         timeout_s = -1 if due is None else max(0.0, due - time.monotonic())
@@ -73,9 +73,9 @@ def serve(switch: Switch, devices: Devices) -> None:
             data = os.read(0, READ_BYTES)
             if not data:
                 return
-            *lines, told = (told + data).split(b"\n")
+            *lines, partial_line = (partial_line + data).split(b"\n")
             for line in lines:
-                _obey(switch, json.loads(line))
+                _execute(switch, json.loads(line))
         if switch.next_due is not None:
             devices.send(switch.due(time.monotonic()))
 
@@ -90,7 +90,7 @@ def _pass_on(switch: Switch, devices: Devices, file: int, end: int) -> None:
         devices.send(switch.received(end, packet, now))
 
 
-def _obey(switch: Switch, command: dict[str, object]) -> None:
+def _execute(switch: Switch, command: dict[str, object]) -> None:
     source, target, condition = command["source"], command["target"], command["condition"]
     assert isinstance(source, int)
     assert isinstance(target, int)
@@ -102,16 +102,15 @@ def _obey(switch: Switch, command: dict[str, object]) -> None:
 
 
 def main(arguments: list[str]) -> int:
-    """See the module."""
-    told = json.loads(arguments[0])
+    spec = json.loads(arguments[0])
     try:
-        devices = Devices(told["ends"])
+        devices = Devices(spec["ends"])
     except OSError as error:
         os.write(1, json.dumps({"error": str(error)}).encode() + b"\n")
         return 1
     os.write(1, json.dumps({"namespaces": devices.paths}).encode() + b"\n")
     gc.freeze()
-    serve(Switch([address(text) for text in told["ends"]], random.Random(told["seed"])), devices)
+    serve(Switch([address(text) for text in spec["ends"]], random.Random(spec["seed"])), devices)
     return 0
 
 

@@ -1,8 +1,8 @@
 # ruff: noqa: E501 (markup reads best in lines of its own)
-"""A run as a picture: one HTML file without anything beside it, for a person to look at.
+"""The timeline of a run as one self-contained HTML file.
 
-From top to bottom, on one time axis: acknowledgements per second, what was done to which node, how long publishes to
-each partition waited, and which node led each group. Knows a history only, so a foreign one can be drawn too.
+From top to bottom on one time axis, it shows acknowledgements per second, the faults of each node, publish latency by
+partition, and the leader of each Paxos group. It needs only a history, so it can draw third-party histories too.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from corgi.history.gaps import fault_gaps
 from corgi.history.model import OK, UNKNOWN, Fault, History
 from corgi.history.verdicts import Verdict
 
-WIDTH_PX = 1180.0  # of a short run; a long one is scrolled
+WIDTH_PX = 1180.0  # of a short run; a long one scrolls
 SCALE_PX_PER_S = (8.0, 60.0)
 ROW_PX, BAR_PX, CHART_PX, LABEL_PX = 18, 13, 90, 74
-WAITS_MS = ((20, "w1"), (50, "w2"), (150, "w3"), (400, "w4"), (1500, "w5"))  # shown from this on, in this shade
+WAITS_MS = ((20, "w1"), (50, "w2"), (150, "w3"), (400, "w4"), (1500, "w5"))  # (threshold, CSS class)
 CELL_S = 0.05
 NODE_COLOURS = ("#4c78d8", "#e9a52b", "#2fa37c", "#b65bc9", "#d9604c", "#5aa9c9", "#8a8f3c", "#c9709b", "#7d6bd0")
 
@@ -46,7 +46,7 @@ vertical-align:-1px}
 
 
 def timeline(history: History, verdicts: Sequence[Verdict], title: str, subtitle: str) -> str:
-    """The whole page."""
+    """Return the HTML page."""
     picture = _Picture(history)
     return "\n".join(
         [
@@ -58,7 +58,7 @@ def timeline(history: History, verdicts: Sequence[Verdict], title: str, subtitle
             *(_badge(verdict) for verdict in verdicts),
             "</div>",
             *_found(verdicts),
-            "<h2>What happened</h2>",
+            "<h2>Timeline</h2>",
             f'<div class="scroll">{"".join(picture.draw())}</div>',
             _key(picture.nodes),
             "<h2>Faults</h2>",
@@ -149,9 +149,9 @@ class _Picture:
             yield self._label(target)
             for fault in by_target[target]:
                 x, wide = self._span(fault.began, fault.ended)
-                told = f"{fault.kind}: {fault.detail or fault.target}; write gap {gaps[fault] * 1000:.0f} ms"
+                title = f"{fault.kind}: {fault.detail or fault.target}; write gap {gaps[fault] * 1000:.0f} ms"
                 yield (
-                    f'<g><title>{escape(told)}</title><rect class="fault" x="{x:.1f}" y="{self._y:.0f}" width="{wide:.1f}" '
+                    f'<g><title>{escape(title)}</title><rect class="fault" x="{x:.1f}" y="{self._y:.0f}" width="{wide:.1f}" '
                     f'height="{BAR_PX}" rx="3" fill="{self._colour(target)}"/>'
                 )
                 if wide > 6.2 * len(fault.kind):
@@ -188,7 +188,7 @@ class _Picture:
             changes[change.group].append((change.time, change.node))
         if not changes:
             return
-        yield self._heading("who led each group")
+        yield self._heading("leader of each Paxos group")
         for group, led in sorted(changes.items()):
             yield self._label(f"group {group}")
             for at, (time, node) in enumerate(led):
@@ -207,8 +207,8 @@ class _Picture:
 
 
 def _badge(verdict: Verdict) -> str:
-    told = f"{verdict.looked_at:,} looked at" if verdict.status != "broken" else f"{verdict.count:,} found"
-    return f'<span class="badge {verdict.status}" title="{told}">{escape(verdict.name)} <b>{verdict.status}</b></span>'
+    title = f"{verdict.looked_at:,} checked" if verdict.status != "broken" else f"{verdict.count:,} found"
+    return f'<span class="badge {verdict.status}" title="{title}">{escape(verdict.name)} <b>{verdict.status}</b></span>'
 
 
 def _found(verdicts: Sequence[Verdict]) -> Iterator[str]:
@@ -226,7 +226,7 @@ def _key(nodes: Sequence[str]) -> str:
 
 
 def _fault_table(history: History, start: float) -> Iterator[str]:
-    yield "<table><tr><th>at</th><th>fault</th><th>whom</th><th>for</th><th>write gap</th><th>what it was</th></tr>"
+    yield "<table><tr><th>at</th><th>fault</th><th>target</th><th>duration</th><th>write gap</th><th>details</th></tr>"
     for gap in fault_gaps(history):
         fault = gap.fault
         yield (

@@ -1,4 +1,4 @@
-"""What a client of a run is to do, and how messages are told apart."""
+"""The job description of a chaos client, and the identity of messages."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ REQUEST_TIMEOUT_S = 5.0
 
 @dataclass(frozen=True, slots=True)
 class Job:
-    """What a client is to do. ``rate``: publishes per second to each partition; ``patience_s``: for what was begun when
-    the run is over."""
+    """A client's job. ``rate`` is publishes per second to each partition; ``patience_s`` limits the final wait."""
 
     name: str
     servers: str
@@ -23,5 +22,5 @@ class Job:
 
 
 def name_of(value: bytes | None) -> str:
-    """What identifies a message: the first word of its value."""
+    """Return the identity of a message, which is the first word of its value."""
     return (value or b"").split(b" ", 1)[0].decode("utf-8", "backslashreplace")

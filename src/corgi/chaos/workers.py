@@ -1,6 +1,6 @@
-"""Consumer groups at work in a run: members that handle messages through the public SDK, and may be killed any time.
+"""Consumer group members that handle messages through the public SDK and may be killed at any time.
 
-What a worker did is on its way to the file before it says so to the cluster: it may be killed the next moment.
+A worker records each attempt before it acknowledges the message, so a kill cannot lose the record.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from corgi.history.lines import HandleLine, ResultLine, UnfinishedLine
 from corgi.history.model import AT_LEAST_ONCE, AT_MOST_ONCE, EXACTLY_ONCE
 
 CONCURRENCY = 16
-FAILS = 0.01  # how often a handler fails, where it is called again then
-WORK_S = 0.004  # at most that long a handler takes
-OUT = "chaos-out"  # co-located with the topic that is worked on
-FAR = "chaos-far"  # likewise, but results go to another partition of it than their input's
+FAILS = 0.01  # probability that a handler fails, in groups that retry
+WORK_S = 0.004  # the longest duration of a handler
+OUT = "chaos-out"  # colocated with the input topic
+FAR = "chaos-far"  # colocated too, but results go to a different partition than their input
 SESSION = "5s"
 
 
 class Worker:
-    """A member of one group, until ``stop`` is set."""
+    """A member of one consumer group that runs until ``stop`` is set."""
 
     group = ""
     semantics: Semantics = AT_LEAST_ONCE
@@ -40,7 +40,7 @@ class Worker:
         self._recorder = recorder
         self._stop = stop
         self._chance = random.Random(job.seed)
-        self._lives: dict[Any, tuple[Any, int]] = {}  # by partition: as what it is held, for the how manyth time
+        self._lives: dict[Any, tuple[Any, int]] = {}  # by partition: the current assignment, and its number
 
     async def run(self) -> None:
         job = self._job
@@ -65,7 +65,7 @@ class Worker:
         return self._work
 
     async def _work(self, message: Any) -> Any:
-        """Take a moment over the message, and write down when; sometimes fail."""
+        """Simulate a short piece of work, record it, and sometimes fail."""
         job, began = self._job, time.monotonic()
         await asyncio.sleep(self._chance.random() * WORK_S)
         fails = self.semantics == AT_LEAST_ONCE and self._chance.random() < FAILS
@@ -79,11 +79,11 @@ class Worker:
             )
         )  # fmt: skip
         if fails:
-            raise RuntimeError("now and then")
+            raise RuntimeError("simulated failure")
         return None
 
     def _life(self, message: Any) -> str:
-        """Whoever begins a partition again at its checkpoint does again what lies behind it: another process."""
+        """Return a process name that changes with each assignment, since a new one repeats uncommitted messages."""
         held, life = self._lives.get(message.partition, (None, 0))
         if held is not message.held:
             life += 1
@@ -101,7 +101,7 @@ class AtMostOnce(Worker):
 
 
 class ExactlyOnce(Worker):
-    """Makes one message of each; results and checkpoint are one act, and lie in one Paxos group."""
+    """Produces one result for each message, committed atomically with the offset in one Paxos group."""
 
     group = "once"
     semantics = EXACTLY_ONCE
@@ -120,7 +120,7 @@ class ExactlyOnce(Worker):
 
 
 class ExactlyOnceAcross(ExactlyOnce):
-    """The same where results lie in another Paxos group than their input: it takes a transaction."""
+    """Like ``ExactlyOnce``, but results are in another Paxos group than their input, which needs a transaction."""
 
     group = "far"
     made = FAR

@@ -1,1 +1,1 @@
-"""What clients of a broker did and saw, and the checks over it; the broker may be simulated, real or foreign."""
+"""Histories of client operations and the checks over them, for a simulated, real or third-party broker."""

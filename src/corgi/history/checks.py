@@ -1,8 +1,7 @@
-"""The checks over a history, each by the name of the promise that it guards.
+"""The checks over a history, each named after the guarantee that it verifies.
 
-A check is a function from a history to what breaks the promise. None of them draws chance or knows the nodes: they see
-what clients saw. ``tests/history/test_history_checks.py`` holds a hand-made bad history for each, which it must reject
-by name.
+A check is a deterministic function from a history to violations. It knows only the clients' observations, not the
+nodes. ``tests/history/test_history_checks.py`` has a bad history for each check.
 """
 
 from __future__ import annotations
@@ -31,24 +30,27 @@ from corgi.history.transactions import aborted_transaction_read, precommitted_re
 
 Check = Callable[[History], Iterator[Violation]]
 CLOCK_JUMP = "clock-jump"  # a kind of fault
-CLOCK_BACK_S = 1.0  # in which a clock is right again when that is over
+CLOCK_BACK_S = 1.0  # time for a clock to be correct again after that fault ends
 
 
 def check_history(history: History) -> list[Violation]:
-    """Every violation, the checks in a fixed order."""
+    """Return every violation, running the checks in a fixed order."""
     return [violation for check in CHECKS.values() for violation in check(history)]
 
 
 def lost_write(history: History) -> Iterator[Violation]:
-    """What was acknowledged, or seen by a reader, is in the final drain, if it lies behind the partition's start or is
-    too young to go. What has a key in a compacted partition may be superseded: that is for ``lost-key``."""
+    """Every acknowledged or observed message is in the final drain.
+
+    Messages below the log start are exempt, unless they are too young for retention. Compacted partitions are left to
+    ``lost-key``.
+    """
     stored = {p: there for p, there in _stored(history).items() if p not in history.compacted}
     for send in history.sends:
         there = stored.get(send.partition)
         start = history.starts.get(send.partition, 0)
         if send.status == OK and there is not None:
             for index, value in enumerate(send.values):
-                at = send.offset + index if send.offset >= 0 else 0  # nobody was told where: anywhere from 0 on
+                at = send.offset + index if send.offset >= 0 else 0  # without a reported offset it may be anywhere
                 if value not in there and (send.young or at >= start):
                     yield Violation("lost-write", f"{send}: {value!r} was acknowledged and is gone", send.ended)
     for read in history.reads:
@@ -61,10 +63,13 @@ def lost_write(history: History) -> Iterator[Violation]:
 
 
 def lost_key(history: History) -> Iterator[Violation]:
-    """In a compacted partition the final drain of every replica ends, for each key, with the newest record that was
-    ever acknowledged or seen, or a newer one. A key that was deleted last may be gone; it is not back."""
+    """In a compacted partition, every replica ends with the newest acknowledged or observed record of each key, or a
+    newer one.
+
+    A key whose last record is a tombstone may be absent, but an older record of it must not reappear.
+    """
     for partition in sorted(history.compacted & set(history.final)):
-        known = _Keyed(history, partition)
+        known = _CompactedKeys(history, partition)
         for node in _replicas(history.final[partition]):
             last = known.newest_of(history.final[partition][node])
             for key, (offset, value) in known.newest.items():
@@ -74,13 +79,16 @@ def lost_key(history: History) -> Iterator[Violation]:
                 if found is None and (value in known.tombstones or key in known.perhaps_deleted):
                     continue
                 there = "nothing" if found is None else f"{found[1]!r} at {found[0]}"
-                text = f"{partition} of node {node}: of {key!r} {value!r} at {offset} is the newest, {there} is left"
+                text = f"{partition} of node {node}: the newest of {key!r} is {value!r} at {offset}, found {there}"
                 yield Violation("lost-key", text, 0.0)
 
 
-class _Keyed:
-    """What is known of the keys of a compacted partition. ``newest``: (offset, value) of each key that anybody was told
-    of; ``perhaps_deleted``: keys with a tombstone that may be stored and gone again without anybody having seen it."""
+class _CompactedKeys:
+    """The known records of a compacted partition, by key.
+
+    ``newest`` is the newest (offset, value) of each key that any client saw. ``perhaps_deleted`` holds keys whose
+    tombstone may have been stored and removed again unobserved.
+    """
 
     def __init__(self, history: History, partition: Partition) -> None:
         self.keys: dict[Value, str] = {}
@@ -93,12 +101,12 @@ class _Keyed:
                 self.tombstones |= send.tombstones
                 if send.status != FAILED and send.offset < 0:
                     self.perhaps_deleted |= {self.keys[value] for value in send.tombstones}
-        for at, offset, value, _, _ in _sightings(history):
+        for at, offset, value, _, _ in _observations(history):
             if at == partition:
                 self._note(self.newest, offset, value)
 
     def newest_of(self, records: Sequence[tuple[int, Value]]) -> dict[str, tuple[int, Value]]:
-        """(offset, value) of the newest of each key among these."""
+        """Return the newest (offset, value) of each key in ``records``."""
         found: dict[str, tuple[int, Value]] = {}
         for offset, value in records:
             self._note(found, offset, value)
@@ -111,7 +119,7 @@ class _Keyed:
 
 
 def duplicate(history: History) -> Iterator[Violation]:
-    """No value is stored twice: retries of idempotent producers are recognised, plain ones are not retried."""
+    """No value is stored twice. Retries of idempotent producers are deduplicated, and other producers do not retry."""
     for partition, replicas in sorted(history.final.items()):
         for node in _replicas(replicas):
             records = replicas[node]
@@ -119,14 +127,14 @@ def duplicate(history: History) -> Iterator[Violation]:
                 if count > 1:
                     at = [offset for offset, other in records if other == value]
                     yield Violation(
-                        "duplicate", f"{value!r} lies {count} times in {partition} of node {node}: {at}", 0.0
+                        "duplicate", f"{value!r} is stored {count} times in {partition} of node {node}: {at}", 0.0
                     )
 
 
 def inconsistent_offsets(history: History) -> Iterator[Violation]:
-    """One offset has one value, whoever looks, whenever; an acknowledgement names the offset that readers see."""
+    """An offset has the same value for every client at all times, and acknowledgements report that offset."""
     seen: dict[Partition, dict[int, tuple[Value, str]]] = {}
-    for partition, offset, value, who, time in _sightings(history):
+    for partition, offset, value, who, time in _observations(history):
         known = seen.setdefault(partition, {}).setdefault(offset, (value, who))
         if known[0] != value:
             text = f"{partition}@{offset} is {known[0]!r} for {known[1]} and {value!r} for {who}"
@@ -134,9 +142,10 @@ def inconsistent_offsets(history: History) -> Iterator[Violation]:
 
 
 def aborted_read(history: History) -> Iterator[Violation]:
-    """Nothing is stored, or read, that was never sent there, or whose sender was told that it failed for good.
+    """No message is stored or read that was never sent to the partition, or whose publish definitely failed.
 
-    What consumers made of messages is checked by ``exactly_once``."""
+    ``exactly_once`` checks the results that consumers produce.
+    """
     yield from aborted_transaction_read(history)
     sent = {value: send for send in history.sends for value in send.values}
     made: set[Value] = {value for result in history.results for value in result.values}
@@ -155,14 +164,14 @@ def aborted_read(history: History) -> Iterator[Violation]:
 
 def _unsent(send: Send | None, partition: Partition, offset: int, value: Value, who: str) -> Iterator[Violation]:
     if send is None or send.partition != partition:
-        yield Violation("aborted-read", f"{who} has {value!r} at {partition}@{offset}, which nobody sent there", 0.0)
+        yield Violation("aborted-read", f"{who} has {value!r} at {partition}@{offset}, where it was never sent", 0.0)
     elif send.status == FAILED:
-        yield Violation("aborted-read", f"{send}: told as failed, and {who} has it at {offset}", send.ended)
+        yield Violation("aborted-read", f"{send}: reported as failed, but {who} has it at {offset}", send.ended)
 
 
 def early(history: History) -> Iterator[Violation]:
-    """What was to come later is seen by nobody before its time, unless a clock was wrong between its sending and then:
-    a fault of the kind CLOCK_JUMP tells so."""
+    """No delayed message is seen before it is due, unless a CLOCK_JUMP fault was active between its publish and
+    then."""
     later = {value: send for send in history.sends if send.not_before >= 0 for value in send.values}
     if not later:
         return
@@ -177,7 +186,7 @@ def early(history: History) -> Iterator[Violation]:
 
 
 def _seen(history: History) -> Iterator[tuple[Partition, int, Value, str, float]]:
-    """Every time that a reader or a consumer of a group had a message."""
+    """Yield every delivery of a message to a reader or a group member."""
     for read in history.reads:
         for offset, value in read.records:
             yield read.partition, offset, value, read.reader, read.time
@@ -189,7 +198,7 @@ def _seen(history: History) -> Iterator[tuple[Partition, int, Value, str, float]
 
 
 def nonmonotonic_send(history: History) -> Iterator[Violation]:
-    """What one producer sent to a partition, in order, is stored in that order."""
+    """The messages that an ordered producer sent to a partition are stored in that order."""
     stored = _stored(history)
     last: dict[tuple[str, Partition], tuple[int, int]] = {}
     for send in sorted((s for s in history.sends if s.ordered), key=lambda s: (s.producer, s.partition, s.sequence)):
@@ -201,14 +210,16 @@ def nonmonotonic_send(history: History) -> Iterator[Violation]:
             sequence = send.sequence + index
             before = last.get(key)
             if before is not None and before[1] >= offset:
-                text = f"{send.producer} {send.partition}: #{sequence} lies at {offset}, #{before[0]} at {before[1]}"
+                text = f"{send.producer} {send.partition}: #{sequence} is at {offset}, #{before[0]} at {before[1]}"
                 yield Violation("nonmonotonic-send", text, send.ended)
             last[key] = (sequence, offset)
 
 
 def send_gap(history: History) -> Iterator[Violation]:
-    """Of an idempotent producer nothing is stored behind something that is missing, unless that was given up, or
-    everything before it as well because the partition begins later. In compacted partitions nobody can tell."""
+    """No message of an idempotent producer is stored after one that is missing.
+
+    Failed publishes and messages below the log start may be missing. Compacted partitions cannot be checked.
+    """
     stored = {p: there for p, there in _stored(history).items() if p not in history.compacted}
     missing: dict[tuple[str, Partition], int] = {}
     begun: set[tuple[str, Partition]] = set()
@@ -229,8 +240,8 @@ def send_gap(history: History) -> Iterator[Violation]:
 
 
 def poll_skip(history: History) -> Iterator[Violation]:
-    """A reader gets every offset from its position on, without a hole; where there may be holes, everything that is in
-    the final drain."""
+    """A reader receives every offset from its position on. Where offsets have holes, it receives all that were
+    drained."""
     holes = history.compacted | history.sparse if history.dense else set(history.partitions())
     held = {p: sorted(stored.values()) for p, stored in _stored(history).items() if p in holes}
     for read in history.reads:
@@ -244,7 +255,7 @@ def poll_skip(history: History) -> Iterator[Violation]:
 
 
 def nonmonotonic_poll(history: History) -> Iterator[Violation]:
-    """A reader never goes back: not within an answer, not from one answer to the next."""
+    """A reader's offsets increase, within a response and from one response to the next."""
     for read in history.reads:
         expected = read.position
         for offset, _ in read.records:
@@ -255,7 +266,7 @@ def nonmonotonic_poll(history: History) -> Iterator[Violation]:
 
 
 def stale_end(history: History) -> Iterator[Violation]:
-    """A confirmed end lies beyond everything acknowledged, or confirmed, before the question was asked."""
+    """A confirmed end offset is above every offset that was acknowledged or confirmed before the request."""
     facts: dict[Partition, list[tuple[float, int, Send | Bound]]] = {}
     for send in history.sends:
         if send.status == OK and send.offset >= 0:
@@ -265,15 +276,15 @@ def stale_end(history: History) -> Iterator[Violation]:
     furthest = {partition: _furthest(known) for partition, known in facts.items()}
     for bound in history.bounds:
         times, known = furthest[bound.partition]
-        at = bisect_left(times, bound.invoked)  # what was known before the question
+        at = bisect_left(times, bound.invoked)  # the facts known before the request
         if at and bound.end < known[at - 1][0]:
             fact = known[at - 1][1]
-            text = str(fact) if isinstance(fact, Send) else f"{fact.reader} was told {fact.end}"
-            yield Violation("stale-end", f"{bound.reader} was told {bound.end} after {text}", bound.ended)
+            text = str(fact) if isinstance(fact, Send) else f"{fact.reader} saw the end {fact.end}"
+            yield Violation("stale-end", f"{bound.reader} saw the end {bound.end} after {text}", bound.ended)
 
 
 def _furthest(facts: list[tuple[float, int, Send | Bound]]) -> tuple[list[float], list[tuple[int, Send | Bound]]]:
-    """The times, ascending, and for each the furthest end known by then, with who knew it."""
+    """Return the times in ascending order, and for each the highest end offset known by then, with its source."""
     facts.sort(key=lambda fact: fact[0])
     times: list[float] = []
     known: list[tuple[int, Send | Bound]] = []
@@ -284,30 +295,30 @@ def _furthest(facts: list[tuple[float, int, Send | Bound]]) -> tuple[list[float]
 
 
 def linearizability(history: History) -> Iterator[Violation]:
-    """For each small register there is one order of its operations that explains every answer, in real time."""
+    """Each register has one order of its operations that respects real time and explains every response."""
     for name, outcome in verify_registers(history.calls):
         if outcome.broken:
             yield Violation("linearizability", f"{name}: {outcome.broken}", outcome.time)
 
 
 def write_gap(history: History) -> Iterator[Violation]:
-    """No publish waits longer for its acknowledgement than was promised."""
+    """No publish waits longer for its acknowledgement than the limit allows."""
     limit_s = history.limits.write_gap_s
     if limit_s is not None:
         for partition, gap in partition_gaps(history).items():
             if gap.seconds > limit_s and gap.send is not None:
-                text = f"{partition}: {gap.send} waited {gap.seconds * 1000:.0f} ms, {limit_s * 1000:.0f} were promised"
+                text = f"{partition}: {gap.send} waited {gap.seconds * 1000:.0f} ms (limit {limit_s * 1000:.0f})"
                 yield Violation("write-gap", text, gap.send.due)
     if any(fault.gap_max_s is not None for fault in history.faults):
         for fault, seconds, where in fault_gaps(history):
             if fault.gap_max_s is not None and seconds > fault.gap_max_s:
-                told = f"{seconds * 1000:.0f} ms, {fault.gap_max_s * 1000:.0f} were promised"
-                text = f"{where}: around {fault.kind} of {fault.target} a publish waited {told}"
+                wait = f"{seconds * 1000:.0f} ms (limit {fault.gap_max_s * 1000:.0f})"
+                text = f"{where}: around {fault.kind} of {fault.target} a publish waited {wait}"
                 yield Violation("write-gap", text, fault.began)
 
 
 def stuck(history: History) -> Iterator[Violation]:
-    """After healing every operation ends, within the time that was promised, and every replica serves the same."""
+    """After the faults have healed, every operation ends within the limit and all replicas serve the same records."""
     for text in history.unfinished:
         yield Violation("stuck", text, 0.0)
     settle_s = history.limits.settle_s
@@ -317,7 +328,7 @@ def stuck(history: History) -> Iterator[Violation]:
         elif settle_s is not None and history.healed != NEVER:
             waited = send.ended - max(send.invoked, history.healed)
             if waited > settle_s:
-                yield Violation("stuck", f"{send} ended {waited:.1f} s after all was healed", send.invoked)
+                yield Violation("stuck", f"{send} ended {waited:.1f} s after the last fault", send.invoked)
     for partition, replicas in sorted(history.final.items()):
         nodes = _replicas(replicas)
         for node in nodes[1:]:
@@ -351,7 +362,7 @@ CHECKS: dict[str, Check] = {
 
 
 def _stored(history: History) -> dict[Partition, dict[Value, int]]:
-    """Per drained partition: value to offset, from the first replica (``stuck`` says whether they are equal)."""
+    """Map each value to its offset in each drained partition, using the first replica. ``stuck`` compares replicas."""
     out: dict[Partition, dict[Value, int]] = {}
     for partition, replicas in sorted(history.final.items()):
         records = replicas[_replicas(replicas)[0]] if replicas else []
@@ -366,8 +377,8 @@ def _replicas(replicas: Mapping[Replica, object]) -> list[Replica]:
     return sorted(replicas, key=str)
 
 
-def _sightings(history: History) -> Iterator[tuple[Partition, int, Value, str, float]]:
-    """Every time that somebody saw, or was told, which value lies at an offset: with who it was and when."""
+def _observations(history: History) -> Iterator[tuple[Partition, int, Value, str, float]]:
+    """Yield every observation of a value at an offset, with the observer and the time."""
     for send in history.sends:
         if send.status == OK and send.offset >= 0:
             who = f"writer {send.producer}"
@@ -385,6 +396,6 @@ def _sightings(history: History) -> Iterator[tuple[Partition, int, Value, str, f
 
 
 def _any_between(offsets: Sequence[int], first: int, end: int) -> bool:
-    """Whether one of the sorted offsets lies in first to end - 1."""
+    """Return whether any of the sorted offsets is in ``range(first, end)``."""
     at = bisect_left(offsets, first)
     return at < len(offsets) and offsets[at] < end

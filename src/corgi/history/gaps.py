@@ -1,8 +1,8 @@
-"""How long writing stood still: per partition, and around each fault. What was to come later is no part of it.
+"""Write gaps, per partition and per fault. Delayed messages are excluded.
 
-The gap of a partition is the longest time that a publish to it waited for its acknowledgement, counted from the time at
-which it was due. A publish that was never acknowledged waited at least until its producer gave it up. A pause between
-acknowledgements over all partitions would hide a partition that stands still.
+A partition's gap is the longest time that a publish to it waited for its acknowledgement, measured from its scheduled
+time. An unacknowledged publish waited at least until its producer gave up. Measuring the pause between acknowledgements
+across all partitions would hide a single stalled partition.
 """
 
 from __future__ import annotations
@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from corgi.history.model import NEVER, OK, Fault, History, Partition, Send
 
-RATE_MIN = 50.0  # publishes/s and partition, below which a gap is measured coarsely
-AFTERMATH_S = 2.0  # what waits so soon after a fault ended waits because of it
+RATE_MIN = 50.0  # publishes per second and partition; below this rate gaps are imprecise
+AFTERMATH_S = 2.0  # waits that begin this soon after a fault are attributed to it
 
 
 class Gap(NamedTuple):
@@ -33,10 +33,10 @@ class FaultGap(NamedTuple):
 
 
 def partition_gaps(history: History) -> dict[Partition, Gap]:
-    """The gap of each partition that was written to."""
+    """Return the gap of each partition that was written to."""
     last = _last_time(history)
     gaps: dict[Partition, Gap] = {}
-    for send in _prompt(history):
+    for send in _immediate(history):
         waited = _waited(send, last)
         known = gaps.get(send.partition)
         if known is None or waited > known.seconds:
@@ -45,12 +45,14 @@ def partition_gaps(history: History) -> dict[Partition, Gap]:
 
 
 def fault_gaps(history: History) -> list[FaultGap]:
-    """Per fault the longest wait of the publishes that were waiting at some time from its beginning to soon after its
-    end, in the order of the faults. Each wait counts from the fault's beginning at the earliest, for what waited before
-    waits because of another one, and up to the beginning of the next fault behind its end."""
+    """Return the longest wait around each fault, in the order of the faults.
+
+    A publish counts if it was waiting between the fault's start and shortly after its end. Its wait is measured from
+    the fault's start at the earliest and to the next fault's start at the latest, because the rest has another cause.
+    """
     last = _last_time(history)
     faults = sorted(history.faults, key=lambda fault: fault.began)
-    waits = sorted((send.due, _waited(send, last), send.partition) for send in _prompt(history))
+    waits = sorted((send.due, _waited(send, last), send.partition) for send in _immediate(history))
     out = []
     longest = max((wait for _, wait, _ in waits), default=0.0)
     dues = [due for due, _, _ in waits]
@@ -70,7 +72,7 @@ def fault_gaps(history: History) -> list[FaultGap]:
 
 
 def least_rate(history: History) -> float:
-    """Publishes per second to the partition that got the fewest by a timetable; 0 without any."""
+    """Return the lowest rate of scheduled publishes (per second) to any partition, or 0 if there are none."""
     spans: dict[Partition, list[float]] = defaultdict(lambda: [float("inf"), NEVER, 0])
     for send in [send for send in history.sends if send.scheduled >= 0]:
         span = spans[send.partition]
@@ -80,7 +82,7 @@ def least_rate(history: History) -> float:
     return min(((count - 1) / (end - start) for start, end, count in spans.values() if end > start), default=0.0)
 
 
-def _prompt(history: History) -> list[Send]:
+def _immediate(history: History) -> list[Send]:
     return [send for send in history.sends if send.not_before < 0]
 
 
@@ -89,5 +91,5 @@ def _waited(send: Send, last: float) -> float:
 
 
 def _last_time(history: History) -> float:
-    """When the last outcome was known."""
+    """Return the time of the last acknowledgement."""
     return max((send.ended for send in history.sends if send.status == OK), default=0.0)

@@ -1,7 +1,5 @@
-"""Histories as lines of JSON: one object a line, described for writers of foreign ones in ``docs/histories.md``.
-
-The shapes, and how one is written. ``loading`` reads them.
-"""
+"""The JSON Lines format of histories: one struct for each type of line, and the encoder. ``loading`` reads the
+format."""
 
 from __future__ import annotations
 
@@ -23,11 +21,11 @@ Records: TypeAlias = tuple[tuple[Position, str], ...]
 
 
 class Line(msgspec.Struct, forbid_unknown_fields=True, tag_field="type", frozen=True, gc=False):
-    """One line; ``type`` says which."""
+    """The base of all lines. The ``type`` field selects the subclass."""
 
 
 class HistoryLine(Line, tag="history", frozen=True, gc=False):
-    """The first line. ``software``: who wrote it, of what."""
+    """The first line. ``software`` names the recorder and the system under test."""
 
     version: int
     software: str = ""
@@ -173,5 +171,5 @@ _ENCODER = msgspec.json.Encoder()
 
 
 def encode_line(line: Line) -> bytes:
-    """The line with its end; fields that hold their default are written too."""
+    """Return the line as JSON with a trailing newline. Fields with default values are included."""
     return _ENCODER.encode(line) + b"\n"

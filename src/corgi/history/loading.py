@@ -1,7 +1,7 @@
-"""From lines of JSON to a history.
+"""The parser for histories in JSON Lines.
 
-A line that cannot be understood is refused with its number, and with a hint that says what was expected; nothing is
-guessed. Reads whatever gives lines of bytes; where they lie is the caller's business.
+An invalid line is rejected with its number and a hint about the expected form; the parser never guesses. It reads any
+iterable of byte lines and does no I/O.
 """
 
 from __future__ import annotations
@@ -53,15 +53,15 @@ from corgi.history.model import (
     Transaction,
 )
 
-LINE_BYTES_MAX = 64 << 20  # a drain may be one line; more is no line of a history
-SHOWN_BYTES = 120  # of a line that is refused
+LINE_BYTES_MAX = 64 << 20  # generous, because a whole drain may be one line
+SHOWN_BYTES = 120  # of a rejected line, in the error message
 _DECODER: msgspec.json.Decoder[AnyLine] = msgspec.json.Decoder(AnyLine)
 
 
 def read_history(lines: Iterable[bytes], progress: Callable[[int], None] = lambda _: None) -> History:
-    """The history that the lines tell. ``progress`` is told the count of lines now and then.
+    """Parse a history. ``progress`` is called periodically with the number of lines read.
 
-    Raises CorgiError "invalid-argument" for the first line that makes no sense.
+    Raises CorgiError "invalid-argument" for the first invalid line.
     """
     history = History()
     loader = _Loader(history)
@@ -83,8 +83,10 @@ def read_history(lines: Iterable[bytes], progress: Callable[[int], None] = lambd
 
 @contextmanager
 def without_collector() -> Iterator[None]:
-    """While a history is read and checked: nothing of it is garbage, and to look for some among millions of objects,
-    over and over, takes longer than all checks."""
+    """Disable garbage collection while a history is read and checked.
+
+    A history contains no garbage, and scanning its millions of objects repeatedly takes longer than all the checks.
+    """
     was_enabled = gc.isenabled()
     gc.disable()
     try:
@@ -95,7 +97,7 @@ def without_collector() -> Iterator[None]:
 
 
 class _Loader:
-    """Takes in one line after the other; names that repeat are kept once."""
+    """Adds lines to a history, interning repeated names."""
 
     def __init__(self, history: History) -> None:
         self.begun = False
@@ -123,9 +125,9 @@ class _Loader:
             case HandleLine():
                 self._history.handlings.append(self._handling(line))
             case _:
-                self._rarer(line)
+                self._take_uncommon(line)
 
-    def _rarer(self, line: AnyLine) -> None:
+    def _take_uncommon(self, line: AnyLine) -> None:
         history = self._history
         match line:
             case HistoryLine():
@@ -160,7 +162,7 @@ class _Loader:
     def _send(self, line: SendLine) -> Send:
         _check_times(line.status, line.invoked, line.ended)
         if line.offset >= 0 and line.status != OK:
-            raise _refused(f"a send that is {line.status} has no offset", "leave offset out, or say ok")
+            raise _refused(f"a send that is {line.status} has no offset", "omit the offset, or use the status ok")
         return Send(
             self._name(line.process),
             self._partition(line.topic, line.partition),
@@ -189,7 +191,7 @@ class _Loader:
         return Handling(group, process, partition, line.key, line.offset, line.started, line.ended, line.outcome)
 
     def _drain(self, line: DrainLine) -> None:
-        """A long drain may come in parts."""
+        """Add records to a drain, which may span several lines."""
         partition = self._partition(line.topic, line.partition)
         records = self._drained.setdefault((partition, line.replica), [])
         records.extend(line.records)
@@ -210,20 +212,20 @@ class _Loader:
 def _call(line: CallLine) -> Call:
     _check_times(line.status, line.invoked, line.ended)
     if line.status == REFUSED and line.action != "swap":
-        raise _refused(f"a {line.action} is not refused", "only a swap that found another state is; else say failed")
+        raise _refused(f"a {line.action} cannot be refused", "only a swap can; use the status failed")
     return Call(line.process, line.register, line.action, line.old, line.new, line.status, line.invoked, line.ended)
 
 
 def _check_times(status: str, invoked: float, ended: float) -> None:
     assert status in (OPEN, OK, FAILED, UNKNOWN, REFUSED)
     if status != OPEN and ended < invoked:
-        what = f"it is {status}, and ended = {ended:g} lies before invoked = {invoked:g}"
-        raise _refused(what, 'times are seconds on one clock; what has no outcome yet has the status "open"')
+        what = f"it is {status}, and ended = {ended:g} is before invoked = {invoked:g}"
+        raise _refused(what, 'times are seconds on one clock; an operation without an outcome has the status "open"')
 
 
 def _decode(text: bytes) -> AnyLine:
     if len(text) > LINE_BYTES_MAX:
-        raise _refused(f"it has more than {LINE_BYTES_MAX} bytes", "a drain may be told in several lines")
+        raise _refused(f"it has more than {LINE_BYTES_MAX} bytes", "split a long drain into several lines")
     try:
         return _DECODER.decode(text)
     except msgspec.ValidationError as error:
@@ -231,16 +233,16 @@ def _decode(text: bytes) -> AnyLine:
         what = f"{where.strip('.`')}: {why}" if where.strip(".`") else why
         raise _refused(f"{what} in {_shown(text)}", _hint(text)) from None
     except (msgspec.DecodeError, UnicodeDecodeError):
-        raise _refused(f"not JSON: {_shown(text)}", "one JSON object a line, in UTF-8") from None
+        raise _refused(f"not JSON: {_shown(text)}", "write one JSON object per line, in UTF-8") from None
 
 
 def _hint(text: bytes) -> str:
-    """What the line should have been."""
+    """Describe the expected form of an invalid line."""
     try:
-        told = msgspec.json.decode(text)
+        parsed = msgspec.json.decode(text)
     except msgspec.DecodeError:
-        return "one JSON object a line"
-    kind = told.get("type") if isinstance(told, dict) else None
+        return "write one JSON object per line"
+    kind = parsed.get("type") if isinstance(parsed, dict) else None
     for known in AnyLine.__args__:
         config = known.__struct_config__
         if config.tag == kind:

@@ -1,7 +1,7 @@
-"""What clients did and saw in a run: every operation with its times and outcome. Checkers read it.
+"""The data model of a history: every client operation with its times and outcome.
 
-It knows no broker. Times are seconds on one clock; which zero it has does not matter. ``docs/histories.md`` describes
-the same as lines of JSON.
+The model is independent of any broker. Times are seconds on one clock with an arbitrary origin. ``lines`` has the JSON
+form.
 """
 
 from __future__ import annotations
@@ -12,9 +12,9 @@ from typing import Final, NamedTuple, TypeAlias
 
 OPEN: Final = "open"  # no outcome yet
 OK: Final = "ok"  # acknowledged
-FAILED: Final = "failed"  # told that it was not and will not be stored
+FAILED: Final = "failed"  # definitely not stored, now or later
 UNKNOWN: Final = "unknown"  # it may be stored, now or later
-REFUSED: Final = "refused"  # a swap that found another state than it was to replace
+REFUSED: Final = "refused"  # a swap that did not find the expected state
 
 AT_LEAST_ONCE: Final = "at_least_once"
 AT_MOST_ONCE: Final = "at_most_once"
@@ -23,15 +23,15 @@ HANDLING_DONE: Final = "done"
 HANDLING_FAILED: Final = "failed"
 HANDLING_GIVEN_UP: Final = "given-up"
 
-NEVER = -1.0  # a time that has not come
+NEVER = -1.0  # the time of an event that has not happened
 
-Value: TypeAlias = bytes | str  # what tells one message from all others
+Value: TypeAlias = bytes | str  # identifies a message
 Replica: TypeAlias = int | str
 State: TypeAlias = str | int | None  # of a register
 
 
 class Violation(NamedTuple):
-    """A broken rule: its name in docs/simulation.md, what was seen, and when (s)."""
+    """A violation: the name of the check, a description, and the time (s)."""
 
     name: str
     detail: str
@@ -48,11 +48,17 @@ class Partition(NamedTuple):
 
 @dataclass(slots=True)
 class Send:
-    """One batch of one producer for one partition, however often it was sent. ``sequence`` counts the producer's
-    records in the partition; ``ordered``: the producer promises order and exactly-once (it is idempotent);
-    ``scheduled``: when it was due, if it was sent by a timetable. ``keys``: of each value, or none at all;
-    ``tombstones``: those values that stand for a record without one, which deletes its key; ``young``: it has to be
-    there at the end wherever its partition begins by then; ``not_before``: nobody was to see it earlier."""
+    """One batch of one producer for one partition, including all its retries.
+
+    Attributes:
+    - ``sequence`` counts the producer's records in the partition.
+    - ``ordered``: the producer is idempotent, so order and deduplication are guaranteed.
+    - ``scheduled``: when the batch was due, if it was sent on a schedule.
+    - ``keys``: one for each value, or empty.
+    - ``tombstones``: the values that stand for a record with a null value, which deletes its key.
+    - ``young``: the batch is too new for retention, so it must exist at the end whatever the log start is.
+    - ``not_before``: no client may see the batch earlier.
+    """
 
     producer: str
     partition: Partition
@@ -78,7 +84,7 @@ class Send:
 
 
 class Read(NamedTuple):
-    """What one reader got in one answer or push, asked (or expected) from ``position`` on."""
+    """The records in one response or push to a reader that expected offsets from ``position`` on."""
 
     reader: str
     partition: Partition
@@ -98,9 +104,10 @@ class Bound(NamedTuple):
 
 
 class Handling(NamedTuple):
-    """One message in the hands of a consumer of a group, from ``started`` to ``ended`` (NEVER: not finished).
+    """One attempt by a group member to handle a message, from ``started`` to ``ended`` (NEVER if unfinished).
 
-    ``outcome``: it is done, it failed and has to be done again, or it was given up and put aside as it is meant to."""
+    The ``outcome`` is done, failed (to be retried), or given up (dead-lettered as configured).
+    """
 
     group: str
     process: str
@@ -113,7 +120,7 @@ class Handling(NamedTuple):
 
 
 class Result(NamedTuple):
-    """What a consumer that works exactly once made of one message: it is to be stored with the checkpoint."""
+    """The results that an exactly-once consumer produced from one message, to be stored with the checkpoint."""
 
     group: str
     process: str
@@ -124,8 +131,11 @@ class Result(NamedTuple):
 
 
 class Transaction(NamedTuple):
-    """Messages that were to be seen together or not at all. ``decided``: when its commit was asked for (NEVER: it was
-    not); ``status``: OK it was acknowledged, FAILED it was aborted for good."""
+    """Messages that must become visible together or not at all.
+
+    ``decided`` is when the commit was requested, or NEVER. ``status`` is OK if it was acknowledged, and FAILED if it
+    was definitely aborted.
+    """
 
     process: str
     messages: tuple[tuple[Partition, Value], ...]
@@ -139,8 +149,10 @@ class Transaction(NamedTuple):
 
 
 class Checkpoint(NamedTuple):
-    """Where a group is in a partition when everything is over: everything below ``offset`` is done, and ``ranges``
-    above it. ``start``: where the group began; ``semantics``: what it promised."""
+    """A group's final position in a partition: everything below ``offset`` is finished, and so are ``ranges``.
+
+    ``start`` is the offset at which the group began, and ``semantics`` its delivery guarantee.
+    """
 
     group: str
     partition: Partition
@@ -158,8 +170,11 @@ class Checkpoint(NamedTuple):
 
 
 class Call(NamedTuple):
-    """An operation on a small register: ``read`` gave ``old``; ``write`` sets ``new``; ``swap`` sets ``new`` where it
-    finds ``old``, and is refused elsewhere. None is the state of what does not exist."""
+    """An operation on a register, where the state None means "does not exist".
+
+    ``read`` returned ``old``. ``write`` sets ``new``. ``swap`` sets ``new`` if it finds ``old``, and is refused
+    otherwise.
+    """
 
     process: str
     register: str
@@ -177,8 +192,7 @@ class Call(NamedTuple):
 
 
 class Fault(NamedTuple):
-    """Something that was done to the cluster, from ``began`` to ``ended``; ``gap_max_s``: no publish should have waited
-    longer because of it."""
+    """A fault injected from ``began`` to ``ended``. ``gap_max_s`` limits how long it may delay a publish."""
 
     kind: str
     target: str
@@ -198,20 +212,24 @@ class Leadership(NamedTuple):
 
 @dataclass(frozen=True, slots=True)
 class Limits:
-    """How long something may last (s); None: as long as it likes."""
+    """Time limits in seconds. None means unlimited."""
 
-    write_gap_s: float | None = None  # a publish that waits for its acknowledgement
-    settle_s: float | None = None  # an operation after everything was healed
-    skew_s: float = 0.01  # so far clocks may differ while nobody sets one wrong
+    write_gap_s: float | None = None  # for a publish to be acknowledged
+    settle_s: float | None = None  # for an operation to end after the faults have healed
+    skew_s: float = 0.01  # the largest difference between clocks when no fault affects them
 
 
 @dataclass(slots=True)
 class History:
-    """Everything recorded. ``final`` holds what each replica serves at the very end: (offset, value) in served order,
-    from where the partition begins by then (``starts``, if that is not its first offset).
-    ``dense``: the offsets of a partition have no holes; without it only what the final drain holds can be skipped.
-    ``compacted``: partitions in which of each key only the newest record is sure to stay, and offsets have holes;
-    ``sparse``: those in which offsets have holes for another reason, such as control batches."""
+    """Everything that was recorded in a run.
+
+    Attributes:
+    - ``final``: the (offset, value) pairs that each replica serves at the end, in served order.
+    - ``starts``: the final log start of each partition where it is not 0.
+    - ``dense``: offsets have no holes. If false, only drained offsets count as skipped.
+    - ``compacted``: partitions that keep only the newest record of each key, so their offsets have holes.
+    - ``sparse``: partitions with holes for another reason, such as control batches.
+    """
 
     sends: list[Send] = field(default_factory=list)
     reads: list[Read] = field(default_factory=list)

@@ -1,10 +1,11 @@
-"""Is there one order of a register's operations that explains every answer, and keeps to real time?
+"""A linearizability checker for registers.
 
-Searches as Wing and Gong do ("Testing and Verifying Concurrent Objects", 1993) with the memory of Lowe ("Testing for
-linearizability", 2017), from event to event: what may be true after an event is a set of configurations, each a state
-and what has been invoked and not yet taken effect. At an answer only those stay in which the answered operation has
-taken effect. Operations without an answer may take effect at any later time, or never; equal ones are merely counted.
-The search is bounded and says so when it gives up: a register is then undecided, never clean.
+It uses the search of Wing and Gong ("Testing and Verifying Concurrent Objects", 1993) with the memoization of Lowe
+("Testing for linearizability", 2017). After each event it keeps a set of possible configurations: a state, and the
+invoked operations that have not taken effect. At a response, only configurations in which that operation has taken
+effect remain. An operation without a response may take effect at any later time or never; equal ones are only counted.
+
+The search is bounded. If it gives up, the register is reported as undecided, never as clean.
 """
 
 from __future__ import annotations
@@ -15,22 +16,22 @@ from typing import NamedTuple, TypeAlias
 
 from corgi.history.model import FAILED, OK, REFUSED, Call, State
 
-CONFIGURATIONS_MAX = 200_000  # at one time, of one register: some 100 MB
-STEPS_MAX = 1_000_000  # of one register, over all: some 5 s
+CONFIGURATIONS_MAX = 200_000  # at one time for one register: about 100 MB
+STEPS_MAX = 1_000_000  # in total for one register: about 5 s
 
 Doubt: TypeAlias = tuple[str, State, State]  # action, old, new of an operation whose outcome is unknown
 
 
 class Configuration(NamedTuple):
-    """One way in which things may stand."""
+    """One possible state of the search."""
 
     state: State
-    waiting: frozenset[int]  # operations with an answer to come that have not taken effect
-    doubts: tuple[int, ...]  # per kind of doubtful operation: how many may yet take effect
+    waiting: frozenset[int]  # operations that will get a response and have not taken effect
+    doubts: tuple[int, ...]  # for each kind of operation with an unknown outcome, how many may still take effect
 
 
 class Outcome(NamedTuple):
-    """``broken``: the answer that no order explains, with what was under way. ``undecided``: the search gave up."""
+    """``broken`` describes the response that no order explains. ``undecided`` means that the search gave up."""
 
     broken: str = ""
     time: float = 0.0
@@ -40,7 +41,7 @@ class Outcome(NamedTuple):
 def verify_registers(
     calls: Iterable[Call], configurations_max: int = CONFIGURATIONS_MAX
 ) -> Iterator[tuple[str, Outcome]]:
-    """Each register by name with its outcome. Every register begins as None."""
+    """Yield the name and outcome of each register. Every register starts as None."""
     by_name: dict[str, list[Call]] = defaultdict(list)
     for call in calls:
         by_name[call.register].append(call)
@@ -49,7 +50,7 @@ def verify_registers(
 
 
 def verify_register(calls: Iterable[Call], configurations_max: int = CONFIGURATIONS_MAX) -> Outcome:
-    """The calls of one register, in any order; it begins as None."""
+    """Check the calls of one register, given in any order. The register starts as None."""
     known = [call for call in calls if call.status != FAILED]
     search = _Search(known, configurations_max)
     events: list[tuple[float, int, int]] = []
@@ -84,12 +85,12 @@ class _Search:
         self._steps_left -= len(self._now)
         if not _in_doubt(call):
             self._now = {c._replace(waiting=c.waiting | {number}) for c in self._now}
-        elif call.action != "read":  # an unanswered question changes nothing
+        elif call.action != "read":  # a read without a response changes nothing
             kind = self._kinds[_doubt(call)]
             self._now = {c._replace(doubts=_count(c.doubts, kind, 1)) for c in self._now}
 
     def answered(self, number: int) -> bool:
-        """Whether some configuration allows the answer."""
+        """Return whether some configuration allows the response."""
         self._before = self._now
         done: set[Configuration] = set()
         seen = set(self._now)
@@ -116,10 +117,10 @@ class _Search:
         states = sorted({repr(c.state) for c in self._before})
         beside = sorted({other for c in self._before for other in c.waiting if other != number})
         text = f"{call}: the register could only be {' or '.join(states)}"
-        return text + "".join(f"; beside it {self._calls[other]}" for other in beside[:4])
+        return text + "".join(f"; concurrent with {self._calls[other]}" for other in beside[:4])
 
     def _steps(self, configuration: Configuration) -> Iterator[Configuration]:
-        """What may take effect next."""
+        """Yield the configurations in which one more operation has taken effect."""
         state, waiting, doubts = configuration
         for number in waiting:
             call = self._calls[number]
@@ -134,7 +135,7 @@ class _Search:
 
 
 def _effect(action: str, old: State, new: State, state: State, *, refused: bool) -> Iterator[State]:
-    """The state after the operation, if it can take effect in ``state``."""
+    """Yield the state after the operation, if it can take effect in ``state``."""
     if refused:
         if state != old:
             yield state

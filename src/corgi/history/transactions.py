@@ -1,6 +1,6 @@
-"""Checks of transactions: all of one or nothing, nothing before it is decided, nothing of what was aborted.
+"""Checks of transactions: atomicity, and isolation from uncommitted and aborted data.
 
-They check what readers of committed data saw; the values of a transaction differ from everything else in the history.
+They apply to ``read_committed`` readers. The values of a transaction must be unique in the history.
 """
 
 from __future__ import annotations
@@ -11,8 +11,10 @@ from corgi.history.model import FAILED, NEVER, OK, History, Partition, Transacti
 
 
 def torn_transaction(history: History) -> Iterator[Violation]:
-    """At the end each replica serves all of a transaction or nothing of it; all of it, if it was acknowledged. What
-    lies below a partition's start, or nobody drained, is not checked."""
+    """Each replica ends with all of a transaction or none of it, and with all of it if it was acknowledged.
+
+    Partitions that were not drained, or whose log start has moved, are not checked.
+    """
     stored = {
         (partition, replica): {value for _, value in records}
         for partition, replicas in history.final.items()
@@ -34,15 +36,15 @@ def torn_transaction(history: History) -> Iterator[Violation]:
 
 
 def precommitted_read(history: History) -> Iterator[Violation]:
-    """No reader sees a message of a transaction before its producer asked for the commit."""
+    """No reader sees a message of a transaction before its producer requested the commit."""
     for transaction, partition, value, time, reader in _seen(history):
         if transaction.decided == NEVER or time < transaction.decided:
-            text = f"{reader} saw {value!r} in {partition} before {transaction} was to be committed"
+            text = f"{reader} saw {value!r} in {partition} before the commit of {transaction}"
             yield Violation("precommitted-read", text, time)
 
 
 def aborted_transaction_read(history: History) -> Iterator[Violation]:
-    """No reader sees a message of a transaction that was aborted; nor is it in a drain. Told as "aborted-read"."""
+    """No reader or drain contains a message of an aborted transaction. Reported as "aborted-read"."""
     for transaction, partition, value, time, reader in _seen(history):
         if transaction.status == FAILED:
             text = f"{reader} saw {value!r} in {partition}, which {transaction} aborted"
@@ -50,7 +52,7 @@ def aborted_transaction_read(history: History) -> Iterator[Violation]:
 
 
 def _seen(history: History) -> Iterator[tuple[Transaction, Partition, Value, float, str]]:
-    """Every message of a transaction that anybody saw: when, and who; a drain comes last of all."""
+    """Yield every observation of a transactional message, with its time and observer. Drains come last."""
     if not history.transactions:
         return
     owners = {value: transaction for transaction in history.transactions for _, value in transaction.messages}

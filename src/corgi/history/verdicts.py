@@ -1,7 +1,7 @@
-"""What the checks say about a history: one verdict for each, by its name.
+"""One verdict for each check of a history.
 
-A check with nothing to look at is not clean, it is ``idle``; one that gave up is ``undecided``, and that is no better
-than ``broken``. Of the violations only the first are kept: a broken history may have a million.
+A check without any data is ``idle`` rather than clean. A check that gave up is ``undecided``, which fails like
+``broken``. Only the first violations are kept, because a broken history may have a million.
 """
 
 from __future__ import annotations
@@ -17,13 +17,14 @@ from corgi.history.model import AT_LEAST_ONCE, AT_MOST_ONCE, EXACTLY_ONCE, OK, H
 from corgi.history.registers import verify_registers
 
 Status: TypeAlias = Literal["clean", "broken", "undecided", "idle", "skipped"]
-KEPT = 10  # violations of a check that are kept
-COUNTED_MAX = 1_000_000  # beyond so many nobody counts
+KEPT = 10  # violations kept for each check
+COUNTED_MAX = 1_000_000  # counting stops here
 
 
 @dataclass(frozen=True, slots=True)
 class Verdict:
-    """``looked_at``: how many facts were checked, ``count``: how many broke its rule, ``first``: some of them."""
+    """The result of a check: ``count`` of ``looked_at`` facts violate it, and ``first`` holds some of the
+    violations."""
 
     name: str
     status: Status
@@ -37,10 +38,10 @@ class Verdict:
 
 
 def verify(history: History, skip: Collection[str] = (), kept: int = KEPT) -> list[Verdict]:
-    """The verdict of every check, in their fixed order. Raises CorgiError "invalid-argument" for an unknown name."""
+    """Return the verdict of every check, in a fixed order. Raises CorgiError "invalid-argument" for an unknown name."""
     for name in skip:
         if name not in CHECKS:
-            raise CorgiError("invalid-argument", f"there is no check {name!r}", hint="there are " + ", ".join(CHECKS))
+            raise CorgiError("invalid-argument", f"there is no check {name!r}", hint="choose from " + ", ".join(CHECKS))
     return [Verdict(name, "skipped", 0) if name in skip else _verdict(name, history, kept) for name in CHECKS]
 
 
@@ -61,7 +62,7 @@ def _of_registers(history: History, looked_at: int, kept: int) -> Verdict:
         if outcome.broken:
             broken.append(Violation("linearizability", f"{name}: {outcome.broken}", outcome.time))
         elif outcome.undecided:
-            text = f"{name}: too many orders are possible; too much was under way, or in doubt, at a time"
+            text = f"{name}: too many possible orders: too many operations were concurrent or had unknown outcomes"
             undecided.append(Violation("linearizability", text, 0.0))
     status: Status = "broken" if broken else "undecided" if undecided else "clean" if looked_at else "idle"
     found = broken or undecided
@@ -91,8 +92,8 @@ def _ordered(history: History) -> int:
 
 
 def _placed(history: History) -> int:
-    told = sum(len(send.values) for send in history.sends if send.status == OK and send.offset >= 0)
-    return told + _read(history) + _drained(history)
+    acknowledged = sum(len(send.values) for send in history.sends if send.status == OK and send.offset >= 0)
+    return acknowledged + _read(history) + _drained(history)
 
 
 def _of(history: History, semantics: str) -> int:
@@ -100,8 +101,8 @@ def _of(history: History, semantics: str) -> int:
 
 
 def _write_gap(history: History) -> int:
-    told = history.limits.write_gap_s is not None or any(fault.gap_max_s is not None for fault in history.faults)
-    return len(history.sends) if told else 0
+    limited = history.limits.write_gap_s is not None or any(fault.gap_max_s is not None for fault in history.faults)
+    return len(history.sends) if limited else 0
 
 
 _SUBJECTS: dict[str, Callable[[History], int]] = {
@@ -130,6 +131,6 @@ assert set(_SUBJECTS) == set(CHECKS)
 
 
 def offending(verdicts: list[Verdict]) -> Iterator[Violation]:
-    """What the verdicts kept of what broke a rule, or could not be decided."""
+    """Yield the violations and undecided cases that the verdicts kept."""
     for verdict in verdicts:
         yield from verdict.first
