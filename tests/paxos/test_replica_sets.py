@@ -367,7 +367,7 @@ def test_who_lacks_values_is_no_copy() -> None:
     cluster.filter = lambda *told: not isinstance(told[2], ReadSlot | ReadSlots)
     cluster.nodes[NodeId(4)].values.absent(G, last)
     cluster.run(0.2)
-    with pytest.raises(CorgiError, match="has yet to catch up"):
+    with pytest.raises(CorgiError, match="not caught up"):
         change(cluster, 1, 2, 3, 4)
     cluster.filter = lambda *_: True
     cluster.run(1.0)

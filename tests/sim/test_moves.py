@@ -349,7 +349,7 @@ def test_who_was_just_taken_out_is_not_taken_in_again_before_it_knows_that_it_is
     scene.record(place_change(BUSY, Place((1, 2, 3))))
     while not scene.node(4).groups[BUSY].absent:
         scene.run(0.001)
-    with pytest.raises(CorgiError, match="yet to catch up"):
+    with pytest.raises(CorgiError, match="not caught up"):
         leader.replica_sets.change(BUSY, (1, 2, 3, 4))
 
 

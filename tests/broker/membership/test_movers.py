@@ -76,7 +76,7 @@ def test_nothing_moves_for_a_question_or_during_a_pause(cluster: Cluster) -> Non
     ask(cluster, DrainNode(FOUR))
     cluster.run(2.0, STEP_S)
     assert ask(cluster, ListNodes()).moves == foreseen
-    assert "still holds 3 groups" in ask(cluster, RemoveNode(FOUR)).message
+    assert "still hosts 3 Paxos groups" in ask(cluster, RemoveNode(FOUR)).message
     ask(cluster, PauseMoves(paused=False))
     cluster.run(2.0, STEP_S)
     assert not ask(cluster, RemoveNode(FOUR)).error

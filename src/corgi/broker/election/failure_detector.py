@@ -1,12 +1,14 @@
-"""What this node knows of the other nodes' liveness, from heartbeats, gossip and broken links.
+"""Failure detection, based on heartbeats, gossip and broken connections.
 
-Neighbours, which share a Paxos group with this node, are watched: they are sent heartbeats, and their silence counts.
-The others are distant, and live while their link is up and gossip does not call them dead. Two nodes may disagree on
-that, so whoever is sent heartbeats sends replies, which ask for none.
+A neighbour is a peer that shares a Paxos group with this node. Neighbours are watched: they get heartbeats, and their
+silence makes them suspect. The other peers are distant. They count as alive while their connection is up and gossip
+does not report them dead. Two nodes may disagree on whether they are neighbours, so a node answers any heartbeats that
+it receives, with replies that request none in return.
 
-It suspects, it decides nothing: a wrong suspicion costs a round, never a message. A peer's disk is suspected only while
-this node's own disk moves, and silence only after this node's own loop was punctual (``loop_lagged``). On a busy
-machine a sync takes hundreds of milliseconds: a disk is suspected when it is out of order, not when it is slow.
+Safety does not depend on the detector: a false suspicion costs a round, never a message. A peer's disk is suspected
+only while this node's own disk makes progress, and silence counts only while this node's event loop is on time
+(``loop_lagged``). A sync can take hundreds of milliseconds on a busy machine, so a disk is suspected only when it is
+stuck, not when it is slow.
 """
 
 from __future__ import annotations
@@ -21,20 +23,20 @@ from corgi.paxos.quorum import Members
 from corgi.paxos.replica import Replica
 
 NEVER = float("-inf")
-GAP_DECAY = 0.98  # per heartbeat: half forgotten after 35 of them, about a second
-SYNC_DECAY = 0.998  # as much, of the longest write of the own disk: half forgotten after ten seconds
+GAP_DECAY = 0.98  # per heartbeat: the half-life is 35 heartbeats, about a second
+SYNC_DECAY = 0.998  # the same for the longest local write: the half-life is ten seconds
 GAPS_FORGIVEN = 3.0
-PATIENCE_MAX = 2.5  # times the suspicion time
-TRIP_LEARNED = 0.02  # per heartbeat, of a trip that is longer than usual
-WATCH_S = 0.5  # heartbeats go to a distant peer for so long after this node, or the peer, last wanted them
-CLOCKS_MIN = 2  # of others, to outvote the own one: a node with fewer neighbours …
-DISTANT_CLOCKS = 4  # … looks at so many that gossip has told last
+PATIENCE_MAX = 2.5  # in multiples of the suspicion time
+TRIP_LEARNED = 0.02  # how far one heartbeat moves the estimate towards a longer round trip
+WATCH_S = 0.5  # heartbeats go to a distant peer for this long after either side last requested them
+CLOCKS_MIN = 2  # peer clocks needed to outvote the local one
+DISTANT_CLOCKS = 4  # clocks from recent gossip that are used by a node with fewer neighbours than that
 ROUND_MAX_S = 0.5
-DISK_PATIENCE = 8.0  # times the suspicion time, for one write: meanwhile the votes of the others choose values
+DISK_PATIENCE = 8.0  # suspicion times allowed for one write; meanwhile the other replicas choose values
 
 
 class PeerView:
-    """One peer as seen from here. Times are this node's monotonic seconds."""
+    """This node's view of one peer. Times are local monotonic seconds."""
 
     __slots__ = (
         "acknowledged_at",
@@ -64,31 +66,31 @@ class PeerView:
     )  # fmt: skip
 
     def __init__(self, patience_s: float) -> None:
-        self.patience_s = patience_s  # silence that makes suspicious
-        self.watched = True  # it is asked for heartbeats
-        self.watched_until = NEVER  # although it is distant
-        self.wants_until = NEVER  # it asks for heartbeats
-        self.dead = False  # by gossip
+        self.patience_s = patience_s  # silence longer than this is suspect
+        self.watched = True  # this node requests heartbeats from it
+        self.watched_until = NEVER  # how long it stays watched if it is distant
+        self.wants_until = NEVER  # until when it requests heartbeats from this node
+        self.dead = False  # according to gossip
         self.connected = False
         self.connected_at = NEVER
         self.heard_at = NEVER
         self.heartbeat_at = NEVER
-        self.has_heartbeat = False  # a heartbeat came since the connection came up
+        self.has_heartbeat = False  # a heartbeat has arrived on the current connection
         self.number = 0  # highest heartbeat number received, echoed back
         self.echoed = 0  # highest number of our heartbeats that the peer has echoed
-        self.acknowledged_at = NEVER  # when it was last known to hear us and be heard
-        self.trip_s = 0.0  # what the echo of a heartbeat usually takes
-        self.clock_ms = 0  # what its wall clock showed when this node's monotonic clock was at 0
+        self.acknowledged_at = NEVER  # when communication was last known to work in both directions
+        self.trip_s = 0.0  # the usual round-trip time of a heartbeat's echo
+        self.clock_ms = 0  # its wall clock at the zero of this node's monotonic clock
         self.disk_age_ms = 0
         self.gap_s = 0.0  # the longest recent pause between its heartbeats, decaying
         self.leads: dict[GroupId, Lead] = {}
         self.unfit = self.barred = self.memory_unfit = self.memory_barred = False
         self.full = False
-        self.lacking: tuple[GroupId, ...] = ()  # groups of which it does not hold all values yet
+        self.lacking: tuple[GroupId, ...] = ()  # groups for which it is still missing values
 
 
 class FailureDetector:
-    """Liveness of all peers of ``me``."""
+    """The liveness of all peers of the node ``me``."""
 
     def __init__(self, me: NodeId, members: tuple[NodeId, ...], suspicion_s: float, clock: Clock) -> None:
         self.me = me
@@ -97,33 +99,33 @@ class FailureDetector:
         self.peers: dict[NodeId, PeerView] = {node: PeerView(suspicion_s) for node in members if node != me}
         self.neighbours = dict(self.peers)
         self.distant: frozenset[NodeId] = frozenset()
-        self.full: set[NodeId] = set()  # peers whose disks were full when they were last heard
-        self._temporary: dict[NodeId, PeerView] = {}  # distant peers with which heartbeats are exchanged for a while
-        self._gossiped: dict[NodeId, PeerView] = {}  # the distant peers that were heard last
+        self.full: set[NodeId] = set()  # peers that last reported a full disk
+        self._temporary: dict[NodeId, PeerView] = {}  # distant peers that exchange heartbeats for a while
+        self._gossiped: dict[NodeId, PeerView] = {}  # the distant peers that gossiped most recently
         self.own_disk_age_s = 0.0
-        self._own_sync_s = 0.0  # the longest recent write, decaying
+        self._own_sync_s = 0.0  # the longest recent local write, decaying
         self._number = 0
         self._sent: deque[tuple[int, float]] = deque(maxlen=512)
 
     @property
     def majority(self) -> int:
-        """Of all nodes."""
+        """The majority of all nodes."""
         return (len(self.peers) + 1) // 2 + 1
 
     def meet(self, peer: NodeId) -> None:
-        """A node has joined the cluster."""
+        """Add a node that has joined the cluster."""
         if peer not in self.peers:
             self.peers[peer] = self.neighbours[peer] = PeerView(self.suspicion_s)
 
     def forget(self, peer: NodeId) -> None:
-        """It was removed."""
+        """Drop a node that was removed from the cluster."""
         for views in (self.peers, self.neighbours, self._temporary, self._gossiped):
             views.pop(peer, None)
         self.distant -= {peer}
         self.full.discard(peer)
 
     def set_distant(self, distant: frozenset[NodeId]) -> None:
-        """These peers share no group with this node; all others are its neighbours."""
+        """Set the peers that share no group with this node. All others are neighbours."""
         self.distant = distant
         self._temporary |= self.neighbours
         self.neighbours = {peer: view for peer, view in self.peers.items() if peer not in distant}
@@ -133,14 +135,14 @@ class FailureDetector:
             self._begin_to_watch(view)
 
     def watch(self, peer: NodeId) -> None:
-        """Ask a peer for heartbeats for a moment, also if it is distant."""
+        """Request heartbeats from a peer for WATCH_S, even if it is distant."""
         if peer in self.distant:
             view = self._temporary[peer] = self.peers[peer]
             view.watched_until = self.clock.now() + WATCH_S
             self._begin_to_watch(view)
 
     def _begin_to_watch(self, view: PeerView) -> None:
-        """Its silence until now proves nothing, and its first heartbeat takes a way there and back."""
+        """Start watching a peer. Its earlier silence means nothing, and its first heartbeat needs a round trip."""
         if not view.watched:
             view.watched = True
             view.patience_s = PATIENCE_MAX * self.suspicion_s
@@ -148,7 +150,7 @@ class FailureDetector:
                 view.heard_at = self.clock.now()
 
     def heartbeat_targets(self) -> dict[NodeId, PeerView]:
-        """Who is to be sent a heartbeat now. Who has fallen silent stays watched: gossip may not know yet."""
+        """Return the peers to send a heartbeat to. A silent peer stays watched, because gossip may not know yet."""
         if not self._temporary:
             return self.neighbours
         now = self.clock.now()
@@ -161,7 +163,7 @@ class FailureDetector:
         return self.neighbours | self._temporary
 
     def on_gossip(self, peer: NodeId, message: Gossip) -> None:
-        """Take what a distant peer says of itself."""
+        """Record the clock and disk state that a distant peer reports."""
         self._gossiped.pop(peer, None)
         view = self._gossiped[peer] = self.peers[peer]
         if len(self._gossiped) > DISTANT_CLOCKS:
@@ -174,7 +176,10 @@ class FailureDetector:
         (self.full.add if full else self.full.discard)(peer)
 
     def status(self) -> list[tuple[NodeId, bool, float, float]]:
-        """As ``Node.peer_status``. A distant peer is neither silent while it lives, nor connected while it does not."""
+        """Implement ``Node.peer_status``.
+
+        A distant peer shows as connected and not silent exactly while it is alive.
+        """
         now, own_ms = self.clock.now(), self._own_clock_ms()
         found = []
         for peer, view in self.peers.items():
@@ -189,10 +194,10 @@ class FailureDetector:
         view = self.peers[peer]
         view.connected = True
         view.has_heartbeat = False
-        view.number = 0  # a peer that has restarted counts anew: an echo of its last life would prove what is not true
+        view.number = 0  # a restarted peer counts from zero; echoing its old numbers would be false proof
         view.heard_at = view.connected_at = self.clock.now()
         if peer in self.distant:
-            self._set_full(peer, full=False)  # or it says so at once
+            self._set_full(peer, full=False)  # if it is still full, it reports that immediately
 
     def lost(self, peer: NodeId) -> None:
         view = self.peers[peer]
@@ -204,7 +209,7 @@ class FailureDetector:
         self.peers[peer].heard_at = self.clock.now()
 
     def on_heartbeat(self, peer: NodeId, message: Heartbeat) -> None:
-        """Take a heartbeat; an old one that was overtaken is ignored."""
+        """Record a heartbeat, unless a newer one has overtaken it."""
         view = self.peers[peer]
         now = self.clock.now()
         view.heard_at = now
@@ -233,8 +238,11 @@ class FailureDetector:
         view.lacking = message.lacking
 
     def _take_echo(self, view: PeerView, echo: int, now: float) -> None:
-        """The peer has heard the heartbeat ``echo``. It was in touch when that was sent, or later if the way is always
-        that long: else nobody could lead over links as slow as the suspicion time."""
+        """Record that the peer has received our heartbeat number ``echo``.
+
+        Contact is dated to when that heartbeat was sent, plus the usual round trip. Without that allowance, no node
+        could lead over links as slow as the suspicion time.
+        """
         if echo <= view.echoed:
             return
         view.echoed = echo
@@ -246,12 +254,12 @@ class FailureDetector:
         view.acknowledged_at = max(view.acknowledged_at, sent_at + view.trip_s)
 
     def acknowledged(self, peer: NodeId) -> None:
-        """The peer answered something that was asked just now."""
+        """Record that the peer has answered a recent request."""
         self.peers[peer].acknowledged_at = self.clock.now()
 
     @property
     def heartbeats_sent(self) -> int:
-        """How many heartbeats this node has sent: the number of the newest."""
+        """The number of heartbeats sent, which is also the number of the newest."""
         return self._number
 
     @property
@@ -260,27 +268,29 @@ class FailureDetector:
         return self._sent[-1][1] if self._sent else NEVER
 
     def next_heartbeat(self) -> int:
-        """The number of the heartbeat that is sent now."""
+        """Allocate the number of a heartbeat that is sent now."""
         self._number += 1
         self._own_sync_s *= SYNC_DECAY
         self._sent.append((self._number, self.clock.now()))
         return self._number
 
     def own_disk(self, age_s: float) -> None:
-        """For how long this node's own disk has been at its present write; 0.0: it is idle."""
+        """Record how long the local disk's current write has taken; 0.0 if it is idle."""
         self.own_disk_age_s = age_s
         self._own_sync_s = max(self._own_sync_s, age_s)
 
     def round_s(self) -> float:
-        """How long a vote takes that is asked for now: the way to the slowest neighbour and back, without its wait for
-        the next heartbeat, and a write."""
+        """Estimate how long a vote takes: one write plus the round trip to the slowest neighbour.
+
+        The time that an echo waits for the peer's next heartbeat is subtracted.
+        """
         trip_s = max((view.trip_s for view in self.neighbours.values() if view.connected), default=0.0)
         return min(max(trip_s - HEARTBEAT_S, 0.0) + self._own_sync_s, ROUND_MAX_S)
 
     def loop_lagged(self, seconds: float) -> None:
-        """This node's own loop stood still until now: what it did not hear meanwhile proves nothing.
+        """Discount silence during a stall of this node's own event loop.
 
-        Nobody was heard in the future, though: a majority that is still to come counts as none.
+        Times are capped at the present, because a majority dated in the future would count as no leader.
         """
         now = self.clock.now()
         for view in self.peers.values():
@@ -289,7 +299,7 @@ class FailureDetector:
             view.acknowledged_at = min(view.acknowledged_at + seconds, now)
 
     def linked(self, peer: NodeId) -> bool:
-        """Connected, heard within the suspicion time or alive by gossip, and its disk moves as far as one can tell."""
+        """Return whether the peer is connected, recently heard or alive by gossip, and its disk is not stuck."""
         view = self.peers.get(peer)
         if view is None or not view.connected:
             return False
@@ -298,7 +308,7 @@ class FailureDetector:
         return view.disk_age_ms == 0 or not self._disk_stuck(view.disk_age_ms)
 
     def _patience_s(self, gap_s: float) -> float:
-        """Silence that makes suspicious: a peer that lately paused (a busy machine) gets more time, within bounds."""
+        """Return the silence to tolerate. A peer that paused recently (a busy machine) gets more, up to a limit."""
         return min(max(self.suspicion_s, GAPS_FORGIVEN * gap_s), PATIENCE_MAX * self.suspicion_s)
 
     def _disk_stuck(self, age_ms: int) -> bool:
@@ -306,7 +316,7 @@ class FailureDetector:
         return age_s > DISK_PATIENCE * self.suspicion_s and self.own_disk_age_s < age_s / 2
 
     def quorum_age_s(self, members: Members | None = None) -> float:
-        """How long ago a majority of a replica set, or of all nodes, this one included, was last in touch."""
+        """Return the time since this node last had contact with a majority of ``members``, or of all nodes."""
         needed = (self.majority if members is None else members.majority) - 1
         if needed == 0:
             return 0.0
@@ -316,7 +326,7 @@ class FailureDetector:
         return self.clock.now() - (latest[needed - 1] if len(latest) >= needed else NEVER)
 
     def quorum_age_ms(self, members: Members | None = None) -> int:
-        """The same, as heartbeats tell it."""
+        """Return ``quorum_age_s`` in the form that heartbeats carry."""
         return int(min(self.quorum_age_s(members), 1e6) * 1000)
 
     def leader_age_ms(
@@ -328,10 +338,10 @@ class FailureDetector:
         heard_at: float = float("inf"),
         members: Members | None = None,
     ) -> int:
-        """How long ago the leader of ``ballot`` had a quorum, as far as this node knows; -1: not alive from here.
+        """Return the time since the leader of ``ballot`` had a majority, or -1 if it does not seem alive.
 
-        ``members`` are the group's. ``heard_at`` is when it first spoke as such on its present link: heartbeats since
-        then that tell of a lower ballot are those of a node that has restarted and does not lead any more.
+        ``members`` is the group's replica set. ``heard_at`` is when the leader first acted as such on its current
+        connection. If later heartbeats report a lower ballot, the node has restarted and no longer leads.
         """
         leader = ballot_node(ballot)
         if leader == self.me:
@@ -356,11 +366,11 @@ class FailureDetector:
         )
 
     def fresh(self, age_ms: int) -> bool:
-        """Whether a leader that had its last majority so long ago counts as alive; -1 is no leader."""
+        """Return whether a leader whose last majority is this old counts as alive. -1 means no leader."""
         return 0 <= age_ms < 2000 * self.suspicion_s
 
     def out_of_touch(self, leader: NodeId, group: GroupId, ballot: Ballot) -> bool:
-        """The leader of ``ballot`` itself tells that it has had no majority for too long to count as alive."""
+        """Return whether the leader of ``ballot`` itself reports that its last majority is too old."""
         view = self.peers.get(leader)
         lead = view.leads.get(group) if view is not None and view.has_heartbeat else None
         return (
@@ -371,10 +381,10 @@ class FailureDetector:
         )
 
     def doubt(self, leader: NodeId, group: GroupId, ballot: Ballot) -> tuple[str, str]:
-        """Why the leader of ``ballot`` does not count as alive: in a word for a counter, and in words."""
+        """Return why the leader of ``ballot`` is suspected, as a counter suffix and as text for the log."""
         view = self.peers.get(leader)
         if view is None or not view.connected:
-            return "link", "whose link broke"
+            return "link", "whose connection broke"
         if not self.linked(leader):
             silent_ms = round((self.clock.now() - view.heard_at) * 1000)
             if self._disk_stuck(view.disk_age_ms):
@@ -382,7 +392,7 @@ class FailureDetector:
             return "silence", f"silent for {silent_ms} ms"
         if self.out_of_touch(leader, group, ballot):
             return "majority", f"without a majority for {view.leads[group].quorum_age_ms} ms"
-        return "word", "which leads no more by its own word"
+        return "word", "which reports that it no longer leads"
 
     def relays(self, peer: NodeId, group: GroupId, ballot: Ballot) -> bool:
         if not self.linked(peer):
@@ -391,7 +401,7 @@ class FailureDetector:
         return lead is not None and lead.ballot == ballot and self.fresh(lead.quorum_age_ms)
 
     def successors(self, *, memory: bool = False) -> list[NodeId]:
-        """Peers that the leadership of a group, or of a memory group, can be handed to."""
+        """Return the peers that can take over the leadership of a durable group, or of a memory group."""
         able = [peer for peer, view in self.neighbours.items() if not (view.memory_unfit if memory else view.unfit)]
         return [peer for peer in able if self.linked(peer)]
 
@@ -399,8 +409,10 @@ class FailureDetector:
         return all(view.has_heartbeat for view in self.neighbours.values() if view.connected)
 
     def median_clock_ms(self, own_ms: int) -> int:
-        """The median of the wall clocks in sight, each as what it showed when this node's monotonic clock was at 0;
-        ``own_ms`` is this node's. Of two in the middle the earlier one: what is late can be made good."""
+        """Return the median of the known wall clocks, each given at the zero of this node's monotonic clock.
+
+        ``own_ms`` is this node's clock. Of two middle values the earlier is used, because being late can be corrected.
+        """
         clocks = [view.clock_ms for view in self.neighbours.values() if view.connected and view.has_heartbeat]
         if len(clocks) < CLOCKS_MIN:
             clocks += [view.clock_ms for view in self._gossiped.values()]
@@ -408,15 +420,16 @@ class FailureDetector:
         return clocks[(len(clocks) - 1) // 2]
 
     def clock_trusted(self, *, memory: bool = False) -> bool:
-        """This node's clock is within 5 s of the median of all that it sees, its own included, or nearer to it than
-        that of any other that may lead. ``memory``: that may lead memory groups.
+        """Return whether this node's clock is good enough to lead.
 
-        So of any set of nodes that see each other somebody is trusted, however far their clocks are apart.
+        It must be within 5 s of the median of all known clocks, including its own, or at least as close to the median
+        as that of any other node that may lead (memory groups, with ``memory``). So among nodes that see each other,
+        one is always trusted, however far apart their clocks are.
         """
         own_ms = self._own_clock_ms()
         seen = [view for view in self.neighbours.values() if view.connected and view.has_heartbeat]
         if all(abs(view.clock_ms - own_ms) <= CLOCK_SKEW_MS_MAX for view in seen):
-            return True  # the median is one of them
+            return True  # the median is one of these clocks
         clocks = sorted((own_ms, *(view.clock_ms for view in seen)))
         median = clocks[len(clocks) // 2]
         others = [abs(view.clock_ms - median) for view in seen if not (view.memory_barred if memory else view.barred)]

@@ -1,9 +1,9 @@
-"""A node's part in gossip: what it knows of distant nodes, those with which it shares no Paxos group.
+"""Gossip with distant nodes, which are those that share no Paxos group with this node.
 
-Packets travel on the links of the heartbeats and are timed by them. Besides rumours each tells at first hand of its
-sender's clock and disk.
+Packets use the heartbeat connections and the heartbeat timer. Besides rumours, each packet carries its sender's clock
+and disk state.
 
-Invariant: until `__meta` records nodes nobody is distant, and a node to which nobody is distant only answers.
+Invariant: no node is distant until `__meta` records nodes, and a node without distant peers only replies.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from corgi.paxos.messages import Gossip
 
 
 class GossipDriver:
-    """Joins ``gossip.membership`` with the links and the detector."""
+    """Connects ``gossip.membership`` to the network and the failure detector."""
 
     def __init__(
         self,
@@ -46,7 +46,7 @@ class GossipDriver:
         self._reported_full = False
 
     def advance(self, now: float) -> None:
-        """Do what is due, before each heartbeat."""
+        """Run the gossip timers. Called before each heartbeat."""
         ctx = self._ctx
         if not self._roster.records:
             return
@@ -73,7 +73,10 @@ class GossipDriver:
         self._membership.received(sender, message.packet, ctx.clock.now())
 
     def _divide(self, others: frozenset[NodeId], neighbours: frozenset[NodeId]) -> None:
-        """Of a neighbour that becomes distant the heartbeats knew best."""
+        """Split the peers into neighbours and distant nodes.
+
+        A former neighbour keeps the state that heartbeats showed.
+        """
         detector = self._detector
         self._membership.consist_of(others)
         for peer in others - neighbours - detector.distant:
@@ -82,7 +85,7 @@ class GossipDriver:
         detector.set_distant(others - neighbours)
 
     def _send_disk_state(self, peer: NodeId) -> None:
-        """On the data link: the other one may not be up yet."""
+        """Report the disk state on the data connection, because the heartbeat connection may not be up yet."""
         self._ctx.network.send(peer, self._message(Packet(Kind.NEWS, self._membership.incarnation)))
 
     def _send(self, peer: NodeId, packet: Packet) -> None:

@@ -1,7 +1,9 @@
-"""The heartbeats of a node: when they leave, and what they tell the others of it.
+"""Sending and receiving heartbeats.
 
-They vouch for all that a leader needs: its disk, its clock, its room, and how long ago it had a majority. Invariant:
-what is told is so at the moment in which it leaves.
+A heartbeat reports everything that a node needs in order to lead: a working disk, free space, a good clock, and the age
+of its last majority.
+
+Invariant: a heartbeat describes the node at the moment it is sent.
 """
 
 from __future__ import annotations
@@ -21,11 +23,11 @@ from corgi.broker.replication.group import Group
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.paxos.messages import Heartbeat, HeartbeatReply, Lead
 
-QUICK_NEIGHBOURS_MAX = 2  # to more of them, the quicker heartbeats of a busy node cost as much as a light load does
+QUICK_NEIGHBOURS_MAX = 2  # with more neighbours, a busy node's faster heartbeats cost as much as a light load
 
 
 class Heartbeats:
-    """``at``: when the next one leaves."""
+    """``at`` is the time of the next heartbeat."""
 
     def __init__(
         self,
@@ -51,12 +53,12 @@ class Heartbeats:
         self.at = ctx.clock.now()
 
     def soon(self, apart_s: float) -> None:
-        """Let the next one leave now, or when the last one was sent so long ago."""
+        """Send the next heartbeat as soon as possible, but at least ``apart_s`` after the last one."""
         self.at = min(self.at, max(self._detector.heartbeat_sent_at + apart_s, self._ctx.clock.now()))
         self._ctx.wake_at(self.at)
 
     def send(self, now: float) -> None:
-        """One to every connected peer that is watched, or that watches this node."""
+        """Send a heartbeat to each connected peer that is watched or that watches this node."""
         ctx = self._ctx
         detector = self._detector
         ages_ms: dict[tuple[NodeId, ...], int] = {}
@@ -82,7 +84,7 @@ class Heartbeats:
         self.at = now + min(BUSY_HEARTBEAT_S if busy else HEARTBEAT_S, ctx.options.suspicion_s / 5)
 
     def received(self, peer: NodeId, message: Heartbeat) -> bool:
-        """Whether the turn has to be ended by ``flush``, and the next deadline be asked for: mostly nothing is new."""
+        """Process a heartbeat. Return whether the driver must ``flush`` and read the next deadline; usually not."""
         if peer not in self._detector.peers:
             return False
         news = message.asks or not self._detector.linked(peer)
@@ -95,10 +97,10 @@ class Heartbeats:
             if not 0 <= lead.group < len(self._ctx.groups):
                 continue
             group = self._ctx.groups[lead.group]
-            if group.proposals.queued:  # a leader that was out of touch may serve again
+            if group.proposals.queued:  # a leader that had lost its majority may be usable again
                 news = True
             replica = group.replica
-            if group.absent or (lead.learner and replica.acceptor.lazy):  # which may know what members have given up
+            if group.absent or (lead.learner and replica.acceptor.lazy):  # it may know slots that members gave up
                 continue
             if replica.heard_of(peer, lead.ballot, lead.prefix, lives=self._detector.fresh(lead.quorum_age_ms)):
                 news = True
@@ -108,12 +110,12 @@ class Heartbeats:
         return news
 
     def _lead(self, group: Group, ages_ms: dict[tuple[NodeId, ...], int]) -> Lead:
-        """What this node knows of who leads a group; ``ages_ms`` keeps how long ago it had a majority of each set."""
+        """Describe the group's leadership as seen here. ``ages_ms`` caches the majority age of each replica set."""
         replica = group.replica
         prefix = replica.learner.prefix if self._identity.unsynced_votes.may_share(group.id) else Slot(0)
         ballot = replica.view.ballot
         if replica.proposer.candidate is not None and replica.proposer.renewing:
-            return Lead(group.id, ballot, Slot(0), 0)  # it goes on leading, and tells nothing chosen in the old ballot
+            return Lead(group.id, ballot, Slot(0), 0)  # still leading, but reports no prefix in the old ballot
         if replica.proposer.tenure is not None and ballot_node(ballot) == self._ctx.options.node:
             own_age_ms = ages_ms.get(replica.members.nodes)
             if own_age_ms is None:

@@ -1,10 +1,13 @@
-"""Who of the living should lead: gives groups away when this node should not, and home when another is preferred.
+"""Leadership transfer: away from a node that should not lead, and back to a group's preferred leader.
 
-It knows heartbeats and replicas and decides nothing that safety depends on: a handover is asked for, the heir still has
-to win its ballot. Invariants: a group goes home only to a node that has been in touch with this one for HOME_AFTER_S
-without a break, wants to lead, answers, and is hardly behind, and only while votes are quick; at most one group leaves
-in HOME_PAUSE_S; a group whose handover did not help stays for HOME_RETRY_S. So a node that comes and goes is never
-given anything.
+Safety does not depend on this module. A handover is only a request, and the successor must still win its ballot.
+
+Invariants, which ensure that a flapping node never receives a group:
+
+- A group returns to its preferred leader only if that node has been connected for RETURN_AFTER_S without a break, is
+  willing to lead, responds and is nearly caught up, and only while voting rounds are fast.
+- At most one group is returned per RETURN_PAUSE_S.
+- If a handover does not help, the group stays for RETURN_RETRY_S.
 """
 
 from __future__ import annotations
@@ -20,17 +23,17 @@ from corgi.broker.storage.disk_space import DiskSpace
 
 SKEW_PATIENCE_S = 1.0
 STOP_PATIENCE_S = 3.0
-LACK_PATIENCE_S = 1.0  # for a full disk that does not take what is decided about topics
+LACK_PATIENCE_S = 1.0  # how long a node with a full disk may lag in the group that hosts topic metadata
 CATCH_UP_S = 2.0
 RETURN_AFTER_S = 5.0
 RETURN_PAUSE_S = 0.1
 RETURN_RETRY_S = 30.0
-RETURN_ROUND_S = 0.25  # a handover stops writes for about three rounds: none where one takes longer
-RETURN_LAG_SLOTS = 256  # beats tell prefixes that are a few milliseconds old
+RETURN_ROUND_S = 0.25  # a handover blocks writes for about three rounds, so it is skipped if rounds are slower
+RETURN_LAG_SLOTS = 256  # the prefixes in heartbeats are a few milliseconds old
 
 
 class Leadership:
-    """Looks at every heartbeat at what this node leads."""
+    """Checks at every heartbeat whether this node should keep the groups that it leads."""
 
     def __init__(
         self,
@@ -48,15 +51,18 @@ class Leadership:
         self._identity = identity
         self._roster = roster
         self._skewed_since: float | None = None
-        self._lacking_since: float | None = None  # what is decided about topics
+        self._lacking_since: float | None = None  # since when it lags in the topic metadata
         self._stop_until = 0.0
         self._return_at = 0.0
         self._return_again: dict[GroupId, float] = {}
 
     @property
     def barred(self) -> bool:
-        """Something else than its clock forbids this node to lead. One whose disk is full leads only when too few
-        others could, and not if it cannot even take what is decided about topics: to make room somebody has to know."""
+        """Whether something other than its clock prevents this node from leading.
+
+        A node with a full disk leads only if too few others can, and only while it can still store topic changes: a
+        leader must know those in order to free space.
+        """
         ctx = self._ctx
         has_space = not self._disk_space.full or (
             bool(self._disk_space.restricted) and self._disk_space.any and not self._lacks(ctx.clock.now())
@@ -65,25 +71,25 @@ class Leadership:
 
     @property
     def fit(self) -> bool:
-        """This node may lead groups of which it lacks nothing."""
+        """Whether this node may lead the groups for which it has all data."""
         return not self.barred and self._detector.clock_trusted()
 
     @property
     def memory_barred(self) -> bool:
-        """As ``barred``, of memory groups: also while they are in doubt."""
+        """``barred`` for memory groups, which also holds while they are in doubt."""
         return self.barred or self._identity.unsynced_votes.bars
 
     @property
     def memory_fit(self) -> bool:
-        """As ``fit``, of memory groups: also if those whose clocks are better may lead none."""
+        """``fit`` for memory groups. Better clocks count only on nodes that may lead memory groups."""
         return not self.memory_barred and self._detector.clock_trusted(memory=True)
 
     def fit_for(self, group: GroupId) -> bool:
-        """As ``fit`` or ``memory_fit``; whether this one group is in doubt its replica knows."""
+        """Return ``fit`` or ``memory_fit``. Whether this particular group is in doubt is left to its replica."""
         return not self.barred and self._detector.clock_trusted(memory=self._is_memory(group))
 
     def successors_of(self, group: Group) -> list[NodeId]:
-        """As ``Host.heirs``. Who has just come back has yet to catch up, and comes last."""
+        """Implement ``Host.successors``. A node that has just reconnected comes last, because it must catch up."""
         peers, since = self._detector.peers, self._ctx.clock.now() - CATCH_UP_S
         able = self._successors(memory=self._is_memory(group.id), to_full=True)
         successors = [node for node in group.replica.replicas if node in able]
@@ -93,12 +99,11 @@ class Leadership:
         return self._ctx.options.is_memory(group)
 
     def stop(self) -> None:
-        """From now on lead nothing; give up waiting for heirs after STOP_PATIENCE_S."""
+        """Start handing over all groups, and wait at most STOP_PATIENCE_S for successors."""
         self._stop_until = self._ctx.clock.now() + STOP_PATIENCE_S
 
     def check(self, now: float) -> None:
-        """A leader with a wrong clock, a full disk, or one that stops gives its groups away, else those it keeps for
-        another go home."""
+        """Hand groups over if the node is stopping or has a full disk or a wrong clock; else return them if due."""
         ctx = self._ctx
         if self._detector.clock_trusted():
             self._skewed_since = None
@@ -118,7 +123,7 @@ class Leadership:
         return self._lacking_since is not None and now - self._lacking_since > LACK_PATIENCE_S
 
     def _behind(self) -> bool:
-        """Others know more of the group that holds the topics."""
+        """Return whether a peer is ahead of this node in the group that hosts topic metadata."""
         ctx = self._ctx
         if not ctx.groups[META_GROUP].held:
             return False
@@ -128,7 +133,7 @@ class Leadership:
         return any(lead is not None and lead.prefix > ctx.groups[META_GROUP].replica.prefix for lead in leads)
 
     def _give_away(self, now: float, *, to_full: bool) -> None:
-        """``to_full``: rather to a node whose disk is full as well than to nobody."""
+        """Hand over the groups led here. With ``to_full``, a successor with a full disk is better than none."""
         ctx = self._ctx
         led = [group for group in ctx.groups if group.replica.proposer.tenure is not None]
         if not (ctx.stopping or self._disk_space.full):  # only its clock is wrong
@@ -149,7 +154,7 @@ class Leadership:
             ctx.stopped = (idle and not going) or now > self._stop_until
 
     def _successors(self, *, memory: bool, to_full: bool) -> list[NodeId]:
-        """Who may be given groups, or memory groups."""
+        """Return the peers that may take over durable groups, or memory groups."""
         detector = self._detector
         successors = detector.successors(memory=memory)
         return [successor for successor in successors if not detector.peers[successor].full] or (
@@ -157,7 +162,7 @@ class Leadership:
         )
 
     def _return_to_preferred(self, now: float) -> None:
-        """Hand over the first group that another node should lead and can."""
+        """Hand over the first group whose preferred leader is ready."""
         for group in self._local_groups.here:
             replica = group.replica
             preferred = self._roster.preferred(group)

@@ -1,15 +1,18 @@
-"""Questions of who leads wait until the leaders are known to have lived when the question came.
+"""Liveness checks that delay a "who leads?" answer until the leaders are known to be alive.
 
-Clients ask who leads when a leader dies, and are often quicker than its peers: (1) a node is killed; (2) the kernel
-closes its sockets one after the other, its clients' some milliseconds before its peers'; (3) a client asks another node
-at once; (4) that one, whose own link still seems sound, would name the dead node, and clients that were told so once do
-not ask again for long (librdkafka: 600 ms). So the answer waits for an echo of a heartbeat that was sent after the
-question and asks for it, or for the end of the link: a few milliseconds. Such heartbeats and their echoes keep a
-distance, or two nodes that wait for a third would answer each other without end. A leader that is no neighbour is
-sent heartbeats for that moment.
+Clients ask for the leader when it dies, and often notice before its peers do:
 
-It decides nothing, and what it waits for is bounded: a node that is silent and not suspected yet holds an answer up for
-WAIT_S at most.
+1. A node is killed.
+2. The kernel closes its sockets one by one, those of clients a few milliseconds before those of peers.
+3. A client immediately asks another node.
+4. That node's connection still looks fine, so it would name the dead node. The client would then not ask again for a
+   long time (600 ms in librdkafka).
+
+So the answer waits a few milliseconds, until the leader echoes a heartbeat sent after the request or its connection
+breaks. Such heartbeats and their echoes are rate-limited; otherwise two nodes that wait for a third would answer each
+other endlessly. A leader that is not a neighbour gets heartbeats temporarily.
+
+Safety does not depend on this. A node that is silent but not yet suspected delays an answer by at most WAIT_S.
 """
 
 from __future__ import annotations
@@ -23,14 +26,14 @@ from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 
-WAIT_S = 0.400  # more than a suspicion takes, with the patience that a busy machine gets
-CHECK_S = 0.002  # between two looks at who has been heard of
+WAIT_S = 0.400  # longer than it takes to suspect a node, even on a busy machine
+CHECK_S = 0.002  # interval between checks for echoes
 
 Then = Callable[[], None]
 
 
 class _Waiter:
-    """Who waits, for whom, until when; ``beats``: how many heartbeats this node had sent when the question came."""
+    """A delayed answer. ``heartbeats_sent`` is this node's heartbeat count when the request arrived."""
 
     __slots__ = ("client", "deadline", "heartbeats_sent", "nodes", "then")
 
@@ -45,12 +48,12 @@ class _Waiter:
 
 
 class LivenessChecks(Service):
-    """All questions that wait for a sign of life."""
+    """The requests that wait for a sign of life from other nodes."""
 
     __slots__ = ("_check_at", "_detector", "_heartbeat_soon", "_host", "_waiters")
 
     def __init__(self, host: ServiceHost, detector: FailureDetector, heartbeat_soon: Callable[[float], None]) -> None:
-        """``beat_soon``: have a heartbeat leave, so long after the last one."""
+        """``heartbeat_soon`` schedules a heartbeat, at least the given number of seconds after the last one."""
         self._host = host
         self._detector = detector
         self._heartbeat_soon = heartbeat_soon
@@ -61,7 +64,7 @@ class LivenessChecks(Service):
         return len(self._waiters)
 
     def wait(self, client: ClientSession, nodes: Collection[NodeId], then: Then) -> None:
-        """Call ``then`` when each of the nodes has proved to live now, or seems not to; at once if there are none."""
+        """Call ``then`` once each node is confirmed alive or suspected; immediately if there are no nodes."""
         detector = self._detector
         waiter = _Waiter(client, frozenset(nodes) - {detector.me}, detector.heartbeats_sent, 0.0, then)
         if self._answered(waiter):
@@ -81,7 +84,7 @@ class LivenessChecks(Service):
             self._waiters = [waiter for waiter in self._waiters if waiter.client is not client]
 
     def advance(self, now: float) -> None:
-        """Answer the questions whose nodes were heard of, or whose time is up."""
+        """Release the waiters whose nodes have answered or whose deadline has passed."""
         if not self._waiters or now < self._check_at:
             return
         self._check_at = now + CHECK_S

@@ -1,11 +1,11 @@
-"""Log time that ran ahead goes back: whoever leads a group has it set right, by a record in the group's log.
+"""Correction of a log time that is in the future. The group's leader sets it back with a record in the log.
 
-How it came to be ahead: a release before clocks were compared stored a value stamped by a wrong one, or all clocks of
-a cluster were wrong, and that held. What grows old by log time stands still until then, and nothing is lost by waiting:
-so it has to be far ahead for CLOCK_HOLD_S, as seen from one leader. A clock before EPOCH_MS is that of a machine whose
-battery is empty, and says nothing.
+Log time gets ahead if a release that did not compare clocks stored a value stamped by a wrong clock, or if all of a
+cluster's clocks were wrong for a long time. Until it is corrected, nothing ages by log time. Waiting loses nothing, so
+one leader must see it far ahead for CLOCK_HOLD_S. A clock before EPOCH_MS indicates a dead clock battery, and is
+ignored.
 
-Invariant: at most one LOG_TIME per group is in flight from here.
+Invariant: this node has at most one LOG_TIME command per group in flight.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ SUBMIT_TIMEOUT_S = 5.0
 
 
 class LogTimeCorrector:
-    """Looks at the groups that this node leads."""
+    """Checks the log time of the groups that this node leads."""
 
     def __init__(self, ctx: NodeContext, timekeeper: Timekeeper, submitter: Submitter) -> None:
         self._ctx = ctx
@@ -52,7 +52,7 @@ class LogTimeCorrector:
                 self._set_back(group, now_ms)
 
     def _set_back(self, group: Group, now_ms: int) -> None:
-        del self._ahead_since[group.id]  # if it comes to nothing, it has to hold anew
+        del self._ahead_since[group.id]  # if the command fails, the waiting period starts again
         was_ms = group.machine.log_time_ms
         self._ctx.note("log-time-set-back", group.id, f"by {(was_ms - now_ms) // 1000} s")
         self._submitter.submit(

@@ -1,13 +1,16 @@
-"""What time it is for all that a node writes down, and for all that it deletes: never its own clock's word alone.
+"""The time that a node uses for timestamps and deletions. It never relies on the local clock alone.
 
-A story: (1) a leader's clock shows next year, for 10 ms. (2) One value is stamped by it, and log time does not go back.
-(3) From now on every message is older than its topic keeps, each new one too. So
+The danger:
 
-- a clock counts only within CLOCK_SKEW_MS_MAX of the median of those in sight, and else that does;
-- a step of more than CLOCK_STEP_MS, which all of them may take at once, or the only one, counts when it has held for
-  CLOCK_HOLD_S. Until then time goes on as it went. A step back counts at once, and can be taken back at once.
+1. A leader's clock shows next year for 10 ms.
+2. One value is stamped with it, and log time does not go backwards.
+3. From then on every message, including each new one, is older than its topic's retention.
 
-Nothing here knows what the time is used for.
+The rules:
+
+- The local clock is used only within CLOCK_SKEW_MS_MAX of the median of the known clocks. Otherwise the median is used.
+- A forward step of more than CLOCK_STEP_MS, which all clocks or the only clock may take, counts only after it has
+  lasted for CLOCK_HOLD_S. Until then time advances as before. A backward step counts at once and can be undone at once.
 """
 
 from __future__ import annotations
@@ -21,9 +24,9 @@ _HOLD_MS = int(CLOCK_HOLD_S * 1000)
 
 
 class Timekeeper:
-    """The time of one node, in ms since 1970.
+    """The time of one node, in milliseconds since 1970.
 
-    Wall clocks are compared by what they showed at the zero of this node's monotonic clock, which never steps.
+    Wall clocks are represented by their value at the zero of this node's monotonic clock, which never steps.
     """
 
     def __init__(self, ctx: NodeContext, detector: FailureDetector) -> None:
@@ -34,21 +37,21 @@ class Timekeeper:
         self._followed = True
 
     def now_ms(self) -> int:
-        """What to stamp values and records with."""
+        """Return the time for stamping values and records."""
         now_ms = self._monotonic_ms()
         return now_ms + self._stamps.judge(self._bounded(now_ms), now_ms)
 
     def settled_ms(self) -> int:
-        """By what to judge whether a message is old enough to be deleted.
+        """Return the time for deciding whether a message is old enough to delete.
 
-        When the only node starts with a wrong clock, nothing but the log can tell. What the clock says is then believed
-        for messages that come, and for deleting those that are there only when it has held.
+        If a single node starts with a wrong clock, only the log can reveal that. The clock is then used at once for new
+        messages, but for deleting stored ones only after it has lasted for CLOCK_HOLD_S.
         """
         now_ms = self._monotonic_ms()
         if self._deletions is None:
             groups = [group.machine for group in self._ctx.groups]
             if not any(machine.log_time_ms for machine in groups):
-                return self.now_ms()  # there is nothing yet that could be old
+                return self.now_ms()  # nothing is stored yet that could expire
             self._deletions = SteadyClock(max(machine.timeline.held_ms() for machine in groups) - now_ms)
         settled_ms = now_ms + self._deletions.judge(self._bounded(now_ms), now_ms)
         if self._deletions.waited_from_ms:
@@ -57,11 +60,11 @@ class Timekeeper:
         return settled_ms
 
     def latest_ms(self) -> int:
-        """What time it may be already, if a step ahead that has yet to hold is right."""
+        """Return the latest possible time, assuming that an unconfirmed forward step is correct."""
         return max(self.now_ms(), self._monotonic_ms() + self._bounded(self._monotonic_ms()))
 
     def check(self) -> None:
-        """Time has passed: see whether a step holds, and tell when this node's clock is no longer followed."""
+        """Check whether a step has lasted long enough, and log when the local clock starts or stops being used."""
         ahead_ms = self._ctx.clock.wall_ms() - self.now_ms()
         self.settled_ms()
         followed = abs(ahead_ms) <= CLOCK_SKEW_MS_MAX
@@ -71,8 +74,11 @@ class Timekeeper:
             self._ctx.note("clock-right" if followed else "clock-wrong", GroupId(0), "" if followed else where)
 
     def _catch_up(self, from_ms: int, to_ms: int) -> None:
-        """A step ahead counts from now on. What was decided while it had yet to hold was dated as if there had been
-        none, and is not as old as that makes it: as when a closed laptop is opened, and ten minutes are over."""
+        """Correct the timelines after a forward step is confirmed.
+
+        Values chosen during the waiting period were dated without the step, so they would seem older than they are.
+        This happens ten minutes after a suspended laptop wakes up, for example.
+        """
         for group in self._ctx.groups:
             machine = group.machine
             if machine.log_time_ms >= from_ms:
@@ -88,30 +94,29 @@ class Timekeeper:
 
 
 class SteadyClock:
-    """A clock whose steps ahead count once they have held. Clocks are told as in ``Timekeeper``.
+    """A clock whose forward steps count only after they have lasted. Clocks are represented as in ``Timekeeper``.
 
-    ``waited_from_ms``: what time it was when the last step ahead that came to count was first seen, until somebody has
-    seen to it.
+    ``waited_from_ms`` is the time at which the last confirmed forward step was first seen. The user resets it.
     """
 
     __slots__ = ("_held", "_new_until_ms", "_since_ms", "_step", "waited_from_ms")
 
     def __init__(self, held: int | None = None) -> None:
-        """``held``: what it showed before; None: what it shows first is right."""
+        """``held`` is the clock's previous reading. With None, its first reading is trusted."""
         self._held = held
         self._new_until_ms: int | None = None
         self.waited_from_ms = 0
-        self._step = 0  # the smallest that was seen since ``_since_ms``
+        self._step = 0  # the smallest step seen since ``_since_ms``
         self._since_ms: int | None = None
 
     def judge(self, clock: int, now_ms: int) -> int:
-        """What counts of a clock that shows this now."""
+        """Return the reading to use, given the clock's current reading."""
         if self._new_until_ms is None:
             self._new_until_ms = now_ms + _HOLD_MS
         held = clock if self._held is None else self._held
         step = clock - held
         if abs(step) <= CLOCK_STEP_MS or (step < 0 and now_ms < self._new_until_ms):
-            self._held, self._since_ms = clock, None  # what it showed first had not held either
+            self._held, self._since_ms = clock, None  # the first reading had not been confirmed either
             return clock
         if self._since_ms is None or (step > 0) != (self._step > 0):
             self._step, self._since_ms = step, now_ms

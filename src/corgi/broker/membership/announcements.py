@@ -1,8 +1,10 @@
-"""Leaders tell all nodes where their Paxos groups lie, and that they lead them: at once when that changes, and ever
-more rarely afterwards. Heartbeats do so only among the nodes of a group.
+"""Announcements, by which a leader tells all nodes that it leads a Paxos group and where the group is hosted.
 
-Nothing is sent in a cluster whose groups lie on all nodes and always have. Invariant: an announcement decides where
-commands go and what a node copies, never what is chosen.
+They are sent immediately after a change, and then at growing intervals. Heartbeats carry the same facts only between
+the nodes of a group. Nothing is sent in a cluster whose groups have always been on all nodes. ``migration`` handles
+incoming announcements.
+
+Invariant: an announcement affects where commands are sent and what a node copies, never what is chosen.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ REPEAT_MAX_S = 3.2
 
 
 class Announcements:
-    """Of the groups that this node leads, and of the others. ``spread``: there is something to announce."""
+    """Sends the announcements for the groups that this node leads."""
 
     def __init__(
         self,
@@ -48,7 +50,7 @@ class Announcements:
             self.refresh()
 
     def refresh(self) -> None:
-        """Tell what has changed, or is to be repeated."""
+        """Send the announcements if they have changed or are due to be repeated."""
         if not self._ctx.spread:
             return
         ctx, now = self._ctx, self._ctx.clock.now()
@@ -57,7 +59,7 @@ class Announcements:
         for number, last in self._own.items():
             known = ctx.groups[number].announced
             if number not in own and known is not None and known.ballot == last.ballot:
-                own[number] = replace(last, lives=False)  # until somebody else leads
+                own[number] = replace(last, lives=False)  # until another node leads
         if own != self._own:
             self._own, self._repeat_s = own, CHECK_S
         elif now >= self._repeat_at:
@@ -78,7 +80,7 @@ class Announcements:
         return group.replica.leading and group.machine.leader_ballot == group.replica.ballot
 
     def _lead(self, group: Group) -> Announcement:
-        """What there is to say of a group; learners that have its state are sent what is proposed."""
+        """Build a group's announcement, and start sending proposals to the learners that have its state."""
         _ctx, replica = self._ctx, group.replica
         learners = self._learners(group)
         following = [peer for peer in learners if group.id in self._detector.peers[peer].leads]
@@ -97,13 +99,15 @@ class Announcements:
         return group.announced
 
     def _learners(self, group: Group) -> tuple[NodeId, ...]:
-        """Who is to be taken in. A memory group has one at a time: the fresh ballot of one would have the other begin
-        anew."""
+        """Return the nodes that should join the group.
+
+        A memory group has one learner at a time, because the fresh ballot for one would make the other start again.
+        """
         ctx = self._ctx
         place = ctx.meta.nodes.view.places.get(group.id)
         wanted = tuple(map(NodeId, place.nodes)) if place is not None else ()
         if not ctx.meta.nodes.view.nodes and not group.replica.acceptor.lazy:
-            wanted = ctx.options.members  # as long as only the configuration tells of nodes
+            wanted = ctx.options.members  # while the members come only from the configuration
         learners = [peer for peer in wanted if peer not in group.replica.members.bit and peer in self._detector.peers]
         if group.replica.acceptor.lazy:
             learners = [peer for peer in learners if self._detector.peers[peer].connected][:1]

@@ -1,13 +1,14 @@
-"""How a cluster rises to the feature level of a new release, once every member runs it.
+"""Raising the cluster's feature level once every member runs a new release.
 
-1. A node sees for a day that all members know the newest level, or an operator asks for it.
-2. It notes the level in its data folder, which older releases refuse from then on, refuses peers that do not know it,
-   and tells the others, who do the same.
-3. Whoever leads a Paxos group and has heard that all members noted the level puts a record of it into the group's log.
+1. A node sees for a day that all members support the newest level, or an operator requests it.
+2. It records the level in its data folder, which older releases then refuse to open. It refuses peers that do not
+   support the level, and notifies the others, which do the same.
+3. Once all members have recorded the level, each Paxos group's leader appends a record of it to the group's log.
 
-A member that is gone for good is named as gone, and nobody waits for it.
+Step 3 also runs for a level below the newest, which nodes of an older release may have started. The operator can name a
+permanently lost member as gone, so that it is not awaited for this level.
 
-Invariant: the record of a level is proposed only when no member can go back to a release that does not know it.
+Invariant: a level's record is proposed only when no member can go back to a release that does not support it.
 """
 
 from __future__ import annotations
@@ -31,42 +32,42 @@ RESEND_S = 4.0
 
 
 class FeatureLevels:
-    """One node's part in it. ``noted`` is the level in its folder, ``gone`` who is not waited for."""
+    """``noted`` is the level recorded in this node's folder. ``gone`` are the members that it does not wait for."""
 
     def __init__(self, ctx: NodeContext, submitter: Submitter, roster: Roster) -> None:
         self._ctx = ctx
         self._submitter = submitter
         self._roster = roster
-        self._knows: dict[NodeId, Level] = {}  # connected peers, and up to which level
-        self._noted: dict[NodeId, Level] = {}  # the last word of each peer
+        self._knows: dict[NodeId, Level] = {}  # the highest level that each connected peer supports
+        self._noted: dict[NodeId, Level] = {}  # the level that each peer last reported as recorded
         self._wanted = self.noted = ctx.options.level
         self._wanted_gone = self.gone = frozenset(ctx.options.gone)
-        self._complete_since = ctx.clock.now()  # all members know the newest level
+        self._complete_since = ctx.clock.now()  # since when all members support the newest level
         self._check_at = 0.0
         self._resend_at = 0.0
         self._proposed: set[GroupId] = set()
-        self.note: Callable[[Level, frozenset[NodeId]], None] = lambda level, gone: None  # durable when it returns
+        self.note: Callable[[Level, frozenset[NodeId]], None] = lambda level, gone: None  # writes the folder durably
 
     def peer_connected(self, peer: NodeId, version: int) -> None:
         self._knows[peer] = levels.of_peer(version)
-        self._noted.pop(peer, None)  # its disk may be another one
+        self._noted.pop(peer, None)  # it may have a different disk now
         self._send(peer)
 
     def peer_lost(self, peer: NodeId) -> None:
         self._knows.pop(peer, None)
 
     def on_feature_level(self, sender: NodeId, message: FeatureLevel) -> None:
-        """A peer has noted a level: so does this node."""
+        """Adopt the level that a peer has recorded."""
         if not levels.FIRST <= message.level <= levels.NEWEST:
-            raise CorgiError("malformed-frame", f"feature level {message.level} is not known here")
+            raise CorgiError("malformed-frame", f"this node does not support feature level {message.level}")
         if message.founders:
             self._roster.set_founders(message.founders)
         self._noted[sender] = Level(message.level)
-        self._check_at = 0.0  # perhaps all have
+        self._check_at = 0.0  # all members may have recorded it now
         self._want(Level(message.level), message.gone)
 
     def advance(self, now: float) -> None:
-        """Do what is due; about once a second."""
+        """Take the next step, about once a second."""
         if now < self._check_at:
             return
         self._check_at = now + CHECK_S
@@ -80,33 +81,37 @@ class FeatureLevels:
         if self._all_have_noted():
             self._propose()
         if now >= self._resend_at and any(group.level < self.noted for group in self._ctx.groups):
-            self._broadcast()  # somebody may not have heard it
+            self._broadcast()  # a peer may have missed it
 
     def _all_have_noted(self) -> bool:
-        """As each has told, or as the record in the first group proves: who joins later has the level."""
+        """Return whether all members have reported the level, or group 0 already has it. Later joiners adopt it."""
         reported = (self._noted.get(peer, levels.FIRST) for peer in self._peers(self.gone))
         return self._ctx.meta.level >= self.noted or all(level >= self.noted for level in reported)
 
     def awaited(self, gone: Iterable[NodeId]) -> list[NodeId]:
-        """Members that are not seen to know the newest level, without those that are ``gone``."""
+        """Return the members not known to support the newest level, except those that are ``gone``."""
         return [peer for peer in self._peers(gone) if self._knows.get(peer, levels.FIRST) < levels.NEWEST]
 
     def raise_now(self, gone: tuple[NodeId, ...]) -> Level:
-        """An operator asks for the newest level; returns the one noted. Raises CorgiError "unsupported-version" that
-        names who is awaited."""
+        """Raise the cluster to the newest level at an operator's request. Return the recorded level.
+
+        Raises CorgiError "unsupported-version", naming the members that are still awaited.
+        """
         if self.noted < levels.NEWEST and (awaited := self.awaited(gone)):
             names = ", ".join(map(str, awaited))
             raise CorgiError(
                 "unsupported-version",
-                f"node {names} runs a release that does not know feature level {levels.NEWEST}, or cannot be reached",
-                hint="upgrade or start it; one that never comes back is named with --gone",
+                f"node {names} runs a release that does not support feature level {levels.NEWEST}, or is unreachable",
+                hint="upgrade or start the node; if it is permanently lost, name it with --gone",
             )
         self._want(levels.NEWEST, gone)
         return self.noted
 
     def gauges(self) -> dict[str, float]:
-        """For the status: the level of all groups, the one noted, the newest known, and when the cluster rises by
-        itself, if nobody leaves (-1: not before all members know the level)."""
+        """Return the lowest level of any group, the recorded level, the newest supported one, and the time to go.
+
+        The time until the automatic raise is -1 unless all members support the newest level.
+        """
         rises_in_s = -1.0
         if self.noted < levels.NEWEST and not self.awaited(()):
             waited_s = self._ctx.clock.now() - self._complete_since
@@ -123,7 +128,7 @@ class FeatureLevels:
         return [peer for peer in options.members if peer != options.node and peer not in gone]
 
     def _want(self, level: Level, gone: Iterable[NodeId]) -> None:
-        """Who is gone is told for one level; a higher one begins anew."""
+        """Aim for a level. The list of gone members applies to one level; a higher level starts a new list."""
         if level > self._wanted:
             self._wanted, self._wanted_gone = level, frozenset(gone)
         elif level == self._wanted:
@@ -135,7 +140,7 @@ class FeatureLevels:
             return
         try:
             self.note(self._wanted, self._wanted_gone)
-        except CorgiError as error:  # the next look tries again
+        except CorgiError as error:  # retried by the next ``advance``
             self._ctx.note("feature-level-not-noted", GroupId(0), error.message)
             return
         self.noted, self.gone = self._wanted, self._wanted_gone
@@ -153,7 +158,7 @@ class FeatureLevels:
             self._ctx.network.send(peer, FeatureLevel(self.noted, tuple(sorted(self.gone)), options.first_replicas))
 
     def _propose(self) -> None:
-        """Put the record into the logs of the groups that this node leads."""
+        """Submit the level's record in each group that this node leads."""
         for group in self._ctx.groups:
             if group.machine.level < self.noted and group.replica.leading and group.id not in self._proposed:
                 self._proposed.add(group.id)

@@ -13,8 +13,11 @@ from corgi.broker.storage.snapshots import Snapshotter
 
 
 class LocalGroups:
-    """``here``: the groups that lie on this node; ``absent``: the numbers of the others; ``neighbours``: the other
-    nodes of the groups that lie here, or are about to."""
+    """The groups with a copy on this node.
+
+    ``here`` lists them, and ``absent`` has the numbers of the others. ``neighbours`` are the other nodes of the groups
+    that are here or on their way here.
+    """
 
     def __init__(
         self,
@@ -32,10 +35,10 @@ class LocalGroups:
         self.here = list(ctx.groups)
         self.absent: set[GroupId] = set()
         self.neighbours = frozenset(ctx.options.members) - {ctx.options.node}
-        self._copy_of: dict[GroupId, Ballot] = {}  # under whose lead groups came, in this life
+        self._copy_of: dict[GroupId, Ballot] = {}  # the leader's ballot when this process installed each group
 
     def start(self) -> None:
-        """The log is read."""
+        """Determine which groups are hosted here, after the startup scan."""
         for group in self._ctx.groups:
             self.added(group)
             if group.machine.replica_set.slot:
@@ -43,7 +46,7 @@ class LocalGroups:
         self.neighbours = self._neighbours()
 
     def added(self, group: Group) -> None:
-        """A group of which the disk knows nothing lies here if this node is one of its founders."""
+        """Decide whether a group is hosted here. If the disk has nothing of it, only its founders host it."""
         replica = group.replica
         unknown = not replica.prefix and not replica.acceptor.votes
         elsewhere = unknown and bool(group.founders) and not replica.votes and self._snapshots.possible
@@ -73,12 +76,17 @@ class LocalGroups:
         return frozenset(found.intersection(ctx.options.members) - {ctx.options.node})
 
     def may_differ(self, group: Group, ballot: Ballot) -> bool:
-        """The members of a memory group may have gone on without what this learner has applied, after a loss of power.
-        They would have done so in another ballot."""
+        """Return whether this learner's copy of a memory group may have diverged.
+
+        After a power loss, the members may have continued without slots that it has applied. They would have done so in
+        another ballot.
+        """
         return group.replica.acceptor.lazy and self._copy_of.get(group.id) != ballot
 
     def unfit(self) -> list[GroupId]:
-        """Groups of which this node has a copy that must not be taken in: it may differ, or go at any moment."""
+        """Return the groups whose local copy must not become a member, because it may diverge or be dropped at any
+        time.
+        """
         copies = [group for group in self.here if not group.replica.votes]
         return [g.id for g in copies if self.may_differ(g, g.replica.ballot) or self._may_go(g)]
 
@@ -86,7 +94,7 @@ class LocalGroups:
         return group.announced is not None and self._ctx.options.node not in group.announced.learners
 
     def arrived(self, group: Group) -> None:
-        """The snapshot is installed."""
+        """Start hosting a group whose snapshot was installed."""
         self._copy_of[group.id] = Ballot(group.machine.leader_ballot)
         self.set_absent(group, absent=False)
         self._ctx.note("group-comes", group.id)

@@ -1,8 +1,10 @@
-"""Every node follows `__meta/0`, also one that does not hold its Paxos group, where users' messages lie as well.
+"""Replication of `__meta/0` to the nodes that do not host its Paxos group, which also stores user messages.
 
-The group's leader sends such nodes what changes; who finds that it has missed something asks whoever knows more.
-Topics are learned anew after a start. The nodes are written into the log, since a start has to know whom to ask.
-Invariant: the outcome of a command in group 0 is told only when the catalog holds what the command did.
+The group's leader sends each change to those nodes. A node that has missed a change asks any peer that knows more.
+Topics are fetched again after a restart. The list of nodes is written to the local log, because a restarted node must
+know whom to ask.
+
+Invariant: the outcome of a command in group 0 is reported only after the catalog reflects that command.
 """
 
 from __future__ import annotations
@@ -23,14 +25,14 @@ from corgi.paxos.messages import AskMeta, MetaUpdate
 from corgi.state.catalog import Update
 from corgi.state.nodes import View
 
-OF_NODES = GroupId(0xFFFE)  # in a NODE record: it holds the nodes of `__meta`
+OF_NODES = GroupId(0xFFFE)  # the group field of a NODE record that holds the nodes from `__meta`
 ASK_AGAIN_S = 0.1
 
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class MetaSync:
-    """Keeps ``Node.meta`` up to date, and that of others."""
+    """Keeps this node's catalog up to date, and serves it to peers."""
 
     def __init__(self, ctx: NodeContext, detector: FailureDetector, applier: Applier, roster: Roster) -> None:
         self._ctx = ctx
@@ -42,7 +44,8 @@ class MetaSync:
         self._ask_at = 0.0
 
     def applied(self) -> None:
-        """The state of group 0 has changed here."""
+        """Update the catalog after group 0 has changed locally, and send the change to non-members if this node
+        leads."""
         ctx, before = self._ctx, self._ctx.meta.end
         ctx.meta.follow()
         if ctx.meta.end == before:
@@ -54,7 +57,8 @@ class MetaSync:
             self._send(others, before)
 
     def heard_of(self, peer: NodeId, end: Offset) -> None:
-        """The peer knows the partition up to there."""
+        """Request an update from a peer that knows `__meta/0` up to ``end``, if this node cannot get it from
+        the log."""
         ctx, group = self._ctx, self._ctx.groups[META_GROUP]
         if end > ctx.meta.end and not (group.held and group.replica.route()) and ctx.clock.now() >= self._ask_at:
             self._ask_at = ctx.clock.now() + ASK_AGAIN_S
@@ -65,11 +69,11 @@ class MetaSync:
             self._send([sender], message.end)
 
     def on_update(self, sender: NodeId, payload: memoryview) -> None:
-        """Raises CorgiError "malformed-frame"."""
+        """Apply a peer's update. Raises CorgiError "malformed-frame"."""
         try:
             update = msgspec.msgpack.decode(payload, type=Update)
         except (msgspec.DecodeError, ValueError, RecursionError) as error:
-            raise CorgiError("malformed-frame", f"a change of __meta does not decode: {error}") from None
+            raise CorgiError("malformed-frame", f"a __meta update is malformed: {error}") from None
         self._ask_at = 0.0
         if self._ctx.meta.take(update):
             self._changed()
@@ -89,16 +93,16 @@ class MetaSync:
             self.write_down()
             self._roster.add_recorded_groups()
 
-    # -- the log ----------------------------------------------------------------------------------------------------
+    # -- the local log -------------------------------------------------------------------------------------------------
 
     def write_down(self, done: Callable[[Position], None] | None = None) -> None:
-        """Append the nodes to the log; ``done`` is told where, when they and all before them are durable."""
+        """Append the nodes to the log. ``done`` receives the position once this and all earlier records are durable."""
         self._written = self._ctx.meta.nodes.view
         self._writing.append(done)
         self._ctx.wal.append(self._record(Slot(1)))
 
     def records(self) -> list[LogRecord]:
-        """What the start of a segment has to tell."""
+        """Return the records that a new segment must repeat."""
         return [self._record(Slot(0))] if self._ctx.meta.nodes.view.nodes else []
 
     def _record(self, appended: Slot) -> LogRecord:
@@ -111,10 +115,10 @@ class MetaSync:
             done(record.position)
 
     def recover(self, record: LogRecord) -> None:
-        """A record of the disk scan. Raises CorgiError "log-damaged"."""
+        """Process a record from the startup scan. Raises CorgiError "log-damaged"."""
         try:
             end, view = msgspec.msgpack.decode(record.payload, type=tuple[Offset, View])
         except (msgspec.DecodeError, ValueError) as error:
-            raise CorgiError("log-damaged", f"the nodes, at {record.position}, make no sense: {error}") from None
+            raise CorgiError("log-damaged", f"the list of nodes at {record.position} is malformed: {error}") from None
         self._ctx.meta.take_nodes(view, end)
         self._roster.add_recorded_groups()

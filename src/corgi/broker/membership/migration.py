@@ -1,15 +1,22 @@
-"""Which Paxos groups lie on this node: it takes one on, or gives it up, as the group's leader announces.
+"""Adding and dropping this node's replicas of Paxos groups, as their leaders announce.
 
-A group goes (rule 29, a group that was given up comes back like a lost disk): (1) its leader names this node neither
-as a member nor as a learner, and the members hold all of it; (2) the state is dropped, and from here on nothing is
-voted for, learned or told; (3) a record behind all that the group has written becomes durable; (4) an empty snapshot
-says that the log before that record does not count. A crash before (4) finds the group as it was.
+Dropping a group (rule 29, a group that was given up comes back like a lost disk):
 
-A group comes: (1) its leader names this node; (2) ``identity`` has it prepare a fresh ballot; (3) a snapshot from
-behind that ballot's epoch record is installed; (4) the node follows the log, and fetches older values in the
-background; (5) the leader takes it into the replica set.
+1. Its leader names this node as neither member nor learner, and the members have all its data.
+2. The state is discarded. From here on the node does not vote, learn or answer for the group.
+3. A record after everything that the group has written becomes durable.
+4. An empty snapshot marks the log before that record as void. After a crash before this step, the group is found as it
+   was.
 
-Invariant: a group that is absent is neither voted for, nor learned, nor told of.
+Adding a group:
+
+1. Its leader names this node.
+2. ``identity`` has the leader prepare a fresh ballot.
+3. A snapshot taken after that ballot's epoch record is installed.
+4. The node follows the log, and fetches older values in the background.
+5. The leader adds the node to the replica set.
+
+Invariant: a node does not vote, learn or answer for an absent group.
 """
 
 from __future__ import annotations
@@ -63,7 +70,7 @@ class Migration:
         self._check_at = 0.0
 
     def on_announce(self, sender: NodeId, message: Announce) -> None:
-        """Raises CorgiError "malformed-frame"."""
+        """Process a peer's announcements. Raises CorgiError "malformed-frame"."""
         ctx = self._ctx
         ctx.spread = True
         self._meta_sync.heard_of(sender, message.meta_end)
@@ -73,7 +80,7 @@ class Migration:
                 or sender not in announcement.members.nodes
                 or announcement.group < 0
             ):
-                raise CorgiError("malformed-frame", "a node announces a group that it cannot lead")
+                raise CorgiError("malformed-frame", "a node announced a group that it cannot lead")
             if announcement.group < len(ctx.groups):
                 self._take(ctx.groups[announcement.group], announcement)
 
@@ -95,7 +102,7 @@ class Migration:
             self._leader_changed(group)
 
     def follow(self, group: Group) -> None:
-        """Have commands and questions go to the node that has announced the group last."""
+        """Route commands and queries to the node that last announced the group."""
         announcement, view = group.announced, group.replica.view
         if (
             announcement is None
@@ -110,7 +117,7 @@ class Migration:
             view.leader = NodeId(0)
 
     def advance(self, now: float) -> None:
-        """With the heartbeats, in a cluster whose groups do not all lie everywhere."""
+        """Reconcile all groups. Called with the heartbeats, if groups are not on all nodes."""
         if now < self._check_at:
             return
         self._check_at = now + CHECK_S
@@ -119,7 +126,7 @@ class Migration:
         self._local_groups.update_neighbours()
 
     def reconcile(self, group: Group) -> None:
-        """Do what the last announcement asks for."""
+        """Drop or fetch the group, as its last announcement requires."""
         if not group.absent:
             if not group.held and self._should_drop(group):
                 self._give_up(group)

@@ -1,9 +1,10 @@
-"""From where groups lie to where they should: the goals, the moves that lead there and why, and which of them are next.
+"""The plan from the current replica placement to the desired one: goals, moves with their reasons, and next steps.
 
-A node copies a group as soon as a place names it, so a place is one step: at most one node that the group does not
-have. Its goal is recorded with it and holds as long as it is a good one, whoever decides next.
+A node starts copying a group as soon as the group's recorded ``Place`` names it. So each ``Place`` is one step, with at
+most one new node. The goal is recorded with it, and is kept while it remains valid, whichever node plans next.
 
-Invariants: a node takes in one group at a time; no step leaves a group fewer replicas than both it has and its goal.
+Invariants: a node copies one group at a time. No step leaves a group with fewer replicas than both its current set and
+its goal.
 """
 
 from __future__ import annotations
@@ -22,7 +23,7 @@ REASONS = ("missing", "drain", "surplus", "label", "balance")  # the most urgent
 
 
 class GroupFacts(NamedTuple):
-    """A group has the replica set ``present``, is on its way to ``place``, and is to have so many ``replicas``."""
+    """A group's ``present`` replica set, the ``place`` that it is moving to, and its desired number of ``replicas``."""
 
     present: tuple[NodeId, ...]
     place: Place
@@ -31,13 +32,15 @@ class GroupFacts(NamedTuple):
 
     @property
     def newcomers(self) -> list[NodeId]:
-        """Who copies it."""
+        """The nodes that are copying the group."""
         return [node for node in self.place.nodes if node not in self.present]
 
 
 @dataclass(frozen=True, slots=True)
 class Facts:
-    """``labels`` are of all nodes. ``away``: for more than a moment; ``lost``: for so long that they are replaced."""
+    """The input of a plan. ``labels`` covers all nodes. ``away`` ones are unreachable; ``lost`` ones are to be
+    replaced.
+    """
 
     groups: Mapping[GroupId, GroupFacts]
     labels: Mapping[NodeId, str]
@@ -48,8 +51,10 @@ class Facts:
 
 
 class Plan:
-    """``goals``: where each group is to lie in the end; ``moves``: what leads there, the most urgent first. Both are
-    there when ``making`` is through."""
+    """``goals`` has each group's final replica set, and ``moves`` lead there, most urgent first.
+
+    ``making`` fills both.
+    """
 
     def __init__(self, facts: Facts) -> None:
         self.facts = facts
@@ -60,7 +65,7 @@ class Plan:
         self.moves: list[ReplicaMove] = []
 
     def making(self) -> Iterator[None]:
-        """In short steps."""
+        """Compute the goals and moves, in short steps."""
         self.goals = (yield from self._recorded_goals()) or (yield from self._new_goals())
         moves = [move for group in self.facts.groups for move in self._moves(group)]
         self.moves = sorted(moves, key=self._urgency)
@@ -72,8 +77,11 @@ class Plan:
         reasons: Collection[str] = REASONS,
         slow: Collection[GroupId] = (),
     ) -> dict[GroupId, Place]:
-        """The places to be wanted now. Moves begin for these ``reasons``, to nodes that are ``ready``. Groups that
-        stand ``still`` stay as they are, and like ``slow`` ones keep no node from taking another one."""
+        """Return the placement to record now.
+
+        New moves start only for these ``reasons``, and only to ``ready`` nodes. Stalled groups (``still``) are left
+        unchanged. Neither they nor ``slow`` groups keep a node from copying another group.
+        """
         groups = {number: group for number, group in self.facts.groups.items() if number not in still}
         moves = [move for move in self.moves if move.group in groups]
         taken = [move for move in moves if move.begun]
@@ -96,7 +104,7 @@ class Plan:
     # -- goals --------------------------------------------------------------------------------------------------------
 
     def _recorded_goals(self) -> Generator[None, None, Placement | None]:
-        """If all of them can be reached, and nothing would move from there."""
+        """Return the recorded goals, if all are reachable and placement would not change them."""
         groups = self.facts.groups
         goals = {number: group.place.goal or group.place.nodes for number, group in groups.items()}
         if any(self._closed & {*goal} and {*goal} != {*groups[number].present} for number, goal in goals.items()):
@@ -116,14 +124,14 @@ class Plan:
         return {n: self._padded(groups[n], nodes) for n, nodes in places.items()}
 
     def _start(self, group: GroupFacts) -> tuple[NodeId, ...]:
-        """A step that has begun counts as done, unless it leads to a node that is of no use any more."""
+        """Return the set to plan from. A started step counts as done, unless its target has become unusable."""
         step = group.place.nodes
         if all(node in self._able and node not in self._closed for node in group.newcomers or step):
             return step
         return _ordered(group.present, step)
 
     def _padded(self, group: GroupFacts, nodes: tuple[NodeId, ...]) -> tuple[NodeId, ...]:
-        """Replicas that nobody can take over stay, also on nodes that leave or are lost."""
+        """Keep the replicas that no other node can take over, even on leaving or lost nodes."""
         facts = self.facts
         others = [node for node in group.present if node not in nodes and node in facts.labels]
         others.sort(key=lambda node: (node in facts.away, node in facts.leaving, node))
@@ -132,7 +140,7 @@ class Plan:
     # -- moves --------------------------------------------------------------------------------------------------------
 
     def _moves(self, number: GroupId) -> Iterator[ReplicaMove]:
-        """Who goes for whom. Those who are away go first, and who prefers to lead goes last."""
+        """Pair outgoing with incoming nodes. Unreachable nodes leave first, and the preferred leader last."""
         group, goal, facts = self.facts.groups[number], self.goals[number], self.facts
         step = group.place.nodes
         coming = sorted({*goal} - {*group.present}, key=lambda node: (node not in step, node))
@@ -168,13 +176,13 @@ class Plan:
         return REASONS.index(move.reason), group.memory, living, move.group
 
     def _may_be_first(self, move: ReplicaMove) -> bool:
-        """A group that can get a missing replica back does nothing else before."""
+        """Return whether a move may start. A group that can regain a missing replica does that first."""
         group, goal = self.facts.groups[move.group], self.goals[move.group]
         misses = len(group.present) < len(goal) or any(map(self._is_gone, {*group.present} - {*goal}))
         return move.reason == "missing" or not misses
 
     def _place(self, number: GroupId, nodes: Sequence[NodeId]) -> Place:
-        """Who is to lead in the end does so as soon as it has the group."""
+        """Build a group's next step. The final preferred leader comes first as soon as it has the group."""
         before, goal = self.facts.groups[number].place.nodes, self.goals[number]
         step = [node for node in nodes if node in self.facts.labels] or before
         return Place(goal) if {*step} == {*goal} else Place(_ordered(step, (goal[0], *before)), goal)

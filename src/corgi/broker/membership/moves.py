@@ -1,10 +1,10 @@
-"""Groups move to where they should lie: one node records the next places, and each group's leader goes there.
+"""Moving replicas between nodes: one node records each group's next placement, and the group's leader carries it out.
 
-Who leads the group of `__meta` looks which nodes there are and how they do, and records the next steps (``plan``). Each
-leader compares its group with its place: it takes a node in as soon as that has caught up, then lets another one go. As
-long as only the configuration tells of nodes, nothing moves.
+The leader of the `__meta` group watches the nodes and records the next steps (``move_plan``). Each leader compares its
+group with the recorded placement. It adds a node once that node has caught up, and then removes another. Nothing moves
+while the members come only from the configuration.
 
-Invariant: a replica that lives is not let go while one that is to stay is away.
+Invariant: a live replica is not removed while one that is meant to stay is unreachable.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ from corgi.state.nodes import (
 META_GROUP = GroupId(0)
 REPLICAS = 3
 CHECK_S = 0.5
-MOVING_CHECK_S = 0.05  # while something moves
+MOVING_CHECK_S = 0.05  # check interval during a move
 SUBMIT_S = 5.0
-AWAY_S = 5.0  # without a sign of a node, and what was on its way there goes elsewhere
-STILL_S = 2.0  # without a leader, and a group is not waited for
-SLOW_S = 30.0  # nor is a memory group for longer: it may have a leader and stand still, for days
-QUIET_S = 3.0  # behind a node that has come, only what is urgent moves: more may be coming
+AWAY_S = 5.0  # after this long without contact, moves to a node are redirected
+STILL_S = 2.0  # a group without a leader for this long does not hold up other moves
+SLOW_S = 30.0  # nor does a memory group after this long: it may have a leader and still stall for days
+QUIET_S = 3.0  # after a node appears, only urgent moves start for this long, as more nodes may follow
 URGENT = ("missing", "drain", "surplus")
 
 ChangeSet = Callable[[GroupId, Sequence[NodeId]], None]
@@ -47,8 +47,11 @@ OfNode = Callable[[NodeId], bool]
 
 
 class ReplicaMover(Service):
-    """``change_set``: as ``ReplicaSets.change``. ``linked``: whether a node is in touch; ``full``: its disk.
-    ``spooling``: whether messages wait in the spool of this one."""
+    """Plans and carries out replica moves.
+
+    ``change_set`` is ``ReplicaSets.change``. ``linked`` and ``full`` return whether a node is reachable, and whether
+    its disk is full. ``spooling`` returns whether this node's spool holds messages.
+    """
 
     def __init__(
         self, host: ServiceHost, change_set: ChangeSet, linked: OfNode, full: OfNode, spooling: Callable[[], bool]
@@ -65,7 +68,7 @@ class ReplicaMover(Service):
         self._watching_since = math.inf
         self._seen_at: dict[NodeId, float] = {}
         self._led_at: dict[GroupId, float] = {}
-        self._copied_since: dict[GroupId, float] = {}  # memory groups that have a newcomer
+        self._copied_since: dict[GroupId, float] = {}  # since when each memory group has had a learner
         self._came_at = -math.inf
 
     @property
@@ -74,20 +77,20 @@ class ReplicaMover(Service):
 
     @property
     def replicas(self) -> int:
-        """How many a group is to have that has no number of its own."""
+        """The default number of replicas per group."""
         founders = len(self._host.options.first_replicas)
-        limit = REPLICAS_MAX - 1 if self._view.nodes else founders  # a move takes one more
+        limit = REPLICAS_MAX - 1 if self._view.nodes else founders  # a move needs one extra replica
         return self._view.policy.replicas or max(REPLICAS, min(founders, limit))
 
     def replicas_of(self, group: GroupId) -> int:
-        """How many this group is to have."""
+        """Return the desired number of replicas of a group."""
         index, further = group - self._host.options.first_groups, self._view.further
         return len(further[index].nodes) if 0 <= index < len(further) else self.replicas
 
     def plan(
         self, records: Mapping[NodeId, NodeRecord], then: Callable[[Plan], None], drain: Collection[NodeId] = ()
     ) -> None:
-        """Make one by what this node sees of these nodes; ``drain``: as if those were to leave."""
+        """Compute a plan from this node's view of the nodes, treating those in ``drain`` as leaving."""
         now, options = self._host.clock.now(), self._host.options
         absent_s = {node: now - self._seen_at.get(node, now) for node in records if not self.is_there(node)}
         facts = Facts(
@@ -113,16 +116,16 @@ class ReplicaMover(Service):
         return node == self._host.options.node or self._linked(node)
 
     def misses_replicas(self, group: PaxosGroup) -> bool:
-        """Fewer are in touch than it is to have, and could."""
+        """Return whether fewer replicas are reachable than the group should and could have."""
         staying = len(self._host.options.members) - sum(record.leaving for record in self._view.nodes.values())
         return sum(map(self.is_there, group.replica.replicas)) < min(self.replicas_of(group.id), staying)
 
     def holds(self, node: NodeId) -> int:
-        """How many groups lie on a node, or are on their way there."""
+        """Return the number of groups that a node hosts or is about to host."""
         return sum(node in (*replicas_of(group), *self._facts_of(group).place.nodes) for group in self._host.groups)
 
     def advance(self, now: float) -> None:
-        """With the heartbeats: that is often enough."""
+        """Plan and step. Called with the heartbeats, which is often enough."""
         if now < self._check_at and self._view is self._checked_view:
             return
         self._check_at, self._checked_view = now + CHECK_S, self._view
@@ -141,16 +144,16 @@ class ReplicaMover(Service):
                 if group.replica.leading:
                     self._step(group, place.nodes)
 
-    # -- where to -----------------------------------------------------------------------------------------------------
+    # -- planning ------------------------------------------------------------------------------------------------------
 
     def _facts_of(self, group: PaxosGroup) -> GroupFacts:
         place = self._view.places.get(group.id) or Place(replicas_of(group) or self._host.options.first_replicas)
-        known = group.held or group.newest_set.nodes  # else no leader has told this node yet
+        known = group.held or group.newest_set.nodes  # otherwise no leader has announced it yet
         present = replicas_of(group) if known else place.nodes
         return GroupFacts(present, place, self.replicas_of(group.id), self._host.options.is_memory(group.id))
 
     def _notice(self, now: float) -> None:
-        """Who is there, and which groups are led. A node that is cut off itself learns nothing about the others."""
+        """Track which nodes are reachable and which groups have a leader. A node that is cut off concludes nothing."""
         for group in self._host.groups:
             if self._is_led(group):
                 self._led_at[group.id] = now
@@ -174,7 +177,7 @@ class ReplicaMover(Service):
         view = self._view
         ready = set(filter(self.is_there, view.nodes))
         if view.places and len(ready) < len(view.nodes) and now - self._watching_since <= AWAY_S:
-            return  # whether the others are away for more than a moment is not known yet
+            return  # too early to tell whether the others are down or only briefly unreachable
         self._deciding = True
         self.plan(view.nodes, partial(self._planned, view, ready))
 
@@ -193,11 +196,12 @@ class ReplicaMover(Service):
         reasons = () if view.policy.paused else URGENT if now - self._came_at < QUIET_S else REASONS
         steps = plan.steps(ready, still, reasons, slow)
         changes = [place_change(group, step) for group, step in steps.items() if step != view.places.get(group)]
-        replaced = filter(self._is_replaced, sorted(plan.facts.away))  # who lives removes itself: it knows its spool
+        # a live node removes itself once its spool is empty
+        replaced = filter(self._is_replaced, sorted(plan.facts.away))
         self._record(changes or [node_change(node, None) for node in replaced])
 
     def _is_replaced(self, node: NodeId) -> bool:
-        """Another node has come in its place, and nothing lies on it any more."""
+        """Return whether a node has a replacement and hosts no groups any more."""
         record = self._view.nodes.get(node)
         return record is not None and record.replaced and not self.holds(node)
 
@@ -211,7 +215,7 @@ class ReplicaMover(Service):
     def _decided(self, _: object) -> None:
         self._deciding = False
 
-    # -- going there --------------------------------------------------------------------------------------------------
+    # -- changing replica sets -----------------------------------------------------------------------------------------
 
     def _step(self, group: PaxosGroup, target: tuple[NodeId, ...]) -> None:
         present = group.replica.replicas
@@ -224,11 +228,11 @@ class ReplicaMover(Service):
             try:
                 self._change_set(group.id, sorted(nodes, key=lambda node: node != target[0]))
             except CorgiError:
-                continue  # another one may be ready, or this one at the next look
+                continue  # another node may be ready, or this one at the next check
             return
 
     def _may_go(self, present: Sequence[NodeId], target: Sequence[NodeId]) -> list[NodeId]:
-        """Who is away goes first, this node last: it has to hand over."""
+        """Return the nodes to remove: unreachable ones first, and this node last because it must hand over."""
         extra = [node for node in present if node not in target]
         if not all(map(self.is_there, present)):
             return [node for node in extra if not self.is_there(node)]

@@ -1,10 +1,16 @@
-"""On which nodes each Paxos group should lie, and who should lead it: a pure function of what there is now.
+"""Replica placement: the nodes and the preferred leader of each Paxos group, as a pure function of the current state.
 
-What counts, in this order: enough replicas; under different labels; as many on each node as on others, durable groups
-and memory groups each for themselves; few moves; few pairs of nodes that share a group, because only those exchange
-heartbeats and values. The last two are sought greedily.
+The criteria, in order of priority:
 
-Invariants: the same facts give the same places, whoever asks; what was placed stays where it is.
+1. Enough replicas.
+2. Different labels.
+3. Equal load on all nodes, separately for durable groups and memory groups.
+4. Few moves.
+5. Few pairs of nodes that share a group, because only those exchange heartbeats and values.
+
+The last two are optimised greedily.
+
+Invariants: the same input gives the same placement on every node. Placing a result again does not change it.
 """
 
 from __future__ import annotations
@@ -16,15 +22,15 @@ from typing import NamedTuple
 
 from corgi.base.ids import GroupId, NodeId
 
-CHOICES = 200  # of so many moves the best is taken
-STEP = 200  # nodes that are looked at for groups between two pauses
+CHOICES = 200  # candidate moves from which the best is taken
+STEP = 200  # node evaluations between two pauses
 
-Placement = dict[GroupId, tuple[NodeId, ...]]  # who prefers to lead comes first
-_Move = tuple[GroupId, NodeId, NodeId]  # from, to
+Placement = dict[GroupId, tuple[NodeId, ...]]  # the preferred leader comes first
+_Move = tuple[GroupId, NodeId, NodeId]  # group, source, target
 
 
 class Requirement(NamedTuple):
-    """A group that lies on ``nodes`` and is to have so many ``replicas``. ``also``: who has its data besides."""
+    """A group that is on ``nodes`` and needs this many ``replicas``. ``also`` lists other nodes that have its data."""
 
     nodes: tuple[NodeId, ...]
     replicas: int
@@ -35,8 +41,11 @@ class Requirement(NamedTuple):
 def place(
     requirements: Mapping[GroupId, Requirement], labels: Mapping[NodeId, str], closed: Collection[NodeId] = ()
 ) -> Placement:
-    """``labels`` are those of the nodes that may hold something, by node; the ``closed`` ones get nothing that they do
-    not have. A group has fewer replicas than it wishes where there are too few nodes."""
+    """Return the placement of all groups.
+
+    ``labels`` has the nodes that may host groups. ``closed`` nodes get no new groups. If there are too few nodes, a
+    group gets fewer replicas than required.
+    """
     places: Placement = {}
     for _ in placing(places, requirements, labels, closed):
         pass
@@ -49,7 +58,7 @@ def placing(
     labels: Mapping[NodeId, str],
     closed: Collection[NodeId],
 ) -> Iterator[None]:
-    """Fill ``places`` with what ``place`` returns, in short steps."""
+    """Fill ``places`` with the result of ``place``, in short steps."""
     pairs: dict[NodeId, Counter[NodeId]] = {node: Counter() for node in labels}
     for memory in (False, True):
         kind = {
@@ -60,14 +69,16 @@ def placing(
 
 
 def alike(node: NodeId, nodes: Iterable[NodeId], labels: Mapping[NodeId, str]) -> int:
-    """How many others of ``nodes`` have the node's label. A node without one is like no other."""
+    """Return how many other nodes in ``nodes`` have this node's label. A node without a label matches none."""
     label = labels.get(node)
     return sum(other != node and labels.get(other) == label for other in nodes) if label else 0
 
 
 class _Layout:
-    """Replica sets of one kind of groups that are being made. ``pairs``: how many groups two nodes share, of any kind;
-    a node shares all of its own with itself."""
+    """The replica sets under construction for one kind of group.
+
+    ``pairs`` counts the groups of any kind that two nodes share. A node's entry for itself is its total.
+    """
 
     def __init__(
         self,
@@ -99,7 +110,7 @@ class _Layout:
         return self._sets
 
     def _keep(self, group: GroupId) -> None:
-        """What stays without question."""
+        """Keep the replicas that certainly stay."""
         requirement = self._requirements[group]
         stays = [node for node in requirement.nodes if node in self._labels]
         if len(stays) <= requirement.replicas:
@@ -108,7 +119,11 @@ class _Layout:
                     self._put(group, node)
 
     def _fill(self, group: GroupId) -> None:
-        """Groups that lie everywhere begin on the same nodes: spreading them copies nothing, and makes fewer pairs."""
+        """Add replicas until the group has enough.
+
+        Groups that are on all nodes start from the same nodes. Spreading them later copies nothing and creates fewer
+        pairs.
+        """
         requirement, nodes = self._requirements[group], self._sets[group]
         everywhere = self._has[group] >= self._open
 
@@ -127,7 +142,8 @@ class _Layout:
             self._put(group, min(able, key=cost))
 
     def _evening_moves(self) -> list[_Move]:
-        """Moves from the fullest nodes to the emptiest ones between which there are any that make them more alike."""
+        """Return moves that even out the load, from the fullest to the emptiest nodes between which any are
+        possible."""
         loads = sorted((len(groups), node) for node, groups in self._on.items())
         tiers = [(load, [node for _, node in tier]) for load, tier in groupby(loads, key=lambda one: one[0])]
         for least, targets in tiers:
@@ -139,7 +155,7 @@ class _Layout:
         return []
 
     def _moves(self, sources: Iterable[NodeId], targets: Iterable[NodeId]) -> Iterator[_Move]:
-        """Group 0 comes last: its leader decides about all the others."""
+        """Yield the possible moves. Group 0 comes last, because its leader plans the moves of all others."""
         able, labels = [node for node in targets if node in self._open], self._labels
         for source in sources if able else ():
             for group in reversed(self._on[source]):
@@ -149,7 +165,7 @@ class _Layout:
                         yield group, source, target
 
     def _cost(self, move: _Move) -> tuple[int, int, int]:
-        """How many more replicas are copied, how many more pairs there are, and what the target holds in all."""
+        """Return a move's extra copied replicas, its extra node pairs, and the target's total load."""
         group, source, target = move
         has, old, new = self._has[group], self._pairs[source], self._pairs[target]
         pairs = sum((not new[node]) - (old[node] == 1) for node in self._sets[group] if node != source)
@@ -175,7 +191,7 @@ class _Layout:
 def _choose_leaders(
     places: Placement, sets: Mapping[GroupId, list[NodeId]], requirements: Mapping[GroupId, Requirement]
 ) -> Iterator[None]:
-    """Each node prefers to lead as many groups as others, as far as can be; who does now goes on where it may."""
+    """Spread the preferred leaders evenly over the nodes, keeping the current ones where possible."""
     leads: dict[NodeId, list[GroupId]] = {node: [] for nodes in sets.values() for node in nodes}
     for group, nodes in sets.items():
         before = [node for node in requirements[group].nodes if node in nodes]
@@ -191,7 +207,7 @@ def _choose_leaders(
 
 
 def _pass_on(first: NodeId, leads: Mapping[NodeId, list[GroupId]], places: Placement) -> bool:
-    """Hand leaderships along the shortest chain of nodes from ``first`` to one that has two less, if there is one."""
+    """Shift leaderships along the shortest chain from ``first`` to a node with two fewer. Return whether one exists."""
     chains: dict[NodeId, list[_Move]] = {first: []}
     reached = [first]
     for node in reached:

@@ -1,11 +1,11 @@
-"""Changes of who votes in a Paxos group, one node at a time, by the node that leads it.
+"""Changes to a Paxos group's replica set, one node at a time, proposed by the group's leader.
 
-A node is taken in when it knows nearly all that is chosen already, else the group would wait for it, and holds the
-values: one that began from a snapshot fetches them afterwards. One is taken out only if a majority of the others is in
-touch and, as long as it is itself, holds all values without it, and none of them recovers. Which change is wanted is
-not known here.
+A node is added only when it has nearly caught up, since the group would otherwise wait for it, and when it has all
+values, which a node that started from a snapshot fetches afterwards. A node is removed only if a majority of the
+remaining nodes is reachable. If the node itself is reachable, that majority must also have all values, and none of the
+remaining nodes may be recovering. ``moves`` decides which change to make.
 
-Invariant: a set is replaced only by whoever knows it as the group's last one (``base.replica_sets``).
+Invariant: a set is replaced only by a node that knows it to be the group's latest (``base.replica_sets``).
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.recovery.backfill import Backfill
 from corgi.broker.replication.group import Group
 
-LAG_SLOTS = 256  # so far behind may be who is taken in: heartbeats tell what was so some milliseconds ago
+LAG_SLOTS = 256  # allowed lag of a new member; heartbeats are a few milliseconds old
 
 
 class ReplicaSets:
@@ -34,51 +34,55 @@ class ReplicaSets:
         self._backfill = backfill
 
     def change(self, number: GroupId, nodes: Sequence[NodeId]) -> None:
-        """Have ``nodes`` vote in the group, of which the first prefers to lead it. What became of it the state tells.
+        """Propose ``nodes`` as the group's voters, with the preferred leader first. The result shows in the group's
+        state.
 
-        Raises CorgiError "invalid-argument", and "not-leader", "no-quorum" or "overloaded" if it cannot be done now.
+        Raises CorgiError "invalid-argument" or "unsupported-version", or "not-leader", "no-quorum" or "overloaded" if
+        the change is not possible now.
         """
         ctx, group = self._ctx, self._ctx.groups[number]
         replica, state = group.replica, group.machine
         if not replica.leading:
             raise CorgiError("not-leader", f"this node does not lead group {number}")
         if state.level < levels.REPLICA_SETS:
-            raise CorgiError("unsupported-version", "the cluster has yet to rise to the feature level of this release")
+            raise CorgiError("unsupported-version", f"changing replica sets needs feature level {levels.REPLICA_SETS}")
         self._check(group, nodes)
         body = encode_change(state.replica_set, replica.members.nodes, nodes)
         proposals = group.proposals
         counter, settled = proposals.internal_id(), proposals.settled_mark()
         command = encode_command(CommandKind.RECONFIGURE, ctx.origin, counter, settled, body)
         if not replica.change_set(encode_value(ctx.wall_ms(), [command])):
-            raise CorgiError("overloaded", f"group {number} is about to have another leader or replica set")
+            raise CorgiError("overloaded", f"the leader or replica set of group {number} is about to change")
         ctx.count("set_changes")
 
     def _check(self, group: Group, nodes: Sequence[NodeId]) -> None:
         present = set(group.replica.members.nodes)
         known = {self._ctx.options.node, *self._detector.peers}
         if len(set(nodes)) != len(nodes) or len(present ^ set(nodes)) != 1 or not 1 <= len(nodes) <= REPLICAS_MAX:
-            raise CorgiError("invalid-argument", f"from {sorted(present)} a step goes to one node more or less")
+            raise CorgiError("invalid-argument", f"a change to {sorted(present)} must add or remove exactly one node")
         if not known.issuperset(nodes):
-            raise CorgiError("invalid-argument", f"of {sorted(nodes)} some are no nodes of this cluster")
+            raise CorgiError("invalid-argument", f"not all of {sorted(nodes)} are members of this cluster")
         for node in set(nodes) - present:
             self._check_newcomer(group, node)
         linked = list(filter(self._is_there, nodes))
         if 2 * len(linked) <= len(nodes):
-            raise CorgiError("no-quorum", f"of {sorted(nodes)} only {sorted(linked)} can be reached")
+            raise CorgiError("no-quorum", f"only {sorted(linked)} of {sorted(nodes)} are reachable")
         whole = [node for node in linked if not self._lacks(group, node)]
         if 2 * len(whole) <= len(nodes) and any(map(self._is_there, present.difference(nodes))):
-            raise CorgiError("overloaded", f"of {sorted(nodes)} only {sorted(whole)} hold all of group {group.id}")
+            raise CorgiError("overloaded", f"only {sorted(whole)} of {sorted(nodes)} have all data of group {group.id}")
         sound = [node for node in present.difference(nodes) if self._is_there(node) and not self._abstains(node)]
         if sound and any(map(self._abstains, linked)):
             raise CorgiError("overloaded", f"node {sound[0]} is needed until all of {sorted(nodes)} vote")
 
     def _abstains(self, node: NodeId) -> bool:
-        """It recovers, is stopping, or has yet to tell."""
+        """Return whether the node is recovering or stopping, or has not sent a heartbeat yet."""
         view = self._detector.peers.get(node)
         return view is not None and (not view.has_heartbeat or (view.barred and not view.full))
 
     def is_whole(self, group: Group) -> bool:
-        """A majority of the members knows the present replica set and holds all values: nobody else is needed."""
+        """Return whether a majority of the members knows the current set and has all values, so no other node is
+        needed.
+        """
         members = group.replica.members
         whole = [n for n in members.nodes if self._is_there(n) and not self._lacks(group, n) and self._knows(group, n)]
         return len(whole) >= members.majority
@@ -91,7 +95,7 @@ class ReplicaSets:
         return node == self._ctx.options.node or self._detector.linked(node)
 
     def _lacks(self, group: Group, node: NodeId) -> bool:
-        """Values that the group holds are on their way to the node."""
+        """Return whether the node is still fetching values of the group."""
         if node == self._ctx.options.node:
             return group.id in self._backfill.lacking()
         view = self._detector.peers[node]
@@ -101,7 +105,7 @@ class ReplicaSets:
         view = self._detector.peers[node]
         lead = view.leads.get(group.id)
         if lead is not None and group.replica.acceptor.lazy and lead.ballot != group.replica.ballot:
-            lead = None  # it may have to begin anew
+            lead = None  # it may have to start again
         behind = lead is None or not lead.learner or lead.prefix + LAG_SLOTS < group.replica.prefix
         if behind or view.barred or self._lacks(group, node) or not self._detector.linked(node):
-            raise CorgiError("overloaded", f"node {node} has yet to catch up with group {group.id}")
+            raise CorgiError("overloaded", f"node {node} has not caught up with group {group.id} yet")

@@ -1,10 +1,14 @@
-"""Requests about nodes: who is invited, who joins, leaves and is removed. Any node answers; the log decides.
+"""Membership requests: inviting, joining, draining and removing nodes. Any node answers, and the log decides.
 
-A node joins, as a story: (1) an operator has a word made, whose hash is a record of `__meta`; (2) the newcomer names
-the word to any node, and where it is reached; (3) one command takes the word back and records the node under an id that
-was never given; (4) all others apply the record and connect to it; (5) groups move there (``movers``).
+How a node joins:
 
-Invariant: what is recorded was decided from the records as they are then, whoever else is asked at the same time.
+1. An operator creates a join token, whose hash is recorded in `__meta`.
+2. The new node sends the token and its address to any node.
+3. One command consumes the token and records the node under an id that was never used before.
+4. All other nodes apply the record and connect to it.
+5. Groups move to it (``moves``).
+
+Invariant: each change is computed from the records as they are when it is applied, despite concurrent requests.
 """
 
 from __future__ import annotations
@@ -61,15 +65,17 @@ from corgi.wire.node_messages import (
 
 META_GROUP = GroupId(0)
 RISING_CHECK_S = 0.05
-ROUNDS_MAX = 8  # how often a change is tried again because nodes changed meanwhile
+ROUNDS_MAX = 8  # attempts at a change that conflicts with concurrent ones
 
-Then = Callable[[int, str], None]  # error number (0 ok), message
-Make = Callable[[View], list[Change]]  # from what is so now; raises CorgiError
+Then = Callable[[int, str], None]  # receives an error number (0 for success) and a message
+Make = Callable[[View], list[Change]]  # computes changes from the current view; raises CorgiError
 
 
 class MembershipRequests(Service):
-    """``incarnations``: of the disks of peers, as far as they have connected. ``rising_to``: the feature level that the
-    cluster is about to have."""
+    """``incarnations`` has the disk ids of peers that have connected.
+
+    ``rising_to`` returns the recorded feature level.
+    """
 
     __slots__ = ("_barriers", "_check_at", "_host", "_incarnations", "_movers", "_own", "_rising", "_rising_to")
 
@@ -85,11 +91,12 @@ class MembershipRequests(Service):
         self._barriers = barriers
         self._incarnations = incarnations
         self._rising_to = rising_to
-        self._rising: list[tuple[float, Callable[[], None]]] = []  # until when they wait for it
+        self._rising: list[tuple[float, Callable[[], None]]] = []  # requests that wait for the level, by deadline
         self._check_at = 0.0
         self._movers = movers
         own = host.options.node
-        self._own = self._configured(own) if own in host.options.reached else None  # until it is known to be recorded
+        # None once it is known to be recorded
+        self._own = self._configured(own) if own in host.options.reached else None
 
     def handlers(self) -> Mapping[type, Handler]:
         return {
@@ -111,7 +118,10 @@ class MembershipRequests(Service):
     def _list(self, client: ClientSession, correlation: int, message: ListNodes) -> None:
         def confirmed(failed: dict[GroupId, int]) -> None:
             if failed:
-                client.reply(correlation, ListNodesReply(next(iter(failed.values())), "the log does not answer"))
+                client.reply(
+                    correlation,
+                    ListNodesReply(next(iter(failed.values())), "the cluster's metadata log did not respond"),
+                )
             else:
                 self._movers.plan(self._recorded(self._view), partial(planned, self._view), message.drain)
 
@@ -139,14 +149,14 @@ class MembershipRequests(Service):
 
         def make(view: View) -> list[Change]:
             if self._node_of(view, message.incarnation):
-                return []  # it asks again
+                return []  # a repeated request
             invite = view.invites.get(digest)
             if invite is None or invite.until_ms < self._host.wall_ms():
                 raise _uninvited()
             known = self._recorded(view)
             for other, one in known.items():
                 if (one.host, one.port) == message.place and other != invite.replaces:
-                    what = f"node {other} has the address {one.host}:{one.port}; take another one, or its place"
+                    what = f"node {other} has the address {one.host}:{one.port}; change it or replace that node"
                     raise CorgiError("invalid-argument", f"{what}: corgi node replace {other}")
             node = NodeId(1 + max(view.highest, *known))
             left = replace(invite, count=invite.count - 1) if invite.count > 1 else None
@@ -169,7 +179,7 @@ class MembershipRequests(Service):
             record = _known(known, message.node)
             staying = [node for node, one in known.items() if node != message.node and not one.leaving]
             if not message.stay and not staying:
-                raise CorgiError("invalid-argument", f"node {message.node} is the last one that stays")
+                raise CorgiError("invalid-argument", f"node {message.node} is the last node that is not being drained")
             wanted = max(self._movers.replicas_of(group.id) for group in self._host.groups)
             if len(staying) < wanted and not (message.stay or message.force or record.leaving):
                 raise _too_few(message.node, len(staying), wanted)
@@ -181,10 +191,10 @@ class MembershipRequests(Service):
     def _remove(self, client: ClientSession, correlation: int, message: RemoveNode) -> None:
         def make(view: View) -> list[Change]:
             if message.node <= view.highest and message.node not in view.nodes:
-                return []  # it asks again: the answer may have gone with the node
+                return []  # a repeated request: the reply may have been lost with the node
             _known(self._recorded(view), message.node)
             if held := self._movers.holds(message.node):
-                what = f"node {message.node} still holds {held} groups: have it drained first"
+                what = f"node {message.node} still hosts {held} Paxos groups: drain it first"
                 raise CorgiError("invalid-argument", what)
             return [node_change(message.node, None)]
 
@@ -203,18 +213,22 @@ class MembershipRequests(Service):
         self._change(client, message.timeout_ms, make, _answer(client, correlation))
 
     def groups_for(self, replicas: int) -> tuple[int, bytes]:
-        """The first of the groups for topics with so many replicas, as many as the cluster began with; and, unless they
-        are there, the batch of `__meta` that makes them. Raises CorgiError "invalid-argument" or "no-quorum"."""
+        """Return the first Paxos group for topics with this many replicas, and the `__meta` batch that creates the
+        groups.
+
+        Each replica count gets as many groups as the cluster started with. The batch is empty if they exist. Raises
+        CorgiError "invalid-argument" or "no-quorum".
+        """
         view, options = self._view, self._host.options
         staying = {node: record.label for node, record in self._recorded(view).items() if not record.leaving}
         if replicas > len(staying):
             raise CorgiError(
-                "invalid-argument", f"{replicas} replicas need as many nodes, and there are {len(staying)}"
+                "invalid-argument", f"{replicas} replicas need {replicas} nodes, but there are {len(staying)}"
             )
         if replicas == min(self._movers.replicas, len(staying)):
             return 0, b""
         if replicas < REPLICAS:
-            what = f"a topic has the cluster's number of replicas, or {REPLICAS} at least: fewer survive no lost disk"
+            what = f"a topic needs the cluster's replica count or at least {REPLICAS}: fewer cannot survive a lost disk"
             raise CorgiError("invalid-argument", what)
         for index, founders in enumerate(view.further):
             if len(founders.nodes) == replicas:
@@ -222,19 +236,19 @@ class MembershipRequests(Service):
         first = options.first_groups + len(view.further)
         if first + options.groups > GROUPS_MAX:
             raise CorgiError(
-                "invalid-argument", f"that takes more than the {GROUPS_MAX} groups that a cluster may have"
+                "invalid-argument", f"this replica count would exceed the limit of {GROUPS_MAX} Paxos groups"
             )
         there = {node: label for node, label in staying.items() if self._movers.is_there(node)}
         if replicas > len(there):
-            raise CorgiError("no-quorum", f"{replicas} replicas need as many nodes, and {len(there)} can be reached")
+            raise CorgiError("no-quorum", f"{replicas} replicas need {replicas} nodes, but {len(there)} are reachable")
         sets = place({GroupId(first + i): Requirement((), replicas) for i in range(options.groups)}, there)
         made = [further_change(group - options.first_groups, Place(nodes)) for group, nodes in sets.items()]
         return first, encode_changes([unchanged_since(view), *self._founders(view), *made], self._host.wall_ms())
 
-    # -- changing the record ----------------------------------------------------------------------------------------
+    # -- recording changes ---------------------------------------------------------------------------------------------
 
     def _change(self, client: ClientSession, timeout_ms: int, make: Make, then: Then) -> None:
-        """Have what ``make`` wants of the present view recorded; again if that has changed meanwhile."""
+        """Record the changes that ``make`` computes from the current view, and retry if the view changes meanwhile."""
         until = self._host.clock.now() + timeout_s(timeout_ms)
         if not self._has_risen:
             if self._rising_to() < levels.REPLICA_SETS:
@@ -250,8 +264,10 @@ class MembershipRequests(Service):
         return self._host.meta.level >= levels.REPLICA_SETS
 
     def advance(self, now: float) -> None:
-        """A cluster that was just made rises in its first second: who asks before waits for that. This is called with
-        the heartbeats, which is often enough."""
+        """Register this node, and resume the requests that wait for a new cluster to reach its feature level.
+
+        That takes about a second. This method is called with the heartbeats, which is often enough.
+        """
         if self._own is not None and now >= self._check_at and self._host.options.node in self._view.nodes:
             self._register(self._own)
         if not self._rising or now < self._check_at:
@@ -260,16 +276,16 @@ class MembershipRequests(Service):
         rising, self._rising = self._rising, []
         for until, decide in rising:
             if self._has_risen or now >= until:
-                decide()  # or time is up
+                decide()  # also after the deadline, to report the error
             else:
                 self._rising.append((until, decide))
 
     def _register(self, own: NodeRecord) -> None:
-        """Have the node's record tell the addresses and the label that it was started with; once in a life."""
+        """Update this node's record with the addresses and label that it was started with, once per process."""
 
         def decided(outcome: Outcome) -> None:
             if outcome.error == errors.UNSETTLED and self._view is not view and node in self._view.nodes:
-                self._register(own)  # somebody else was first
+                self._register(own)  # another change came first
             elif outcome.error:
                 self._own, self._check_at = own, self._host.clock.now() + RISING_CHECK_S
 
@@ -291,7 +307,7 @@ class MembershipRequests(Service):
         def attempt(failed: dict[GroupId, int]) -> None:
             left_s = max(until - self._host.clock.now(), 0.001)
             if failed:
-                then(next(iter(failed.values())), "the log does not answer")
+                then(next(iter(failed.values())), "the cluster's metadata log did not respond")
                 return
             try:
                 changes = make(self._view)
@@ -307,18 +323,18 @@ class MembershipRequests(Service):
             nonlocal rounds
             rounds += 1
             if outcome.error == errors.UNSETTLED and rounds < ROUNDS_MAX:
-                attempt({})  # what was decided before is applied here now
+                attempt({})  # the conflicting change is applied here by now
                 return
             then(outcome.error, "" if not outcome.error else outcome.detail or BY_NUMBER[outcome.error].meaning)
 
         self._barriers.confirm(client, (META_GROUP,), max(until - self._host.clock.now(), 0.001), attempt)
 
     def _founders(self, view: View) -> list[Change]:
-        """What records the nodes of the configuration, if nobody is recorded yet."""
+        """Return the changes that record the configured nodes, if no node is recorded yet."""
         return [] if view.nodes else [node_change(node, record) for node, record in self._recorded(view).items()]
 
     def _recorded(self, view: View) -> dict[NodeId, NodeRecord]:
-        """The nodes as they are recorded, or would be."""
+        """Return the recorded nodes, or else the configured ones."""
         return view.nodes or {node: self._configured(node) for node in sorted(self._host.options.members)}
 
     def _configured(self, node: NodeId) -> NodeRecord:
@@ -331,7 +347,7 @@ class MembershipRequests(Service):
             {name: told[node] for name, told in options.kafka.items() if node in told},
         )
 
-    # -- answers ----------------------------------------------------------------------------------------------------
+    # -- replies -------------------------------------------------------------------------------------------------------
 
     def _node_of(self, view: View, incarnation: bytes) -> NodeId:
         return next((node for node, record in view.nodes.items() if record.incarnation == incarnation), NodeId(0))
@@ -377,14 +393,14 @@ def _too_few(node: NodeId, staying: int, wanted: int) -> CorgiError:
 def _too_early() -> CorgiError:
     return CorgiError(
         "unsupported-version",
-        "the cluster has yet to rise to the feature level of this release: corgi cluster level tells when",
+        f"this needs feature level {levels.REPLICA_SETS}, which the cluster has not reached; see: corgi cluster level",
     )
 
 
 def _uninvited() -> CorgiError:
     return CorgiError(
         "authentication-failed",
-        "nobody was invited by this word, or somebody has used it, or it is too old; ask for another one",
+        "the join token is unknown, already used or expired; create a new one with: corgi node invite",
     )
 
 

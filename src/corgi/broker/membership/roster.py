@@ -1,9 +1,9 @@
-"""Which nodes there are: those of the configuration, until the first one joins; then those that `__meta` records.
+"""The cluster's nodes: those in the configuration until the first node joins, and those in `__meta` afterwards.
 
-A node that joins is met by all others as soon as they have applied its record, and one that was removed is forgotten.
-What is known of nodes lies in many places of a node; all of them hear it from here.
+Each node adds or removes a peer as soon as it has applied the peer's record. Several components keep state per peer,
+and all of them are updated from here.
 
-Invariant: who decided the first slots of a group does not change with the nodes that come later.
+Invariant: nodes that join later do not change who decided a group's first slots.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from corgi.state.nodes import NodeRecord, Place, View
 
 
 class Roster:
-    """``met`` and ``gone`` are called for nodes that join and that were removed: the driver looks after links."""
+    """``met`` and ``gone`` are called when a node joins or is removed, so that the driver can manage connections."""
 
     def __init__(
         self,
@@ -49,28 +49,30 @@ class Roster:
         self._seen = ctx.meta.nodes.view
         self.met: Callable[[NodeId, tuple[str, int]], None] = lambda *_: None
         self.gone: Callable[[NodeId], None] = lambda _: None
-        self.note_founders: Callable[[tuple[NodeId, ...]], None] = lambda _: None  # durable when it returns
+        self.note_founders: Callable[[tuple[NodeId, ...]], None] = lambda _: None  # writes the folder durably
 
     @property
     def places(self) -> dict[GroupId, Place]:
-        """On whom groups are wanted."""
+        """The recorded placement of the groups."""
         return self._seen.places
 
     @property
     def records(self) -> dict[NodeId, NodeRecord]:
-        """Of all nodes; empty as long as the configuration tells them."""
+        """The recorded nodes; empty while they come from the configuration."""
         return self._seen.nodes
 
     def preferred(self, group: Group) -> NodeId:
-        """Who should lead the group: the first of those on whom it is wanted, or else of those who vote."""
+        """Return the group's preferred leader: the first node of its recorded placement, or else of its voters."""
         place = self._seen.places.get(group.id)
         members = group.replica.members
         wanted = NodeId(place.nodes[0]) if place is not None else NodeId(0)
         return wanted if wanted in members.bit else members.preferred(group.id)
 
     def set_founders(self, founders: tuple[NodeId, ...]) -> None:
-        """A peer tells on whom the groups lay at first. A node that replaces a lost disk has only its configuration,
-        where others may stand by now."""
+        """Adopt the founding nodes that a peer reports.
+
+        A node that replaces a lost disk has only its configuration, which may list other nodes by now.
+        """
         options = self._ctx.options
         if options.founders:
             return
@@ -82,7 +84,7 @@ class Roster:
                 group.update_replica_set()
 
     def add_recorded_groups(self) -> None:
-        """Further groups are there as soon as `__meta` tells of them, before any topic lies in them."""
+        """Create the added groups as soon as `__meta` lists them, before any topic uses them."""
         ctx = self._ctx
         further = ctx.meta.nodes.view.further
         self._add_groups(ctx.options.first_groups + len(further))
@@ -94,24 +96,28 @@ class Roster:
                     self._local_groups.added(group)
 
     def knocked(self, peer: NodeId, address: tuple[str, int]) -> None:
-        """A node asks to be dialled. One that joined after all that `__meta` tells here becomes a peer, to learn the
-        rest from; a member it is by its record alone. Raises CorgiError "invalid-configuration" for a removed one."""
+        """Handle a node's request to be dialled. Raises CorgiError "invalid-configuration" for a removed node.
+
+        A node that joined after everything in the local `__meta` becomes a peer, so that the rest can be learned from
+        it. Only its record makes it a member.
+        """
         peers = self._detector.peers
         if peer in peers:
             return
         if peer <= self._seen.highest or len(peers) >= 2 * NODES_MAX:
-            what = f"node {peer} is not a member that node {self._ctx.options.node} knows"
+            what = f"node {self._ctx.options.node} does not know node {peer} as a member"
             raise CorgiError("invalid-configuration", what)
         self._meet(peer, address)
 
     def refresh(self) -> None:
-        """Something was applied in the group that holds `__meta`."""
+        """Update peers and options after the group that hosts `__meta` has applied something."""
         view = self._ctx.meta.nodes.view
         if view is self._seen:
             return
         before, self._seen = self._seen, view
         changed = (view.nodes, view.highest) != (before.nodes, before.highest)
-        if view.nodes and changed and view.highest >= self._ctx.options.node:  # not before it joined
+        # ignore views from before this node joined
+        if view.nodes and changed and view.highest >= self._ctx.options.node:
             self._compare(view)
         if view.nodes:
             self._ctx.spread = True

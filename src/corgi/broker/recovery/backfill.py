@@ -1,9 +1,9 @@
-"""Values that a group's state names and that are not on this node are fetched in the background, by ``repair``.
+"""Background fetching, through ``repair``, of the values that a group's state refers to but this node lacks.
 
-A member fetches as fast as it can write. A group that is moving here is held to the bandwidth, in which each value
-counts for more than its length: a thousand small ones are few bytes, and much work for both nodes.
+A member fetches as fast as it can write. A group that is moving here is limited to ``move_bytes_per_s``. Each value is
+charged more than its length, because a thousand small values are few bytes but much work for both nodes.
 
-Invariant: a group counts as lacking for as long as a value of it is missing that nobody was asked for.
+Invariant: a group counts as lacking while any of its missing values has not been requested.
 """
 
 from __future__ import annotations
@@ -21,13 +21,13 @@ from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Values
 
-VALUES_MAX = 1024  # on their way from peers
-STEP_S = 0.020  # between two steps of a move, at least
-BURST_S = 0.050  # of the bandwidth, what may be made up for at once
+VALUES_MAX = 1024  # being fetched at once
+STEP_S = 0.020  # minimum interval between the steps of a move
+BURST_S = 0.050  # unused bandwidth accumulates for at most this long
 
 
 class Backfill:
-    """``unasked``: groups in which values are missing that nobody was asked for yet. ``due``: when a move goes on."""
+    """``unasked``: groups with missing values that are not requested yet. ``due``: the next step of a move."""
 
     def __init__(
         self,
@@ -47,21 +47,21 @@ class Backfill:
         self.unasked: set[GroupId] = set()
         self.due = math.inf
         self._searches: dict[GroupId, Iterator[Slot]] = {}
-        self._credit_bytes = 0.0  # that may be asked for now, of groups that move here
+        self._credit_bytes = 0.0  # bytes that moving groups may request now
         self._credit_at = ctx.clock.now()
 
     def counted(self) -> None:
-        """It is known which values live, and so which of them are missing."""
+        """Note the groups with missing values, now that all live values are counted."""
         if self._snapshots.possible:
             self.unasked |= {group.id for group in self._ctx.groups if group.slots.missing}
 
     def forget(self, group: GroupId) -> None:
-        """Nothing more is to be asked for in this group."""
+        """Stop searching the group for missing values."""
         self.unasked.discard(group)
         self._searches.pop(group, None)
 
     def lacking(self) -> Sequence[GroupId]:
-        """Groups of which this node does not hold all values that others may hold."""
+        """Return the groups for which this node may lack values that other nodes have."""
         ctx = self._ctx
         if self._snapshots.possible and self._values.counting:
             return [group.id for group in ctx.groups]
@@ -71,7 +71,7 @@ class Backfill:
         return sorted(self.unasked.union(self._repairs.recoverable_groups, unfit))
 
     def advance(self, now: float) -> None:
-        """Ask for the next values: from time to time, and when it is ``due``."""
+        """Request the next values. Called periodically, and at ``due``."""
         per_s = self._ctx.options.move_bytes_per_s
         self._credit_bytes = min(self._credit_bytes + (now - self._credit_at) * per_s, per_s * BURST_S)
         self._credit_at, self.due = now, math.inf
@@ -84,7 +84,7 @@ class Backfill:
                 self.due = now + max(STEP_S, -self._credit_bytes / per_s)
 
     def _ask(self, group: Group) -> bool:
-        """Have some of the missing values fetched; True if that is all of them."""
+        """Request some missing values. Return whether all of them are now requested."""
         ctx, values = self._ctx, self._values
         if values.unwritten_bytes > UNWRITTEN_BYTES_MAX or not self._disk_space.for_copies():
             return False
@@ -101,7 +101,7 @@ class Backfill:
         return False
 
     def _next(self, group: Group) -> Slot | None:
-        """A slot to ask for: the search goes on where it was, and then once more from the beginning."""
+        """Return the next slot to request. The search resumes where it stopped, then restarts once."""
         values = self._values
         for search in (self._searches.pop(group.id, iter(())), group.slots.without_position()):
             for slot in search:

@@ -1,6 +1,6 @@
-"""Serving chosen values to a peer that lags: memory first, the disk otherwise, one answer at a time per question.
+"""Serving chosen values to a lagging peer, from memory or else from disk, with one reply per request.
 
-Who lags far is offered a snapshot where that is less to send and to take in than the values, one by one.
+A peer that is far behind is offered a snapshot if that is cheaper to send and apply than the individual values.
 """
 
 from __future__ import annotations
@@ -15,26 +15,26 @@ from corgi.base.ports import Network
 from corgi.broker.storage.values import Values
 from corgi.paxos.messages import Learn, Learned
 
-READS_MAX = 64  # questions whose disk reads may be outstanding at once
-ANSWER_BYTES = MIB  # of one answer, or one value
+READS_MAX = 64  # requests with outstanding disk reads
+ANSWER_BYTES = MIB  # per reply, unless a single value is larger
 
 
 class CatchUp:
-    """Answers Learn questions of peers; the asker asks on when an answer did not reach its goal."""
+    """Answers Learn requests. If a reply does not cover the whole range, the peer asks for the rest."""
 
     def __init__(self, values: Values, network: Network, answer_bytes: int = ANSWER_BYTES) -> None:
-        self.absent: Callable[[NodeId, GroupId, Slot], object] = lambda *_: None  # told of what cannot be answered
-        self.newer: Callable[[NodeId, GroupId, Slot], object] = lambda *_: None  # … of who would rather have a snapshot
+        self.absent: Callable[[NodeId, GroupId, Slot], object] = lambda *_: None  # the slot is unavailable
+        self.newer: Callable[[NodeId, GroupId, Slot], object] = lambda *_: None  # the peer prefers a snapshot
         self.nearer: Callable[[NodeId, GroupId, Slot], bool] = lambda *_: (
             False
-        )  # … of who lags far; True: was offered one
+        )  # the peer is far behind; returns whether it was offered a snapshot
         self._answer_bytes = min(answer_bytes, ANSWER_BYTES)
         self._values = values
         self._network = network
         self._reading: set[tuple[NodeId, GroupId]] = set()
 
     def on_learn(self, sender: NodeId, message: Learn, prefix: Slot) -> None:
-        """Answer with chosen values from ``message.first`` on; ``prefix`` is this node's."""
+        """Reply with the chosen values from ``message.first`` on. ``prefix`` is this node's chosen prefix."""
         group, first = message.group, message.first
         if message.lean:
             self.newer(sender, group, first)
@@ -59,7 +59,7 @@ class CatchUp:
         self._values.read_many(group, slots, lambda found: self._answer(key, first, prefix, found))
 
     def _answer(self, key: tuple[NodeId, GroupId], first: Slot, prefix: Slot, found: list[Buffer | CorgiError]) -> None:
-        """What is readable up to the first that is not; the asker tries another peer for that."""
+        """Send the values before the first unreadable one. The peer asks another node for that one."""
         self._reading.discard(key)
         peer, group = key
         values: list[Buffer] = []

@@ -1,20 +1,24 @@
-"""May this node vote? Forgotten votes, wiped and old disks (rule 15, doubtful disks do not vote).
+"""Whether this node may vote after a restart: forgotten votes, wiped disks and old disks (rule 15, doubtful disks do
+not vote).
 
-After every start a node asks its peers what they remember of it, and does not vote before enough of them found nothing
-above what its disk holds: with itself a majority, after a moment's patience for the others. Beside the promises and
-votes that reached them they remember how far its log was durable, which also covers what a leader voted for by itself.
-About once a second they write down how far the other's log was durable: so a disk that is older than that is found out
-even when they restart themselves before it comes back.
+After every start, a node asks its peers what they remember of it. It votes only when a majority, counting itself, has
+found nothing beyond what its disk holds, and after a short wait for the other peers. Peers remember the promises and
+votes that reached them. They also remember how far its log was durable, which covers a leader's votes for its own
+proposals. They log that position about once a second, so they detect an older disk even after their own restart.
 
-A node in doubt recovers group by group, as a story: (1) it asks the group's leader for a fresh ballot; (2) the leader
-prepares anew with a majority that cannot include the asker, since that does not answer Prepare; (3) the leader tells
-ballot and slot of its epoch record; (4) the asker learns everything up to that slot, promises that ballot, and votes
-again. Any older ballot that the lost disk had promised needed a majority without the asker that overlaps the fresh
-ballot's, so it cannot complete unnoticed.
+A node in doubt recovers group by group:
 
-Two nodes that start together may each know another disk of the other, and neither would ever vote. Each recovery has
-votes in its fresh ballot from a majority without the asker. So where enough others know of no vote above those that a
-disk holds, no later disk of that node has voted, and it need not wait.
+1. It asks the group's leader for a fresh ballot.
+2. The leader prepares again. Its majority cannot include the recovering node, which does not answer Prepare.
+3. The leader replies with the ballot and the slot of its epoch record.
+4. The node learns everything up to that slot, promises that ballot, and votes again.
+
+Any older ballot that the lost disk had promised needed a majority that overlaps the fresh ballot's majority in another
+node, so it cannot complete unnoticed.
+
+Two nodes that start together may each remember a different disk of the other, and then neither would ever vote. But
+every recovery leaves votes in its fresh ballot on a majority of the other nodes. So if enough peers know of no vote
+above those on a disk, no later disk of that node has voted, and the node need not wait.
 """
 
 from __future__ import annotations
@@ -43,17 +47,17 @@ from corgi.paxos.messages import Recall, Rejoin, Rejoined, Remembered
 from corgi.state.outcomes import Outcome
 
 REJOIN_RETRY_S = 0.5
-STANDOFF_S = 5.0  # for which peers that know another disk of this node have not found out whether theirs is the old one
+STANDOFF_S = 5.0  # how long to wait for peers that remember another disk of this node but are unsure of their own
 RECALL_PATIENCE_S = 0.15  # how long a peer that has not answered yet may still object
-ACCEPTED_MAX = 100  # accepted losses that are carried along in the log
+ACCEPTED_MAX = 100  # accepted losses that are repeated in each new segment
 CONFIRM_S = 2.0
 REAFFIRM_RETRY_S = 1.0
 
 
 class Standing(StrEnum):
-    """What the votes of this node are worth."""
+    """Whether this node's votes may count."""
 
-    ASKING = "asking"  # its peers are asked what they remember of it
+    ASKING = "asking"  # it is asking its peers what they remember of it
     RECOVERING = "recovering"
     VOTING = "voting"
 
@@ -62,11 +66,11 @@ NEXT = {
     (Standing.ASKING, Standing.VOTING): "enough peers remember nothing that its disk does not hold",
     (Standing.ASKING, Standing.RECOVERING): "a peer remembers more, the log has a hole, or a recovery was interrupted",
     (Standing.RECOVERING, Standing.VOTING): "each group has learned all that it may have forgotten",
-}  # docs/consensus.md has this table
+}  # docs/internals/consensus.md has this table
 
 
 class Identity:
-    """Whether this node may vote; what it tells others about theirs is in ``witness``."""
+    """Decides whether this node may vote. ``witness`` answers the same question for its peers."""
 
     def __init__(
         self,
@@ -91,25 +95,26 @@ class Identity:
         self.unsynced_votes = MemoryDoubt(self, ctx, values, applier, snapshots, known_sets, local_groups, replay)
         self.peer_disks = peer_disks
         self._trusted_by: set[NodeId] = set()
-        self._latest_by: set[NodeId] = set()  # those of them that know of no later vote
-        self._unsure: set[NodeId] = set()  # peers that know another disk of this node, or have an old one themselves
+        self._latest_by: set[NodeId] = set()  # those of _trusted_by that know of no later vote
+        # peers that remember another disk of this node, or may have an old disk themselves
+        self._unsure: set[NodeId] = set()
         self._patience_until = self._standoff_until = float("inf")
-        self._holds: dict[NodeId, set[int]] = {}  # the groups of those who were asked
-        self._confirming = self._confirmed = False  # that this node knows of all groups in which it may have voted
-        self._peer_promises: dict[NodeId, tuple[Ballot, ...]] = {}  # what peers had promised since this process began
-        self._nonces: dict[GroupId, int] = {}  # of the groups that recover
-        self._beginnings = 0  # of recoveries, on their way to the disk
+        self._holds: dict[NodeId, set[int]] = {}  # the groups that each answering peer hosts
+        self._confirming = self._confirmed = False  # that this node knows every group in which it may have voted
+        self._peer_promises: dict[NodeId, tuple[Ballot, ...]] = {}  # each peer's promises when this process first asked
+        self._nonces: dict[GroupId, int] = {}  # one per recovering group
+        self._beginnings = 0  # recovery start records that are not durable yet
         self._targets: dict[GroupId, tuple[Ballot, Slot]] = {}
         self._ask_at = self._rejoin_at = 0.0
         self._doubted = "the disk was replaced" if options.recovering else ""
-        self.given_up: list[str] = []  # losses that the operator accepted, in this life and in earlier ones
-        self._hole_behind = False  # of the log, behind the beginning of the last recovery
+        self.given_up: list[str] = []  # losses that the operator accepted, before or since the last restart
+        self._hole_behind = False  # the log has a hole after the start of the last recovery
         self._reaffirm_at = float("inf")
-        self._found: Recall  # by ``start``
+        self._found: Recall  # set by ``start``
 
     @property
     def _alone(self) -> bool:
-        """Within the scan the options tell only what the configuration lists."""
+        """Whether the cluster has one node. During the scan, the options list only the configured members."""
         return len(self._ctx.options.members) == 1 and len(self._ctx.meta.nodes.view.nodes) <= 1
 
     @property
@@ -117,11 +122,11 @@ class Identity:
         return self.state == Standing.VOTING
 
     def _become(self, standing: Standing) -> None:
-        check((self.state, standing) in NEXT, f"a node that is {self.state} becomes {standing}")
+        check((self.state, standing) in NEXT, f"a node may not change from {self.state} to {standing}")
         self.state = standing
 
     def recovers(self, group: GroupId) -> bool:
-        """The group does not vote before it has recovered."""
+        """Return whether the group must recover before it votes."""
         return group in self._nonces
 
     def start(self) -> None:
@@ -137,11 +142,11 @@ class Identity:
             self._set_voting(False)
 
     def recover(self, record: LogRecord) -> None:
-        """A NODE record of the disk scan; of those on this node itself the last one holds. Raises "log-damaged"."""
+        """Process a NODE record from the scan. The last one about this node wins. Raises CorgiError "log-damaged"."""
         try:
             found = msgspec.msgpack.decode(record.payload, type=NodeRecord)
         except (msgspec.DecodeError, ValueError) as error:
-            what = f"a record about nodes, at {record.position}, makes no sense: {error}"
+            what = f"the node record at {record.position} is malformed: {error}"
             raise CorgiError("log-damaged", what) from None
         if found.accepted:
             self.remember_accepted(found.accepted)
@@ -157,7 +162,7 @@ class Identity:
             self.peer_disks.recover(found)
 
     def recover_hole(self, hole: Hole) -> None:
-        """Promises or votes may be lost here in the log. A recovery that began behind it has made up for them."""
+        """Process a hole in the log, which may have held promises or votes. A recovery started after it repairs it."""
         if hole.lazy:
             self.unsynced_votes.recover_hole(hole)
             return
@@ -180,8 +185,11 @@ class Identity:
         self._ctx.network.send(peer, self._found)
 
     def _recall_of(self) -> Recall:
-        """What the disk held at the start. Not what it holds later: what a node is told of chosen values while it asks
-        makes its log longer, and a disk that has forgotten votes would look as if it had not."""
+        """Describe what the disk held at startup.
+
+        Later contents must not be used. Chosen values learned while asking make the log longer, which would hide that
+        the disk has forgotten votes.
+        """
         marks = tuple(
             (
                 group.id,
@@ -189,7 +197,7 @@ class Identity:
                 max(group.replica.acceptor.highest, group.replica.prefix),
             )
             for group in self._local_groups.here
-            if group.id not in self._nonces  # of those in doubt nothing is claimed
+            if group.id not in self._nonces  # nothing is claimed for groups in doubt
         )
         voted = tuple([group.replica.acceptor.highest_ballot for group in self._ctx.groups])
         return Recall(self._ctx.options.incarnation, marks, self._ctx.durable_to, voted)
@@ -207,7 +215,7 @@ class Identity:
             sender in self._known_sets.members(group).bit for group in self._own_groups()
         ):
             self._unsure.discard(sender)
-            return  # it hears no heartbeats of this node, and may have missed a recovery
+            return  # it gets no heartbeats from this node, and may have missed a recovery
         if not message.sure:
             self._unsure.add(sender)
             self._trusted_by.discard(sender)
@@ -227,7 +235,7 @@ class Identity:
             self._patience_until = self._ctx.clock.now() + RECALL_PATIENCE_S
 
     def _heard_all(self) -> None:
-        """What the lost disk had promised is known, as far as anybody knows it."""
+        """Let memory groups proceed once all their members have reported what the lost disk may have promised."""
         options = self._ctx.options
         members = [self._known_sets.members(group) for group in options.memory if group in self._nonces]
         needed = {peer for one in members if options.node in one.bit for peer in one.others(options.node)}
@@ -235,7 +243,7 @@ class Identity:
             self.unsynced_votes.asked(self._nonces, self._peer_promises.values())
 
     def _own_groups(self) -> list[int]:
-        """Those in which this node may vote when its disk is trusted, also if it has yet to hear of them."""
+        """Return the groups in which this node may vote once trusted, including those known only from peers."""
         ctx = self._ctx
         unknown = [
             g
@@ -245,7 +253,9 @@ class Identity:
         return [*(group.id for group in self._local_groups.here), *unknown]
 
     def _are_enough(self, peers: set[NodeId]) -> bool:
-        """With this node they are a majority in each of its groups; only who holds a group counts there."""
+        """Return whether these peers and this node are a majority in each of its groups, counting only hosts of the
+        group.
+        """
         for group in self._own_groups():
             nodes = self._known_sets.members(group).nodes
             known = {self._ctx.options.node, *(peer for peer in peers if group in self._holds[peer])}
@@ -265,7 +275,7 @@ class Identity:
     # -- recovering -----------------------------------------------------------------------------------------------
 
     def _doubt(self, reason: str, *, another: bool = False) -> None:
-        """``another``: a peer knows another disk of this node."""
+        """Start a recovery. ``another`` means that a peer remembers a different disk of this node."""
         self._become(Standing.RECOVERING)
         self._set_voting(False)
         self._doubted = reason
@@ -279,33 +289,33 @@ class Identity:
         self._heard_all()
 
     def begin(self, groups: Iterable[int], record: NodeRecord) -> None:
-        """These groups recover; that is durable before anybody is asked: the peers forget when they are."""
+        """Start recovering these groups. The record is durable before any peer is asked, since asked peers forget."""
         for number in groups:
             self._nonces[GroupId(number)] = self._nonce()
             self._ctx.groups[number].replica.acceptor.voting = False
         self._begins(record)
 
     def added(self, number: GroupId) -> None:
-        """A further group is known: a disk in doubt may have voted in it."""
+        """Handle a newly known group, in which a disk in doubt may have voted."""
         if self.state == Standing.RECOVERING:
             self._nonces[number] = self._nonce()
         self._ctx.groups[number].replica.acceptor.voting = self.voting
 
     def arrive(self, number: GroupId) -> None:
-        """An absent group is to come: it recovers, since this node has forgotten whatever it voted for there."""
+        """Start recovering a group that is moving here, because this node has forgotten any earlier votes in it."""
         if number not in self._nonces and self.state != Standing.ASKING:
             self._nonces[number] = self._nonce()
             self._rejoin_at = 0.0
 
     def fresh_ballot(self, number: GroupId) -> tuple[Ballot, Slot] | None:
-        """Of an absent group that may come now: the ballot, durably promised, and the slot of its epoch record."""
+        """Return the durably promised fresh ballot and its epoch slot, if an absent group may now be installed."""
         group, target = self._ctx.groups[number], self._targets.get(number)
         if target is None or self._snapshots.is_leaving(number) or not self._above_old_promises(number, target[0]):
             return None
         return target if group.replica.acceptor.promised_durable >= target[0] else None
 
     def left(self, number: GroupId) -> None:
-        """The group was given up."""
+        """Forget the recovery progress of a group that was dropped."""
         self._targets.pop(number, None)
         if number in self._nonces:
             self._nonces[number] = self._nonce()
@@ -316,17 +326,17 @@ class Identity:
         self.persist(record)
 
     def reaffirm(self) -> None:
-        """Records in the log were lost while this node runs, which knows all that they told. It writes its promises and
-        open votes once more, as a recovery behind the loss, so that no later restart is in doubt because of it.
+        """Write all promises and open votes again, after log records were lost while the node was running.
 
-        Not while the value of an open vote cannot be read: that one could not be written again, and a restart that
-        cannot find it must be in doubt.
+        The running node still knows what those records said. Writing it as a recovery after the loss keeps later
+        restarts out of doubt. This waits while the value of an open vote is unreadable: that vote cannot be written
+        again, and a restart that cannot find it must be in doubt.
         """
         self._reaffirm_at = float("inf")
         if self.state != Standing.VOTING:
-            return  # the recovery under way, or the peers, settle it
+            return  # the running recovery, or the peers, will settle it
         every = [group.replica.acceptor for group in self._ctx.groups]
-        acceptors = [acceptor for acceptor in every if acceptor.voting]  # others recover, which settles it
+        acceptors = [acceptor for acceptor in every if acceptor.voting]  # the others are recovering anyway
         if any(vote.value is None for acceptor in acceptors for vote in acceptor.votes.values()):
             self._reaffirm_at = self._ctx.clock.now() + REAFFIRM_RETRY_S
             self._ctx.wake_at(self._reaffirm_at)
@@ -334,7 +344,7 @@ class Identity:
         self._write_again()
 
     def _write_again(self) -> None:
-        """Promises and open votes, as a recovery."""
+        """Log the promises and open votes, enclosed in the start and end records of a recovery."""
         self._ctx.count("reaffirmed")
         incarnation = self._ctx.options.incarnation
         self._begins(NodeRecord(0, incarnation, recovering=True))
@@ -343,7 +353,7 @@ class Identity:
             self._begins(NodeRecord(0, incarnation, recovering=True, memory=memory))
         for group in self._ctx.groups:
             if not group.replica.acceptor.voting:
-                continue  # its recovery under way settles it
+                continue  # its running recovery covers it
             acceptor, prefix = group.replica.acceptor, group.replica.prefix
             self._ctx.wal.append(LogRecord(RecordKind.PROMISE, group.id, acceptor.promised, Slot(0), prefix))
             for slot, vote in acceptor.votes.items():
@@ -355,8 +365,10 @@ class Identity:
             self.persist(NodeRecord(0, incarnation, memory=memory))
 
     def _accept(self, loss: str) -> None:
-        """There is nobody to recover from, and the operator has this node vote all the same. That is written down, and
-        told from now on; as is, for later restarts, that behind it nothing is in doubt."""
+        """Vote despite a loss, because there is no peer to recover from and the operator has accepted it.
+
+        The loss is logged and reported from now on. A recovery is logged after it, so later restarts are not in doubt.
+        """
         self._doubted = ""
         self._ctx.note("loss-accepted", GroupId(0), loss)
         self.remember_accepted(loss)
@@ -370,7 +382,7 @@ class Identity:
             self._ctx.count("losses_accepted")
 
     def tick(self, now: float) -> None:
-        """Ask again for what is missing, and finish groups that have learned enough."""
+        """Repeat unanswered requests, and finish the groups that have learned enough."""
         if self.state == Standing.ASKING and now >= self._patience_until:
             certain = not self._unsure or (now >= self._standoff_until and self._are_enough(self._latest_by))
             if certain and self._are_enough(self._trusted_by):
@@ -401,7 +413,7 @@ class Identity:
                     self._ctx.network.send(peer, Rejoin(group, nonce, above, found.absent and self.voting))
 
     def _promised(self, group: GroupId) -> Ballot:
-        """The highest ballot that a peer had promised when this process asked."""
+        """Return the highest ballot that any peer had promised when this process asked."""
         return max(
             (reported[group] for reported in self._peer_promises.values() if group < len(reported)), default=Ballot(0)
         )
@@ -419,17 +431,23 @@ class Identity:
         self._finish_groups()
 
     def _above_old_promises(self, group: GroupId, ballot: Ballot) -> bool:
-        """No promise of the lost disk can elect anybody above the fresh ballot; if one might, another is asked for.
+        """Return whether no promise of the lost disk can elect a leader above the fresh ballot; else request a new
+        ballot.
 
-        (1) A peer that took no part in the fresh ballot prepares a higher one; the promise that the lost disk gave is
-        on its way to it. (2) This node votes in the fresh ballot, and a value is chosen. (3) The peer counts that
-        promise, and others who have heard of no vote. So the fresh ballot must be above what each peer has promised,
-        itself before all, when asked by this process. If all the others made the majority for it, it is. Where this
-        node does not vote, nobody counts what it has promised.
+        The race:
+
+        1. A peer that took no part in the fresh ballot prepares a higher one. The lost disk's promise is on its way to
+           it.
+        2. This node votes in the fresh ballot, and a value is chosen.
+        3. The peer counts that promise, and those of other nodes that have seen no vote.
+
+        So the fresh ballot must be at least what each peer had promised, above all to itself, when this process asked.
+        That holds automatically if the fresh ballot's majority needed all the other nodes. In a group where this node
+        is not a voter, its promises never count.
         """
         found = self._ctx.groups[group]
         if found.absent and (found.announced is None or found.announced.ballot < ballot):
-            return False  # who votes in that ballot is not known yet
+            return False  # the voters of that ballot are not known yet
         members = self._known_sets.members(group)
         others = members.others(self._ctx.options.node)
         if len(others) in (members.majority, len(members.nodes)):
@@ -464,7 +482,7 @@ class Identity:
         self._finish_node()
 
     def _finish_node(self) -> None:
-        """A doubt ends when no group is left that it concerns."""
+        """End the node's doubt once no affected group is left."""
         options, own = self._ctx.options, self._ctx.options.incarnation
         awaited = list(filter(self._is_awaited, list(self._nonces)))
         if self.state == Standing.RECOVERING and all(map(options.is_memory, awaited)) and self._knows_all_groups():
@@ -475,7 +493,7 @@ class Identity:
             self.unsynced_votes.finish()
 
     def _is_awaited(self, number: GroupId) -> bool:
-        """Whether a group in doubt has yet to recover. One that lies elsewhere does so if it ever comes."""
+        """Return whether a group in doubt must still recover. One hosted elsewhere recovers if it ever moves here."""
         group = self._ctx.groups[number]
         if not group.absent or self._snapshots.is_leaving(number):
             return True
@@ -483,13 +501,16 @@ class Identity:
         heard = group.announced is not None or any(number in groups for groups in self._holds.values())
         if not heard or self._ctx.options.node in self._known_sets.members(number).bit:
             return True
-        if not group.wanted and not self._snapshots.busy:  # nor is it about to be installed
+        if not group.wanted and not self._snapshots.busy:  # and it is not about to be installed
             del self._nonces[number]
             self._targets.pop(number, None)
         return False
 
     def _knows_all_groups(self) -> bool:
-        """Of a group that it hears of later, a founder takes for granted that it has never voted there."""
+        """Return whether `__meta` is confirmed current, so that this node knows all groups.
+
+        This is needed because a founder assumes that it has never voted in a group that it learns of later.
+        """
         if self._confirmed or not self._ctx.spread:
             return True
         if not self._confirming:
@@ -503,15 +524,17 @@ class Identity:
         self._confirming, self._confirmed = False, not outcome.error
 
     def _check_own_ballots(self) -> None:
-        """A ballot of this node, promised by all or by a majority besides it, leaves it nothing to learn from others:
-        they follow it, and lead in no ballot of which they could tell."""
+        """Accept this node's own ballot as the fresh one, if all members or a majority of the others promised it.
+
+        Those nodes follow it, so they have nothing to teach it and no ballot of their own to report.
+        """
         for group, nonce in self._nonces.items():
             tenure = self._ctx.groups[group].replica.tenure
             if tenure is not None and tenure.epoch_slot and tenure.doubt == nonce:
                 self._targets[group] = (tenure.ballot, tenure.epoch_slot)
 
     def durable(self, record: LogRecord) -> None:
-        """A NODE record is on disk; the last one of a recovery lets the folder forget its doubt."""
+        """Process a NODE record that became durable. The last one of a recovery clears the folder's recovery flag."""
         found = msgspec.msgpack.decode(record.payload, type=NodeRecord)
         if found.peer != 0 or found.accepted or found.cut or found.emptied:
             return
@@ -526,10 +549,10 @@ class Identity:
             self.recovered()
 
     def records(self) -> list[LogRecord]:
-        """What the log knows of disks, for the start of a new segment: older ones may be freed.
+        """Return the disk records that a new segment must repeat, because older segments may be deleted.
 
-        A doubt is told from before it is durable until its end is. That there is none is not told: behind a hole in the
-        log that nobody has noticed yet, it would be taken for the end of the doubt that comes of it.
+        A doubt is repeated from before its start is durable until its end is. The absence of doubt is never written:
+        after a hole that has not been noticed yet, it would be mistaken for the end of the doubt that the hole causes.
         """
         known = self.peer_disks.records()
         own = self._ctx.options.incarnation

@@ -17,12 +17,12 @@ class KnownSets:
         self.reported: dict[int, ReplicaSet] = {}
 
     def learn(self, reported: Sequence[ReplicaSet]) -> None:
-        """An old disk names a replica set of old; so does who has heard of no later one."""
+        """Keep the newest set of each group. A peer with an old disk, or one that lags, reports an outdated set."""
         for group, one in enumerate(reported):
             self.reported[group] = max(self.reported.get(group, one), one)
 
     def members(self, number: int) -> Members:
-        """Who votes in the group, as far as anybody knows who was asked or has announced it."""
+        """Return the group's voters, according to the newest set that was applied, reported or announced."""
         reported = self.reported.get(number, ReplicaSet())
         if number >= len(self._ctx.groups):
             return Members(reported.nodes or (NOBODY,))

@@ -1,7 +1,6 @@
-"""What the log tells of nodes and their disks: the bodies of NODE records.
+"""The format of NODE records, which describe nodes and their disks. ``identity`` and ``unsynced_votes`` interpret them.
 
-Knows their form; what they mean is judged in ``identity`` and ``unsynced_votes``. Invariant: fields are only ever
-added.
+Invariant: fields are only ever added.
 """
 
 from __future__ import annotations
@@ -15,24 +14,26 @@ NO_GROUP = GroupId(0xFFFF)
 
 
 class NodeRecord(msgspec.Struct, array_like=True, frozen=True):
-    """Body of a NODE record: ``peer`` 0 tells of this node itself, else which incarnation of a peer is known.
+    """The body of a NODE record. ``peer`` 0 describes this node; otherwise it names a peer's known disk.
 
-    ``durable_to`` is how far that peer's log was durable, -1 says nothing of it; of this node, which recovery it is.
+    For a peer, ``durable_to`` is how far its log was durable, or -1 if not stated. For this node it identifies the
+    recovery.
     """
 
     peer: int
     incarnation: bytes = b""
     recovering: bool = False
     durable_to: int = -1
-    repeated: bool = False  # at the start of a segment: told before
-    accepted: str = ""  # a loss that the operator accepted; then nothing else is told
-    memory: str = ""  # of the memory groups only: which loss; "-" is one of the log
-    cut: tuple[tuple[GroupId, Slot], ...] = ()  # behind these slots the groups go on as if they knew nothing
-    emptied: tuple[tuple[GroupId, Slot], ...] = ()  # so do these with all; snapshots after these slots are void
-    another: bool = False  # a peer knows another disk of this node; what this one holds is to be given up
+    repeated: bool = False  # repeated at the start of a segment
+    accepted: str = ""  # a loss that the operator accepted; the other fields are then unused
+    memory: str = ""  # set in records about memory groups: the name of the loss, or "-" for a hole in the log
+    cut: tuple[tuple[GroupId, Slot], ...] = ()  # these groups discard everything after these slots
+    # these groups discard everything; their snapshots at these slots are void
+    emptied: tuple[tuple[GroupId, Slot], ...] = ()
+    another: bool = False  # a peer remembers another disk of this node, so this disk's contents must be discarded
 
 
 def log_record(record: NodeRecord) -> LogRecord:
-    """It as a record of the log."""
+    """Wrap the body in a log record."""
     body = msgspec.msgpack.encode(record)
     return LogRecord(RecordKind.NODE, NO_GROUP, Ballot(0), Slot(0), Slot(0), body)

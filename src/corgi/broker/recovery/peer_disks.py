@@ -1,9 +1,9 @@
-"""What a node remembers of the disks of the others: who asks it after a start is told what is missing (``identity``).
+"""What a node remembers about its peers' disks, so that it can tell a restarted peer what it has lost (``identity``).
 
-Of each peer: the incarnation of its disk, the highest promises and votes that were heard since this process began, and
-how far its log was durable. Incarnation and length are written down, the length about once a second.
+For each peer: the incarnation of its disk, its highest promises and votes seen since this process started, and how far
+its log was durable. The incarnation and that position are logged, the position about once a second.
 
-Invariant: nothing is remembered of a disk that another one has replaced.
+Invariant: nothing is remembered about a disk that has been replaced.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from corgi.broker.context import NodeContext
 from corgi.broker.recovery.node_records import NodeRecord, log_record
 from corgi.paxos.messages import Accepted, Promise, Recall
 
-MARK_S = 1.0  # how often at most the length of a peer's log is written down
+MARK_S = 1.0  # minimum interval between records of a peer's log position
 
 
 class PeerDisk:
@@ -25,12 +25,12 @@ class PeerDisk:
         self.incarnation = b""
         self.ballots = [Ballot(0)] * groups
         self.slots = [Slot(0)] * groups
-        self.durable_to = 0  # position in its log
-        self.marked_to = 0  # the same, as written down
-        self.mark_at = 0.0  # not again before
+        self.durable_to = 0  # a position in its log
+        self.marked_to = 0  # the last durable_to that was logged
+        self.mark_at = 0.0  # earliest time for the next such record
 
     def forgotten(self, recall: Recall) -> str:
-        """What its disk, which is the one that is known, should hold and does not."""
+        """Return what the peer's known disk should contain but does not, or ""."""
         reason = ""
         for group, ballot, slot in recall.marks:
             if not 0 <= group < len(self.ballots):
@@ -45,21 +45,21 @@ class PeerDisk:
 
 
 class PeerDisks:
-    """Of all peers. ``of``: by peer."""
+    """``of`` maps each peer to what is remembered about its disk."""
 
     def __init__(self, ctx: NodeContext) -> None:
         self._ctx = ctx
         options = ctx.options
         self.of = {peer: PeerDisk(options.all_groups) for peer in options.members if peer != options.node}
-        self._found: dict[NodeId, PeerDisk] = {}  # in the log, of nodes that are not known yet
+        self._found: dict[NodeId, PeerDisk] = {}  # from the log, for nodes that are not known as peers yet
 
     def meet(self, peer: NodeId) -> None:
-        """It is a node of the cluster."""
+        """Add a node of the cluster."""
         if peer not in self.of:
             self.of[peer] = self._found.pop(peer, PeerDisk(self._ctx.options.all_groups))
 
     def forget(self, peer: NodeId) -> None:
-        """It was removed from the cluster."""
+        """Drop a node that was removed from the cluster."""
         self.of.pop(peer, None)
 
     def add_group(self) -> None:
@@ -68,19 +68,21 @@ class PeerDisks:
             disk.slots.append(Slot(0))
 
     def forget_group(self, group: int) -> None:
-        """It lies here no more, so nothing is heard of who recovers in it."""
+        """Forget the votes in a group that is no longer hosted here, since recoveries in it would go unnoticed."""
         for disk in self.of.values():
             disk.ballots[group], disk.slots[group] = Ballot(0), Slot(0)
 
     def forget_length(self, peer: NodeId) -> None:
-        """Its log is another one, or a shorter one; or may have become so while it sent no heartbeats here."""
+        """Forget a peer's log position: its log was replaced or shortened, or may have been while it sent no
+        heartbeats.
+        """
         disk = self.of[peer]
         disk.durable_to = 0
         if disk.marked_to:
             self.mark(peer, disk)
 
     def recover(self, record: NodeRecord) -> None:
-        """A record on a peer, of the disk scan."""
+        """Process a record about a peer from the startup scan."""
         peer = NodeId(record.peer)
         disk = self.of.get(peer) or self._found.setdefault(peer, PeerDisk(self._ctx.options.all_groups))
         disk.incarnation = record.incarnation
@@ -88,12 +90,12 @@ class PeerDisks:
             disk.durable_to = disk.marked_to = record.durable_to
 
     def remember(self, peer: NodeId, incarnation: bytes) -> None:
-        """This is its disk."""
+        """Record the peer's disk."""
         self.of[peer].incarnation = incarnation
         self._persist(NodeRecord(peer, incarnation))
 
     def take_disk(self, peer: NodeId, incarnation: bytes) -> None:
-        """It is another one than this node knew, and the right one."""
+        """Accept a new disk as the peer's current one, and forget the old one."""
         disk = self.of[peer]
         disk.ballots = [Ballot(0)] * len(disk.ballots)
         disk.slots = [Slot(0)] * len(disk.slots)
@@ -101,12 +103,12 @@ class PeerDisks:
         self.remember(peer, incarnation)
 
     def on_heartbeat(self, peer: NodeId, durable_to: int) -> bool:
-        """A heartbeat tells how far the log of a peer that votes is durable. Whether something is written down."""
+        """Record how far a voting peer's log is durable. Return whether a log record was written."""
         disk = self.of[peer]
         present = self._ctx.incarnations.get(peer, b"")
         taken = False
         if durable_to > 0 and disk.incarnation and present and present != disk.incarnation:
-            self.take_disk(peer, present)  # this node was away, or had an old disk, when the peer's was replaced
+            self.take_disk(peer, present)  # this node was down, or had an old disk, when the peer's was replaced
             taken = True
         disk.durable_to = max(disk.durable_to, durable_to)
         if disk.durable_to > disk.marked_to and disk.incarnation and self._ctx.clock.now() >= disk.mark_at:
@@ -115,7 +117,7 @@ class PeerDisks:
         return taken
 
     def mark(self, peer: NodeId, disk: PeerDisk) -> None:
-        """Write down how far its log is durable."""
+        """Log how far the peer's log is durable."""
         disk.marked_to = disk.durable_to
         disk.mark_at = self._ctx.clock.now() + MARK_S
         self._persist(NodeRecord(peer, disk.incarnation, durable_to=disk.marked_to))
@@ -132,7 +134,7 @@ class PeerDisks:
             disk.ballots[message.group] = message.ballot
 
     def records(self) -> list[NodeRecord]:
-        """What the start of a segment has to tell."""
+        """Return the records that a new segment must repeat."""
         return [
             NodeRecord(peer, disk.incarnation, durable_to=disk.marked_to or -1)
             for peer, disk in self.of.items()

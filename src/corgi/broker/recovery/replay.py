@@ -1,8 +1,10 @@
-"""Applying what a restart found chosen but could not apply, because a value before it is damaged.
+"""Applying chosen values that the startup scan had to skip because an earlier value is damaged.
 
-During the scan values are applied as they come until one is missing; from there on they are read from the disk, in
-order, a few ahead, once it was fetched from a peer. Meanwhile the node votes and learns, serves what it has applied,
-and does not lead the group. Invariant: slots are applied in order, each once.
+The scan applies values until one is missing. Once that value is fetched from a peer, the rest are read from disk in
+order, with some read-ahead. Meanwhile the node votes, learns and serves what it has applied, but does not lead the
+group.
+
+Invariant: slots are applied in order, each exactly once.
 """
 
 from __future__ import annotations
@@ -19,21 +21,21 @@ from corgi.broker.replication.group import Group
 
 AHEAD_VALUES = 32
 AHEAD_BYTES = 8 * MIB
-APPLY_MAX = 64  # values in one go, so that the loop is not held
+APPLY_MAX = 64  # values per step, so that the event loop is not blocked
 RETRY_S = 0.5
 
 
 class Replay:
-    """Which groups are behind what they know chosen, and what is on its way to them."""
+    """The groups whose applied slot is below their chosen prefix, and their pending reads."""
 
     def __init__(self, ctx: NodeContext, applier: Applier) -> None:
         self._ctx = ctx
         self._applier = applier
-        self._behind: dict[GroupId, dict[Slot, Buffer | None]] = {}  # values read ahead; None: asked for
+        self._behind: dict[GroupId, dict[Slot, Buffer | None]] = {}  # values read ahead; None while the read is pending
         self._retry_at: dict[GroupId, float] = {}
 
     def start(self) -> None:
-        """The scan is over."""
+        """Start replaying the groups that the scan left behind."""
         for group in self._ctx.groups:
             if group.machine.applied < group.replica.prefix:
                 waits = f"slot {group.machine.applied + 1} of {group.replica.prefix}"
@@ -45,19 +47,19 @@ class Replay:
         return group in self._behind
 
     def overtaken(self, group: Group) -> None:
-        """The group has another state, from a snapshot."""
+        """Restart the replay after the group's state was replaced."""
         if group.id in self._behind:
             self._behind[group.id] = {}
             self._continue(group)
 
     def tick(self, now: float) -> None:
-        """Try again what failed."""
+        """Retry failed reads."""
         for group_id in list(self._behind):
             if now >= self._retry_at.get(group_id, 0.0):
                 self._continue(self._ctx.groups[group_id])
 
     def _continue(self, group: Group) -> None:
-        """Apply what is here, ask for what is not."""
+        """Apply the values that have arrived, and read the next ones."""
         ahead = self._behind[group.id]
         machine = group.machine
         for _ in range(APPLY_MAX):
@@ -94,7 +96,7 @@ class Replay:
     def _arrived(self, group: Group, slot: Slot, found: bytes | CorgiError) -> None:
         ahead = self._behind.get(group.id)
         if ahead is None:
-            return  # a snapshot has overtaken it
+            return  # a snapshot has covered it
         if isinstance(found, CorgiError):
             self._failed(group, ahead, slot)
             return
@@ -103,7 +105,7 @@ class Replay:
             self._continue(group)
 
     def _failed(self, group: Group, ahead: dict[Slot, Buffer | None], slot: Slot) -> None:
-        """Not now; another try may do."""
+        """Schedule a retry of a failed read."""
         ahead.pop(slot, None)
         self._retry_at[group.id] = self._ctx.clock.now() + RETRY_S
         self._ctx.wake_at(self._retry_at[group.id])

@@ -1,12 +1,15 @@
-"""Catching up by snapshot: who asks for slots that are no longer in a peer's log gets the peer's snapshot instead.
+"""Catching up from a snapshot, for a replica that needs slots which are no longer in its peer's log.
 
-As a story: (1) a replica asks for a slot, or for a value, that the peer has let go; (2) the peer offers its durable
-snapshot; (3) the replica asks for it piece by piece, so that it sets the pace, and reads it as it comes; (4) it writes
-the state down as a snapshot of its own; (5) when that is durable, state, prefix and table of slots change in one
-step. It votes all the while. Values that the state names and that are not here are fetched in the background
-(``backfill``); a reader who wants one meanwhile has it fetched at once.
+1. A replica requests a slot or a value that the peer has deleted.
+2. The peer offers its durable snapshot.
+3. The replica requests it piece by piece, which lets it set the pace, and decodes each piece on arrival.
+4. It writes the state as a snapshot of its own.
+5. When that is durable, the state, the prefix and the slot table are replaced in one step.
 
-Invariant: a prefix moves to a snapshot's slot only when that snapshot is durable on this node.
+The replica keeps voting throughout. Values that the new state refers to are fetched in the background (``backfill``),
+or immediately if a reader needs them.
+
+Invariant: the prefix moves to a snapshot's slot only after that snapshot is durable on this node.
 """
 
 from __future__ import annotations
@@ -41,19 +44,19 @@ from corgi.state.machine import Machine
 from corgi.state.snapshot import Restorer
 
 PART_BYTES = 256 * KIB
-PARTS_MAX = 4  # on their way at once
-ASK_AGAIN_S = 1.0  # after the last part that came; later each time, and if answers come twice for that
+PARTS_MAX = 4  # in flight at once
+ASK_AGAIN_S = 1.0  # timeout since the last part; grows with each retry, and when a retry causes a duplicate
 PATIENCE_MAX_S = 8.0
-ASKS_MAX = 5  # without an answer; then another offer is waited for
-READS_MAX = 8  # parts that are being read for peers at once
-SLOT_WORTH_BYTES = KIB  # of a snapshot: to read, send, learn and apply the value of a slot costs about as much
-NO_SNAPSHOT_S = 10.0  # none is asked for, instead of values, after one could not be had
+ASKS_MAX = 5  # unanswered requests before waiting for another offer
+READS_MAX = 8  # concurrent reads for peers
+SLOT_WORTH_BYTES = KIB  # reading, sending, learning and applying one slot costs about this many snapshot bytes
+NO_SNAPSHOT_S = 10.0  # after a failed download, values are requested instead for this long
 
 NOWHERE = Position(-1)
 
 
 class _Fetch:
-    """A snapshot on its way here."""
+    """A snapshot download."""
 
     __slots__ = (
         "ahead", "asked_at", "asked_to", "asks", "group", "offset", "patience_s", "peer", "reader", "repeats", "rest",
@@ -66,20 +69,23 @@ class _Fetch:
         self.slot = slot
         self.size = size
         self.offset = 0
-        self.asked_at = 0.0  # or the last part came then
-        self.asked_to = 0  # the offset up to which it was asked for
-        self.ahead: dict[int, bytes] = {}  # parts that came before one that may be lost
-        self.asks = 0  # since a part came
+        self.asked_at = 0.0  # time of the last request or part
+        self.asked_to = 0  # the offset up to which parts were requested
+        self.ahead: dict[int, bytes] = {}  # parts that arrived before one that may be lost
+        self.asks = 0  # requests since the last part arrived
         self.patience_s = ASK_AGAIN_S
-        self.repeats = 0  # questions that were asked again, less those that are known to have been needless
-        self.rest = b""  # what was received of a section that is not whole yet
-        self.reader: SectionReader | None = None  # from behind the header on
+        self.repeats = 0  # repeated requests, minus those known to have been unnecessary
+        self.rest = b""  # the start of an incomplete section
+        self.reader: SectionReader | None = None  # set once the header is read
         self.restorer = Restorer(group.id, groups)
         self.runs: list[Run] = []
         self.whole = False
 
     def take(self, payload: Buffer) -> bool:
-        """The next bytes; True if they were the last. Raises CorgiError "snapshot-damaged" or "unsupported-version"."""
+        """Decode the next bytes and return whether they were the last.
+
+        Raises CorgiError "snapshot-damaged" or "unsupported-version".
+        """
         self.offset += len(payload)
         content = memoryview(self.rest + payload) if self.rest else memoryview(bytes(payload))
         at = 0
@@ -88,7 +94,7 @@ class _Fetch:
                 self.rest = bytes(content)
                 return False
             if decode_header(content)[:2] != (self.group.id, self.slot):
-                raise CorgiError("snapshot-damaged", "a peer sent another snapshot than it offered")
+                raise CorgiError("snapshot-damaged", "a peer sent a different snapshot than it offered")
             self.reader = SectionReader()
             at = HEADER_BYTES
         while (found := self.reader.take(content, at)) is not None:
@@ -105,7 +111,7 @@ class _Fetch:
 
 
 class SnapshotInstaller:
-    """Serves snapshots to peers and takes them from peers, one at a time."""
+    """Serves snapshots to peers, and downloads one at a time from them."""
 
     def __init__(
         self,
@@ -138,7 +144,7 @@ class SnapshotInstaller:
         self._meta_sync = meta_sync
         self._port = port
         self._fetch: _Fetch | None = None
-        self._offers: dict[GroupId, tuple[NodeId, SnapshotOffer]] = {}  # the last one of each other group
+        self._offers: dict[GroupId, tuple[NodeId, SnapshotOffer]] = {}  # the latest offer for each other group
         self._serving: set[tuple[NodeId, GroupId, int]] = set()
         catch_up.absent = self.offer
         catch_up.newer = partial(self.offer, lean=True)
@@ -148,11 +154,11 @@ class SnapshotInstaller:
     # -- serving ------------------------------------------------------------------------------------------------------
 
     def offer(self, peer: NodeId, group: GroupId, slot: Slot, *, lean: bool = False) -> bool:
-        """``peer`` wanted to know this slot, and it cannot be told; a snapshot that covers it can. ``lean``: it has no
-        room for values, and a snapshot spares it those that were let go since. True if it is offered one.
+        """Offer a snapshot to a peer that requested an unavailable slot. Return whether one was offered.
 
-        Not while any value that it covers is missing here and may come from that peer: it may have voted for it, and
-        would let that go. So it is asked first for all that is missing.
+        With ``lean`` it is offered even if the slot is available: the peer is short of disk space, and a snapshot
+        spares it the values deleted since. Nothing is offered while a covered value is missing here that this peer may
+        have. The peer may have voted for it and would discard that vote, so it is first asked for all missing values.
         """
         name = self._snapshots.durable[group]
         values = self._values
@@ -164,8 +170,7 @@ class SnapshotInstaller:
         return True
 
     def offer_if_less(self, peer: NodeId, group: GroupId, slot: Slot) -> bool:
-        """``peer`` wants to know this slot and very many behind it. True if it is offered a snapshot, because that is
-        less than the values."""
+        """Offer a snapshot to a peer that is far behind, if that is cheaper than the values. Return whether it was."""
         name = self._snapshots.durable[group]
         spared = 0 if name is None else name.slot - slot
         if spared < self._ctx.options.far_slots or spared * SLOT_WORTH_BYTES < self._snapshots.sizes[group]:
@@ -175,7 +180,9 @@ class SnapshotInstaller:
         return offered
 
     def offer_fresh(self, peer: NodeId, group: Group, slot: Slot) -> None:
-        """The group is to come to ``peer``, by a snapshot that covers this slot. Until there is one it asks again."""
+        """Offer a snapshot that covers ``slot`` to a peer that the group is moving to. The peer retries until one
+        exists.
+        """
         name = self._snapshots.durable[group.id]
         if name is not None and name.slot >= slot:
             self._ctx.network.send(peer, SnapshotOffer(group.id, name.slot, self._snapshots.sizes[group.id]))
@@ -185,12 +192,12 @@ class SnapshotInstaller:
     def on_ask(self, sender: NodeId, message: AskSnapshot, group: Group) -> None:
         name = self._snapshots.durable[group.id]
         key = (sender, group.id, message.offset)
-        if group.absent:  # it was offered before it went
+        if group.absent:  # it was offered before the group was dropped
             self._ctx.network.send(sender, SnapshotPart(group.id, message.slot, message.offset))
             return
         if name is None or self._port is None or key in self._serving or len(self._serving) >= READS_MAX:
             return
-        if name.slot != message.slot:  # a newer one has taken its place: begin again with that
+        if name.slot != message.slot:  # a newer snapshot has replaced it: start again with that one
             self._ctx.network.send(sender, SnapshotOffer(group.id, name.slot, self._snapshots.sizes[group.id]))
             return
         self._serving.add(key)
@@ -202,10 +209,10 @@ class SnapshotInstaller:
 
         self._port.read(name, message.offset, PART_BYTES, read)
 
-    # -- taking -------------------------------------------------------------------------------------------------------
+    # -- downloading ---------------------------------------------------------------------------------------------------
 
     def on_offer(self, sender: NodeId, message: SnapshotOffer, group: Group) -> None:
-        """Begin to fetch, unless this node is as far, or is fetching something."""
+        """Start a download, unless the snapshot is of no use or another download is running."""
         fetch = self._fetch
         if self._port is None or not self._is_of_use(group, message.slot) or message.size < 0:
             return
@@ -214,7 +221,7 @@ class SnapshotInstaller:
                 self._offers[group.id] = (sender, message)
             return
         if fetch is not None and fetch.whole:
-            return  # it is being written
+            return  # the previous one is being written
         self._fetch = _Fetch(sender, group, self._ctx.options.first_groups, message.slot, message.size)
         self._ctx.note("snapshot-wanted", group.id, f"slot {message.slot} of node {sender}, {message.size} bytes")
         self._ask(self._fetch)
@@ -226,7 +233,7 @@ class SnapshotInstaller:
         return fresh is not None and slot >= fresh[1]
 
     def peer_connected(self, peer: NodeId) -> None:
-        """What was on its way from there is lost: ask for it again."""
+        """Request again the parts that were lost with the previous connection."""
         fetch = self._fetch
         if fetch is not None and fetch.peer == peer and not fetch.whole:
             fetch.asked_to = fetch.offset
@@ -234,7 +241,9 @@ class SnapshotInstaller:
             fetch.asked_at = 0.0
 
     def on_part(self, sender: NodeId, message: SnapshotPart, payload: memoryview) -> None:
-        """Raises CorgiError "snapshot-damaged": the link is cut, and another peer may do better."""
+        """Process a part. Raises CorgiError "snapshot-damaged", which drops the connection so that another peer is
+        tried.
+        """
         fetch = self._fetch
         if fetch is None or (sender, message.group) != (fetch.peer, fetch.group.id) or fetch.whole:
             return
@@ -242,7 +251,7 @@ class SnapshotInstaller:
             if message.slot == fetch.slot and fetch.repeats:
                 fetch.repeats -= 1
                 fetch.patience_s = min(2 * fetch.patience_s, PATIENCE_MAX_S)
-            return  # an answer to a question that was asked twice: the link is slow
+            return  # the reply to a repeated request: the link is slow
         if message.offset > fetch.offset:
             if len(fetch.ahead) < PARTS_MAX and len(payload) <= PART_BYTES:
                 fetch.ahead[message.offset] = bytes(payload)
@@ -250,7 +259,7 @@ class SnapshotInstaller:
         part: Buffer | None = payload
         while part is not None:
             if not part:
-                self._give_up(fetch)  # it ends here, and is not whole
+                self._give_up(fetch)  # the snapshot ends prematurely
                 return
             try:
                 whole = fetch.take(part)
@@ -267,7 +276,7 @@ class SnapshotInstaller:
         self._ask_on(fetch)
 
     def tick(self, now: float) -> None:
-        """Ask again, write what is whole."""
+        """Retry timed-out requests, and write a completed download."""
         fetch = self._fetch
         if fetch is not None and (fetch.whole or fetch.slot <= fetch.group.machine.applied):
             self._keep(fetch)
@@ -284,20 +293,23 @@ class SnapshotInstaller:
                 self.on_offer(peer, offer, self._ctx.groups[group_id])
 
     def forget(self, group: Group) -> None:
-        """The group begins from nothing: what is on its way was asked for before."""
+        """Cancel the download for a group that was reset, because it was requested for the old state."""
         self._offers.pop(group.id, None)
         self._backfill.forget(group.id)
         if self._fetch is not None and self._fetch.group is group:
             self._fetch = None
 
     def _give_up(self, fetch: _Fetch) -> None:
-        """It cannot be had. Where values can be had, they are asked for, for a while."""
+        """Abandon a download, and request individual values for a while where they are available."""
         self._fetch = None
         fetch.group.replica.learner.no_snapshot_until = self._ctx.clock.now() + NO_SNAPSHOT_S
 
     def _ask(self, fetch: _Fetch) -> None:
-        """For the next part, which may be lost. Not for those behind it: on a slow link all are on their way, and would
-        wait behind what is asked for again."""
+        """Request the next part again, as it may be lost.
+
+        Later parts are not repeated. On a slow link they are all still in flight, and duplicates would only add to the
+        queue.
+        """
         fetch.asks += 1
         fetch.asked_at = self._ctx.clock.now()
         if fetch.offset < fetch.asked_to:
@@ -307,17 +319,17 @@ class SnapshotInstaller:
             self._ask_on(fetch)
 
     def _ask_on(self, fetch: _Fetch) -> None:
-        """Ask for as many parts as may be on their way, in order; for one at least, also where it should end."""
+        """Request parts in order until the window is full; at least one, even at the expected end."""
         until = min(fetch.size, fetch.offset + PARTS_MAX * PART_BYTES)
         while fetch.asked_to < until or fetch.asked_to == fetch.offset:
             self._ctx.network.send(fetch.peer, AskSnapshot(fetch.group.id, fetch.slot, fetch.asked_to))
             fetch.asked_to += PART_BYTES
 
     def _keep(self, fetch: _Fetch) -> None:
-        """Write the state down, as soon as no other snapshot is being written."""
+        """Write the downloaded state as soon as no other snapshot is being written."""
         group = fetch.group
         if not self._is_of_use(group, fetch.slot):
-            self._fetch = None  # the log got there first
+            self._fetch = None  # the log caught up first
         elif not self._snapshots.busy:
             machine = Machine(group.id, self._ctx.options.first_groups)
             fetch.restorer.adopt_into(machine)
@@ -326,9 +338,10 @@ class SnapshotInstaller:
             self._snapshots.keep(group, machine, runs, partial(self._install, fetch))
 
     def _local_runs(self, fetch: _Fetch) -> Iterator[Run]:
-        """The peer's table with this node's places: of slots that it had applied; the others are not here.
+        """Yield the peer's slot table with this node's positions, which exist only for slots that it had applied.
 
-        What was learned and is not on disk yet has no place: another value, voted for before, lies where it seems to.
+        A learned value that is not on disk yet gets no position: the table still points at an earlier vote for another
+        value.
         """
         group, table, values = fetch.group, fetch.group.slots, self._values
         for run in fetch.runs:
@@ -341,7 +354,7 @@ class SnapshotInstaller:
             yield mine
 
     def _votes(self, fetch: _Fetch) -> dict[Slot, Faulty]:
-        """Where votes lie that the snapshot overtakes."""
+        """Return the positions of this node's votes in the slots that the snapshot covers."""
         group = fetch.group
         found: dict[Slot, Faulty] = {}
         for slot, vote in group.replica.acceptor.votes.items():
@@ -351,11 +364,11 @@ class SnapshotInstaller:
         return found
 
     def _install(self, fetch: _Fetch) -> None:
-        """The snapshot is durable: from now on this is the group's state."""
+        """Replace the group's state with the snapshot, which is now durable."""
         ctx, group, slot = self._ctx, fetch.group, fetch.slot
         self._fetch = None
         if slot <= group.machine.applied:
-            return  # the log got there first, and the snapshot is as good as one of its own
+            return  # the log caught up first; the snapshot is as valid as a local one
         replica, votes = group.replica, self._votes(fetch)
         for run in self._local_runs(fetch):
             group.slots.load(run)
@@ -377,4 +390,4 @@ class SnapshotInstaller:
                 self._repairs.want(group.id, voted)
         self._backfill.unasked.add(group.id)
         ctx.count("snapshot_installs")
-        ctx.note("snapshot-installed", group.id, f"slot {slot}, {group.slots.missing} values to come")
+        ctx.note("snapshot-installed", group.id, f"slot {slot}, {group.slots.missing} values left to fetch")

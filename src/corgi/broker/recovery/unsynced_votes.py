@@ -1,18 +1,18 @@
-"""What a node may have forgotten of its memory groups, whose votes it answers when they are written, not yet synced.
+"""Recovery of memory groups, whose votes are acknowledged once written, before they are synced.
 
-A killed process forgets nothing: what it wrote is read back. A computer that lost its power may have. Then, and when
-the log has lost lazy records, the memory groups are in doubt, they alone, and recover as a lost disk does (rule 24,
-votes that were not synced; ``Identity`` drives both). That takes a majority which is not in doubt. Where there is none
-the groups stand still, until the operator accepts the loss on every node in doubt. Then they go on so that no replica
-ever has to take back what it has applied:
+A killed process forgets nothing, because its writes are read back. A power loss may lose votes. After one, or when the
+log has lost lazy records, only the memory groups are in doubt. They recover as after a lost disk (rule 24, votes that
+were not synced); ``Identity`` drives both. That needs a majority that is not in doubt. Without one, the groups stall
+until the operator accepts the loss on every node in doubt. They then continue in a way that never makes a replica undo
+anything it has applied:
 
-1. A node in doubt goes back to what it has applied, and answers Prepare, saying that it may have forgotten votes. One
-   that may have forgotten promises as well asks every member for what it has promised first, and takes part above that.
-2. Such promises count only if all members have promised, and then what the highest prefix and the votes among them
-   tell is all that anybody knows.
-3. Who holds everything up to the epoch record of that ballot is in doubt no more.
+1. A node in doubt falls back to what it has applied, and answers Prepare with a flag that it may have forgotten votes.
+   If it may also have forgotten promises, it first asks every member for its promises, and takes part only above them.
+2. Such promises count only if all members have promised. The highest prefix and the votes among them are then
+   everything that any node knows.
+3. A node that has everything up to the epoch record of that ballot is no longer in doubt.
 
-Invariant: whether a doubt is settled is told by the log behind what caused it, or by the folder for a power loss.
+Invariant: whether a doubt is settled is recorded in the log after its cause or, for a power loss, in the data folder.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from corgi.broker.replication.applier import Applier
 from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Values
 
-A_HOLE = "-"  # the name of a loss that the log tells; one of power has the name that the folder gave it
+A_HOLE = "-"  # the name of a loss found in the log; the data folder names each power loss
 
 
 class Recovery(Protocol):
@@ -73,18 +73,18 @@ class MemoryDoubt:
         self._replay = replay
         self._groups = options.memory
         self._lost = options.memory_lost
-        self._settled = False  # the log tells that the groups have recovered from that
-        self._hole_behind = False  # of the log, behind the beginning of the last recovery
-        self._active = False  # they recover
-        self.suspects: set[GroupId] = set()  # what these hold is to be given up
-        self._accepted = False  # in this life, that the loss is accepted
+        self._settled = False  # the log shows that the groups have recovered from that loss
+        self._hole_behind = False  # the log has a hole after the start of the last recovery
+        self._active = False  # they are recovering
+        self.suspects: set[GroupId] = set()  # groups whose contents must be discarded
+        self._accepted = False  # this process has recorded the accepted loss
         self.reason = ""
         self.recovered: Callable[[], None] | None = None  # called when a recovery is complete and durable
 
-    # -- the scan -------------------------------------------------------------------------------------------------
+    # -- startup scan --------------------------------------------------------------------------------------------------
 
     def recover(self, record: NodeRecord, position: int) -> None:
-        """A record on the memory groups, of the disk scan. Raises CorgiError "log-damaged"."""
+        """Process a record about the memory groups from the scan. Raises CorgiError "log-damaged"."""
         void_before = self._snapshots.void_before
         if record.cut:
             for group, slot in record.cut:
@@ -106,7 +106,7 @@ class MemoryDoubt:
             self._settled = self._settled or record.memory == self._lost
 
     def recover_hole(self, hole: Hole) -> None:
-        """Votes may be lost here in the log."""
+        """Process a hole in the log, which may have held votes."""
         if not self._groups:
             return
         self._hole_behind = True
@@ -119,31 +119,33 @@ class MemoryDoubt:
 
     @property
     def certain(self) -> str:
-        """There are memory groups, and they are not in doubt; then the name of a loss that the log tells."""
+        """A_HOLE if there are memory groups and they are not in doubt, otherwise ""."""
         return A_HOLE if self._groups and not self._active else ""
 
     @property
     def bars(self) -> bool:
-        """They recover, and this node cannot lead them all: it does not even take part as one that may have forgotten
-        votes."""
+        """Whether a recovery keeps this node from leading a memory group, since it does not even answer Prepare
+        in it."""
         groups = (self._ctx.groups[group] for group in self._groups)
         return self._active and not all(group.absent or group.replica.acceptor.answers for group in groups)
 
     @property
     def reserved(self) -> bool:
-        """There may be groups for which ``tells`` is False."""
+        """Whether ``may_share`` may be False for some group."""
         return self._identity.state == "asking" or bool(self.suspects)
 
     def may_share(self, group: GroupId) -> bool:
-        """What is known here of the group may be told to others: in a memory group, a disk that comes back may know
-        what was given up without it."""
+        """Return whether this node's state of the group may be shown to peers.
+
+        In a memory group, a disk that returns may contain slots that the others gave up in its absence.
+        """
         fit = self._identity.state != "asking" and group not in self.suspects
         return fit or group not in self._groups or group in self._local_groups.absent
 
     # -- recovering -----------------------------------------------------------------------------------------------
 
     def start(self) -> None:
-        """The scan is over."""
+        """Start a recovery if the scan or the data folder shows a loss."""
         if self._lost and not self._settled:
             self.reason = "the computer lost its power"
         elif self._lost and self.recovered is not None:
@@ -155,7 +157,7 @@ class MemoryDoubt:
         self.doubt(self.reason)
 
     def doubt(self, reason: str) -> None:
-        """They recover from now on."""
+        """Start recovering the memory groups."""
         if not self._groups or self._active:
             return
         self._active = True
@@ -167,16 +169,18 @@ class MemoryDoubt:
         self._identity.begin(self._groups, self._begun())
 
     def replaced(self) -> None:
-        """A peer knows another disk of this node: an operator may have had that one go on without what is known here,
-        so what the memory groups hold here may never have been chosen. Nobody is told of it, and it is given up as soon
-        as the others are known to do without it, not before: it may as well be the peer that is behind the times."""
+        """Handle a peer's report that it remembers another disk of this node.
+
+        An operator may have let that disk continue without this one's contents, so the memory groups here may hold
+        values that were never chosen. They are hidden from peers. They are discarded only once the others are known to
+        do without them, because it may be the peer that is out of date.
+        """
         self.suspects.update(self._groups)
         if self._active:
             self._identity.begin(self._groups, self._begun())
 
     def give_up(self, number: GroupId) -> None:
-        """The group is about to recover: if its state is not to be trusted, it begins from nothing, as on an empty
-        disk."""
+        """Reset a suspect group to an empty state before it recovers."""
         if number not in self.suspects:
             return
         self.suspects.discard(number)
@@ -186,7 +190,7 @@ class MemoryDoubt:
         self._replay.overtaken(group)
         self._applier.state_replaced(group)
         ctx.count("memory_emptied")
-        ctx.note("memory-emptied", number, "a peer knows another disk of this node")
+        ctx.note("memory-emptied", number, "a peer remembers another disk of this node")
         self._identity.persist(NodeRecord(0, ctx.options.incarnation, memory=A_HOLE, emptied=void))
 
     def _begun(self, *, repeated: bool = False) -> NodeRecord:
@@ -195,20 +199,20 @@ class MemoryDoubt:
         return NodeRecord(0, own, recovering=True, repeated=repeated, memory=name, another=another)
 
     def asked(self, nonces: Mapping[GroupId, int], promises: Collection[Sequence[Ballot]] = ()) -> None:
-        """If the operator has accepted the loss, the groups in doubt take part from now on as those that may have
-        forgotten votes.
+        """If the operator has accepted the loss, let the groups in doubt take part as voters that may have forgotten
+        votes.
 
-        The disk is this node's own and new enough, so that it tells all promises; or it recovers itself, and this is
-        ``told`` by every other member: what it had promised when this process asked, group by group. Then the lost disk
-        may have voted in no higher ballots, nor promised any that somebody could win yet, since whoever prepares one
-        promises it first; and those that begin now are above.
+        Either the disk is this node's own and recent enough to contain all its promises, or the node itself is
+        recovering. In that case ``promises`` has what every other member had promised, per group, when this process
+        asked. The lost disk cannot have voted in a higher ballot, or promised one that could still win, because a
+        proposer promises its own ballot first. Ballots that start now are higher.
         """
         if not self._active or not self._ctx.options.accept_lost_memory:
             return
         for group in self._groups:
             replica = self._ctx.groups[group].replica
             if group in nonces and not replica.acceptor.lossy and replica.me in self._known_sets.members(group).bit:
-                if group in self._local_groups.absent:  # a member whose disk was lost: there is no leader to ask
+                if group in self._local_groups.absent:  # a member that lost its disk has no leader to ask
                     if not promises or self._snapshots.is_leaving(group):
                         continue
                     self._local_groups.set_absent(self._ctx.groups[group], absent=False)
@@ -219,7 +223,7 @@ class MemoryDoubt:
                 replica.proposer.saw(replica.acceptor.floor)
 
     def _accept(self) -> None:
-        """Before anything else is done: what was not applied in the scan is given up, so that later scans can tell."""
+        """Discard the slots that the scan did not apply, and log that first, so that later scans do the same."""
         self._record_accepted()
         cut = tuple([(group, self._ctx.groups[group].machine.applied) for group in self._groups])
         for group, slot in cut:
@@ -228,7 +232,7 @@ class MemoryDoubt:
         self._identity.persist(NodeRecord(0, own, memory=self._lost or A_HOLE, cut=cut))
 
     def _record_accepted(self) -> None:
-        """The operator's word is told from now on."""
+        """Log the loss that the operator accepted, and report it from now on."""
         self._accepted = True
         loss = f"votes of the memory groups: {self.reason} ({self._lost or A_HOLE})"
         self._ctx.note("loss-accepted", self._groups[0], loss)
@@ -236,12 +240,12 @@ class MemoryDoubt:
         self._identity.persist(NodeRecord(0, self._ctx.options.incarnation, accepted=loss))
 
     def used(self, group: GroupId, first: Slot) -> None:
-        """A group goes on with what is left."""
+        """Log that a group has continued with the remaining votes."""
         self._ctx.count("lossy_restarts")
-        self._ctx.note("lossy-restart", group, f"from slot {first}; what was chosen there or behind may be lost")
+        self._ctx.note("lossy-restart", group, f"from slot {first}; values chosen in or after that slot may be lost")
 
     def finish(self) -> None:
-        """No memory group recovers any more."""
+        """End the recovery, now that all memory groups have recovered."""
         if self._active:
             self._active = False
             self._ctx.note("memory-recovered", self._groups[0], self.reason)
@@ -249,26 +253,26 @@ class MemoryDoubt:
             self._identity.persist(NodeRecord(0, own, memory=self._lost or A_HOLE))
 
     def durable(self, record: NodeRecord) -> None:
-        """The end of a recovery is on disk."""
+        """Clear the doubt, now that the end of the recovery is durable."""
         self.reason = ""
         self._lost = ""
         if self.recovered is not None:
             self.recovered()
 
     def records(self) -> list[NodeRecord]:
-        """What the start of a segment has to tell."""
+        """Return the records that a new segment must repeat."""
         if not self.reason or not self._groups:
             return []
         return [self._begun(repeated=True)]
 
     def _cut(self, number: GroupId, slot: Slot) -> None:
-        """Forget what is known chosen behind ``slot``: something of it is lost."""
+        """Forget the chosen slots after ``slot``, because some of them are lost."""
         ctx = self._ctx
         group, covered = ctx.groups[number], self._values.covered[number]
-        if covered > slot:  # a snapshot was taken since; what the log told behind it until here is given up as well
+        if covered > slot:  # a snapshot was taken since; discard what the log had after it too
             slot = covered
         elif group.machine.applied > slot:
-            what = f"group {number}: what could not be read behind slot {slot} when its loss was accepted, can be now"
+            what = f"group {number}: slots after {slot} are readable again, although their loss was accepted"
             raise CorgiError("log-damaged", what)
         group.replica.learner.cut(slot)
         self._values.cut(number, slot)
@@ -276,7 +280,7 @@ class MemoryDoubt:
             self._snapshots.restore_again(number)
 
     def _empty_again(self, number: GroupId, void: Sequence[Slot]) -> None:
-        """What the log told of the group until here counts no more. A snapshot counts that was taken since."""
+        """During the scan, discard the group's earlier records. A snapshot taken after the reset stays valid."""
         name = self._snapshots.durable[number]
         if name is None or name.slot in void:
             self._ctx.groups[number].absent = False

@@ -1,8 +1,8 @@
-"""What a node does for a peer that asks whether it may vote: tells what it remembers, and leads in a fresh ballot.
+"""The peer's side of ``identity``: reporting what this node remembers of a restarted node, and leading a fresh ballot.
 
-The asker's side, and why that is enough, is in ``identity``.
+``identity`` explains why this is sufficient.
 
-Invariant: the ballot that a peer is told was won after the peer's doubt began.
+Invariant: the ballot reported to a recovering peer was won after that peer's doubt began.
 """
 
 from __future__ import annotations
@@ -22,10 +22,11 @@ class Witness:
         self._ctx = ctx
         self._local_groups = local_groups
         self._identity = identity
-        self._wanted: dict[tuple[GroupId, NodeId], tuple[int, Ballot]] = {}  # the nonce, and the highest ballot by then
+        # the nonce, and the highest ballot seen when it arrived
+        self._wanted: dict[tuple[GroupId, NodeId], tuple[int, Ballot]] = {}
 
     def on_recall(self, sender: NodeId, message: Recall) -> None:
-        """Which of two disks of the asker is the newer one only a node can tell whose own disk is not an old one."""
+        """Answer a Recall. Only a node whose own disk is not old can judge which of the peer's two disks is newer."""
         disk = self._identity.peer_disks.of[sender]
         another = bool(disk.incarnation) and disk.incarnation != message.incarnation
         reason = "the node had another disk before" if another else disk.forgotten(message)
@@ -48,7 +49,7 @@ class Witness:
         )
 
     def on_rejoin(self, sender: NodeId, message: Rejoin, incarnation: bytes) -> None:
-        """The asker's nonce makes a fresh ballot necessary once; asking again repeats the answer."""
+        """Answer a Rejoin. Each new nonce needs one fresh ballot; a repeated request gets the same answer."""
         disk = self._identity.peer_disks.of[sender]
         if incarnation != disk.incarnation:
             self._identity.peer_disks.take_disk(sender, incarnation)
@@ -62,7 +63,7 @@ class Witness:
             self._answer_lossy(sender, message, replica.tenure)
             return
         if self._wanted.get(key, (0, Ballot(0)))[0] != message.nonce:
-            disk.ballots[message.group], disk.slots[message.group] = Ballot(0), Slot(0)  # it says so itself
+            disk.ballots[message.group], disk.slots[message.group] = Ballot(0), Slot(0)  # it admits having lost them
             replica.proposer.saw(message.above)
             self._wanted[key] = (message.nonce, replica.proposer.highest_seen)
             if replica.tenure is not None:
@@ -72,14 +73,16 @@ class Witness:
         self.epoch_applied(message.group)
 
     def _answer_lossy(self, peer: NodeId, message: Rejoin, tenure: Tenure) -> None:
-        """Its own promise, given since it began to recover, was needed for this ballot: no fresher one is possible, and
-        there is nothing older that somebody could still complete."""
+        """Report the current ballot, which needed a promise that the peer gave after its recovery began.
+
+        No fresher ballot is possible, and no older one can still complete.
+        """
         if tenure.epoch_slot:
             reported = Rejoined(message.group, message.nonce, tenure.ballot, tenure.epoch_slot)
             self._ctx.network.send(peer, reported)
 
     def epoch_applied(self, group_id: GroupId) -> None:
-        """This node may have become leader in a fresh ballot: tell those who wait for one."""
+        """Answer the peers that wait for a fresh ballot, if this node has just become leader in one."""
         replica = self._ctx.groups[group_id].replica
         tenure = replica.tenure
         if tenure is None or not replica.leading:

@@ -40,7 +40,7 @@ class Applier:
         self.changed: set[int] = set()  # groups whose state changed in this iteration
 
     def apply(self, group: GroupId, slot: Slot, value: Buffer) -> None:
-        """The next value of the group."""
+        """Apply the group's next value, and settle this node's commands in it."""
         found = self._ctx.groups[group]
         machine = found.machine
         epoch = machine.epoch
@@ -51,8 +51,8 @@ class Applier:
             found.update_replica_set()
             self._ctx.spread = True
         if machine.level > levels.NEWEST:
-            what = f"group {group} is at feature level {machine.level}, this release knows {levels.NEWEST}"
-            raise CorgiError("unsupported-version", what, hint="start the newer release of this node again")
+            what = f"Paxos group {group} is at feature level {machine.level}; this release supports {levels.NEWEST}"
+            raise CorgiError("unsupported-version", what, hint="restart this node with the newer release")
         if self.scanning:
             return
         if group == META_GROUP:
@@ -74,11 +74,11 @@ class Applier:
             self._epoch_applied(found, value)
 
     def meta_changed(self) -> None:
-        """Another node has told of topics or nodes."""
+        """Record that a peer has reported a change to topics or nodes."""
         self.changed.add(META_GROUP)
 
     def state_replaced(self, group: Group) -> None:
-        """The group's state is that of a peer's snapshot."""
+        """Record that the group's state was replaced, by a peer's snapshot or by an empty state."""
         self.changed.add(group.id)
         self._ctx.flush_again = True
         self._ctx.later(lambda: self._leader_changed(group))

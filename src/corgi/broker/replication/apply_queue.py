@@ -1,10 +1,11 @@
-"""Chosen values are applied as they come until a turn of the loop has done enough of that; then they wait in line.
+"""A limit on the apply work per event loop iteration.
 
-However much a deletion of thousands of partitions costs, or a checkpoint in all of them, a turn takes a part, and
-other groups are not held up: each turn goes on with one value after the other of the groups that wait. A leader
-proposes nothing more in a group that waits, which bounds what waits there; elsewhere APPLY_WAITING_BYTES does.
+Chosen values are applied immediately until the iteration's budget is spent, and are queued after that. An expensive
+command, such as a deletion or a checkpoint of thousands of partitions, therefore does not block other groups: each
+iteration takes one value from each waiting group in turn. A leader proposes nothing in a group that has a backlog,
+which bounds its queue. On followers, APPLY_WAITING_BYTES bounds it.
 
-Invariant: values of a group are applied in the order of their slots, each once.
+Invariant: the values of a group are applied in slot order, each exactly once.
 """
 
 from __future__ import annotations
@@ -19,21 +20,20 @@ from corgi.broker.replication.applier import Applier
 
 
 class ApplyQueue:
-    """What of all groups is chosen here and not applied yet."""
+    """The values of all groups that are chosen but not yet applied."""
 
     def __init__(self, ctx: NodeContext, applier: Applier) -> None:
         self._ctx = ctx
         self._applier = applier
         self.waiting: dict[GroupId, deque[tuple[Slot, Buffer]]] = {}
         self._bytes = 0
-        self._budget = float("inf")  # as long as the log is read
+        self._budget = float("inf")  # unlimited during the startup scan
 
     def behind(self, group: GroupId) -> bool:
         return group in self.waiting
 
     def chosen(self, group: GroupId, slot: Slot, value: Buffer) -> None:
-        """Apply the next value of a group, now or soon. What is behind a value that cannot be read is left to
-        ``Replay``."""
+        """Apply a group's next value now or soon. Values after an unreadable one are left to ``Replay``."""
         waiting = self.waiting.get(group)
         if waiting is None:
             if self._ctx.groups[group].machine.applied + 1 != slot:
@@ -48,24 +48,24 @@ class ApplyQueue:
             self._next()
 
     def flush(self) -> None:
-        """The end of a turn, or of the scan: go on with what waits."""
+        """Renew the budget and apply queued values, at the end of an iteration or of the startup scan."""
         self._budget = self._ctx.options.apply_per_turn
         while self.waiting and self._budget > 0:
             self._next()
 
     def forget(self, group: GroupId) -> None:
-        """Nothing of this group counts as chosen any more."""
+        """Drop the queued values of a group that is being reset."""
         self._bytes -= sum(len(value) for _, value in self.waiting.pop(group, ()))
 
     def _next(self) -> None:
-        """One value of the group whose turn it is."""
+        """Apply one value of the next group in round-robin order."""
         group = next(iter(self.waiting))
         waiting = self.waiting.pop(group)
         slot, value = waiting.popleft()
         self._bytes -= len(value)
         if waiting:
             self.waiting[group] = waiting
-        if self._ctx.groups[group].machine.applied + 1 == slot:  # else a snapshot has overtaken it
+        if self._ctx.groups[group].machine.applied + 1 == slot:  # otherwise a snapshot has covered it
             self._apply(group, slot, value)
 
     def _apply(self, group: GroupId, slot: Slot, value: Buffer) -> None:

@@ -1,9 +1,9 @@
-"""Small batches of one turn that share a command, and each has a result of its own.
+"""Merging of small batches into one command, with a separate result for each batch.
 
-Most applications send requests of one message. What a command costs, here and at apply on every node, is paid once for
-those that come in one turn and go to one Paxos group.
+Most applications send one message per request. Batches that arrive in one event loop iteration for the same Paxos group
+share a command, so its cost is paid once, here and when every node applies it.
 
-Invariant: they keep their places among the commands of the group. Whatever is submitted behind them, goes behind them.
+Invariant: merging does not reorder. A command submitted after a batch is queued after it.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ BATCHES_MAX = 128
 
 
 class SharedCommand:
-    """The batches of one command, as long as it is open. All are waited for equally long."""
+    """A command that is still collecting batches. All of them have the same timeout."""
 
     __slots__ = ("_appends", "_size", "_takers", "deadline", "timeout_s")
 
@@ -31,7 +31,7 @@ class SharedCommand:
         self._size = 0
 
     def takes(self, timeout_s: float) -> bool:
-        """Another batch that is waited for as long."""
+        """Return whether another batch with this timeout can be added."""
         return timeout_s == self.timeout_s and self._size < COMMAND_BYTES and len(self._takers) < BATCHES_MAX
 
     def add(self, topic: TopicId, partition: int, batch: bytes, taker: Taker) -> None:
@@ -40,7 +40,7 @@ class SharedCommand:
         self._size += len(batch)
 
     def body(self) -> bytes:
-        """Of the DATA command."""
+        """Encode the body of the DATA command."""
         appends = self._appends
         return encode_append(*appends[0]) if len(appends) == 1 else encode_data(appends)
 

@@ -1,8 +1,8 @@
-"""Commands that wait for their way into one group, in order, but for large ones: small messages pass those.
+"""The queue of commands for one Paxos group, in which small messages may overtake large ones.
 
-A large command makes a value of its own, and may have to wait until others like it are written. Whoever comes behind
-with a small message for another partition does not wait for that. Within a partition nothing passes anything, nor does
-what may depend on commands before it: guards, records, markers, barriers.
+A large command becomes a value of its own, and may have to wait until other large values are written. A small message
+for another partition does not wait behind it. Order is kept within a partition, and for commands that may depend on
+earlier ones: guards, records, markers and barriers.
 """
 
 from __future__ import annotations
@@ -18,21 +18,19 @@ PartitionKey = tuple[int, int]  # topic and partition
 
 
 class CommandQueue(Generic[T]):
-    """``encoded`` tells the bytes of an item: one encoded command. One of more than ``large_bytes`` is large."""
+    """``encoded`` returns the encoded command of an item. A command above ``large_bytes`` is large."""
 
     __slots__ = ("_barriers", "_encoded", "_held", "_large", "_partitions", "_small", "large_bytes", "waiting")
 
     def __init__(self, encoded: Callable[[T], Buffer], large_bytes: int, items: Iterable[T] = ()) -> None:
         self.large_bytes = large_bytes
-        self.waiting = 0  # how many there are; read in each turn for each group
+        self.waiting = 0  # the queue's length; read for every group in every iteration
         self._encoded = encoded
         self._small: deque[T] = deque()
-        self._large: deque[T] = deque()  # the first large one, and all that may not pass it
-        self._partitions: deque[set[PartitionKey] | None] = (
-            deque()
-        )  # the partitions of each of those; None: nobody may pass it
-        self._held: Counter[PartitionKey] = Counter()  # how many of those append to a partition, …
-        self._barriers = 0  # … and how many nobody may pass
+        self._large: deque[T] = deque()  # the first large command, and all that may not overtake it
+        self._partitions: deque[set[PartitionKey] | None] = deque()  # per item of _large; None: a barrier
+        self._held: Counter[PartitionKey] = Counter()  # items of _large that append to each partition
+        self._barriers = 0  # items of _large that nothing may overtake
         for item in items:
             self.put(item)
 
@@ -41,7 +39,7 @@ class CommandQueue(Generic[T]):
         yield from self._large
 
     def put(self, item: T) -> None:
-        """The last in line."""
+        """Append an item."""
         self.waiting += 1
         encoded = self._encoded(item)
         small = len(encoded) <= self.large_bytes
@@ -60,7 +58,10 @@ class CommandQueue(Generic[T]):
             self._held.update(partitions)
 
     def take(self, bytes_max: int, count_max: int, *, large: bool) -> list[T]:
-        """The next ones for one value, at least one if there is any; ``large``: also large ones, and those behind."""
+        """Remove and return the items for one value; the first may exceed ``bytes_max``.
+
+        Unless ``large`` is set, stop before the first large command.
+        """
         queue = self._small or self._large
         taken: list[T] = []
         size = 0
@@ -76,7 +77,7 @@ class CommandQueue(Generic[T]):
         return taken
 
     def _unblock(self, partitions: set[PartitionKey] | None) -> None:
-        """One of those that others may not pass has left."""
+        """Account for an item that has left ``_large``."""
         if partitions is None:
             self._barriers -= 1
             return
@@ -87,7 +88,7 @@ class CommandQueue(Generic[T]):
 
 
 def _partitions(encoded: Buffer) -> set[PartitionKey] | None:
-    """The partitions to which an encoded command appends and does nothing else; None: it does something else."""
+    """Return the partitions that a command appends to, or None if it does anything besides appending."""
     if peek_command(encoded)[0] != CommandKind.DATA or is_atomic(encoded):
         return None
     return {(topic, partition) for topic, partition, _ in iter_data(encoded)}

@@ -1,7 +1,8 @@
-"""What other nodes forwarded to the leader of a group: each command once, however often it comes.
+"""Deduplication of the commands that followers forward to the leader.
 
-An origin that waits long for an outcome forwards again, because the first copy may be lost. Here it is known whether it
-is: a copy of what waits, or is on its way in the same ballot, would only be written down a second time.
+An origin that waits too long for an outcome forwards its command again, because the first copy may be lost. The leader
+knows whether it was. It drops a copy of a command that is queued, or in flight in the same ballot, since that copy
+would only be written to the log a second time.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ COMMANDS_MAX = 100_000
 
 
 class ForwardedCommands:
-    """The commands in line, and the ids of those that the leader of ``ballot`` has taken and not applied."""
+    """The queue of forwarded commands, and the ids of those that were accepted in this ballot but not yet applied."""
 
     __slots__ = ("_ballot", "_bytes", "_held", "queue")
 
@@ -28,17 +29,19 @@ class ForwardedCommands:
         self.queue: CommandQueue[Buffer] = CommandQueue(_itself, large_bytes)
 
     def __bool__(self) -> bool:
-        """There are any that are not applied."""
+        """Return whether any accepted command is not yet applied."""
         return bool(self._held)
 
     @property
     def waiting(self) -> bool:
-        """There are any to be proposed."""
+        """Whether any command is waiting to be proposed."""
         return self.queue.waiting > 0
 
     def put(self, command: Buffer, ballot: Ballot) -> bool:
-        """Take a command that names ``ballot``, which is led here. False: it is here already, or there is no room; its
-        origin tries again later."""
+        """Queue a command for ``ballot``, which this node leads.
+
+        Return False if it is a duplicate or the queue is full. Its origin retries later.
+        """
         if ballot != self._ballot:
             self.clear()
             self._ballot = ballot
@@ -51,17 +54,17 @@ class ForwardedCommands:
         return True
 
     def take(self, bytes_max: int, count_max: int, *, large: bool) -> list[Buffer]:
-        """The next ones for a value, as ``Line.take``."""
+        """Remove and return the commands for one value, like ``CommandQueue.take``."""
         taken = self.queue.take(bytes_max, count_max, large=large)
         self._bytes -= sum(map(len, taken))
         return taken
 
     def applied(self, origin: Origin, counter: int) -> None:
-        """The state machine knows this one from now on."""
+        """Forget an applied command. From now on the state machine detects its duplicates."""
         self._held.discard((origin, counter))
 
     def clear(self) -> None:
-        """Only the ballot that they named could propose them; their origins submit them again."""
+        """Drop all commands. Only the ballot that they name could propose them, so their origins resubmit them."""
         if not self._held and not self.queue.waiting:
             return
         self._held.clear()
@@ -69,7 +72,7 @@ class ForwardedCommands:
         self.queue = CommandQueue(_itself, self.queue.large_bytes)
 
     def refuse(self, which: Callable[[Buffer], bool]) -> None:
-        """Give up those in line that ``which`` names."""
+        """Drop the queued commands for which ``which`` returns True."""
         if not self.waiting:
             return
         kept = []

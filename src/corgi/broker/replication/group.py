@@ -1,4 +1,4 @@
-"""What one node holds of one Paxos group, or knows of it."""
+"""One node's replica of a Paxos group, or what it knows of a group that is hosted elsewhere."""
 
 from __future__ import annotations
 
@@ -18,11 +18,13 @@ from corgi.state.machine import Machine
 
 
 class Group:
-    """Consensus, state, own commands, and the commands that others forwarded to this leader.
+    """The consensus state, state machine and command queues of one group.
 
-    ``absent``: nothing of it lies here. ``held``: it lies here and this node is a member, so that clients are served
-    from its state; a learner's copy is neither. ``founders`` vote as long as its log tells of no other replica set; of
-    a group that was made later they may not be known yet. ``announced`` is the last word of its leaders.
+    Attributes:
+        absent: This node has no copy of the group.
+        held: This node is a member and serves clients from its copy. A learner is neither absent nor held.
+        founders: The voters until the log names another replica set. May be unknown for a group added later.
+        announced: The latest announcement from the group's leaders.
     """
 
     __slots__ = (
@@ -56,7 +58,7 @@ class Group:
         self.slots: SlotTable = values.tables[group]
         self.forwarded = ForwardedCommands(proposals.large_bytes)
         self.remote = RemoteOutcomes()
-        self.awaited_to = Slot(0)  # up to this slot other nodes wait for outcomes
+        self.awaited_to = Slot(0)  # other nodes wait for outcomes in the slots up to here
 
     @property
     def level(self) -> Level:
@@ -71,13 +73,13 @@ class Group:
 
     @property
     def newest_set(self) -> ReplicaSet:
-        """The last replica set that this node has applied or heard of."""
+        """The latest replica set that this node has applied or heard of."""
         own, announced = self.machine.replica_set, self.announced
         return announced.members if announced is not None and announced.members.slot >= own.slot else own
 
     @property
     def left_out(self) -> bool:
-        """This node is none of the last replica set, by the word of a leader."""
+        """Whether a leader has announced a latest replica set that excludes this node."""
         announced = self.announced
         return (
             announced is not None
@@ -87,7 +89,7 @@ class Group:
 
     @property
     def wanted(self) -> bool:
-        """Its leader names this node as a member or a learner."""
+        """Whether the leader names this node as a member or a learner."""
         announced, me = self.announced, self.replica.me
         return announced is not None and (me in announced.members.nodes or me in announced.learners)
 
@@ -98,7 +100,7 @@ class Group:
         self.update_held()
 
     def update_replica_set(self) -> None:
-        """The state was changed, or replaced, in a way that may tell of another replica set."""
+        """Update the voters after the state was changed or replaced in a way that may affect the replica set."""
         nodes = (self.newest_set if self.absent else self.machine.replica_set).nodes
         members = Members(nodes, nodes[0]) if nodes else Members(self.founders or (NOBODY,))
         self.replica.set_decided(members, self.machine.applied)
@@ -109,7 +111,7 @@ class Group:
 
     @property
     def busy(self) -> bool:
-        """Something waits for the next message. A memory group that stands still may do so for days."""
+        """Whether slots or commands are pending. A stalled memory group does not count: it may stall for days."""
         replica = self.replica
         stands = replica.acceptor.lazy and not replica.acceptor.voting
         return bool(replica.open_slots and not stands) or self.proposals.queued

@@ -1,7 +1,7 @@
-"""From queued commands to values on their way: what leaves a node at the end of a turn.
+"""Proposing and forwarding of queued commands at the end of an event loop iteration.
 
-What came in one turn, and what had to wait for a group's window, becomes the group's next value. A timer is needed only
-where votes have a long way and nothing else would end the waiting: ``due``.
+The commands from one iteration, and those that waited for the group's window, become the group's next value. A timer
+(``due``) is needed only on high-latency links, where no other event would end the wait.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from corgi.paxos.messages import Forward, WantLeader
 
 
 class Outgoing:
-    """Moves commands out of one node's groups: proposes, forwards, or asks for a leader."""
+    """Proposes or forwards the commands of all groups, or requests a leader for them."""
 
     def __init__(
         self, ctx: NodeContext, detector: FailureDetector, disk_space: DiskSpace, apply_queue: ApplyQueue
@@ -33,11 +33,11 @@ class Outgoing:
         self._detector = detector
         self._disk_space = disk_space
         self._apply_queue = apply_queue
-        self.due = float("inf")  # when a slot may be opened that was refused in this turn
-        self._first = -1  # the group for which there was no room, if any
+        self.due = float("inf")  # when a slot that was refused in this iteration may be opened
+        self._first = -1  # the first group that hit the in-flight limit, if any
 
     def move(self, group: Group) -> None:
-        """The end of a turn in which the group has commands waiting."""
+        """Send the group's waiting commands, as far as flow control allows."""
         tenure = group.replica.proposer.tenure
         disk_space = self._disk_space
         if group.id in disk_space.restricted or (tenure is not None and not disk_space.for_messages):
@@ -48,21 +48,23 @@ class Outgoing:
             self._propose(group, tenure)
 
     def _refuse_messages(self, group: Group) -> None:
-        """Too few disks have room: what would fill them goes no further. Origins elsewhere learn it by heartbeats."""
+        """Reject messages because too few disks have free space. Remote origins learn this from heartbeats."""
         group.forwarded.refuse(is_message)
         for pending, outcome in group.proposals.refuse(is_message, DISK_FULL):
             self._ctx.later(partial(pending.done, outcome))
 
     def notify_origins(self, group: Group) -> None:
-        """Other nodes wait for commands in the slots up to ``told_to``: tell them at once what is chosen. Otherwise the
-        commit index rides on the next Accept or heartbeat, which spares every node a wake-up per round."""
+        """Send the commit index immediately, because other nodes wait for the slots up to ``awaited_to``.
+
+        Otherwise it travels with the next Accept or heartbeat, which saves every node one wake-up per round.
+        """
         replica = group.replica
         if replica.proposer.tenure is None or replica.prefix >= group.awaited_to:
             group.awaited_to = Slot(0)
         replica.proposer.send_commit()
 
     def retry_forwards(self, now: float) -> None:
-        """With the heartbeats. Replicas of a group that lies elsewhere hear that a write waits for a leader."""
+        """Resend overdue forwards, and ask the replicas of leaderless remote groups to elect a leader."""
         for group in self._ctx.groups:
             if len(group.proposals) and group.replica.proposer.tenure is None:
                 linked = group.replica.route() != 0
@@ -99,7 +101,7 @@ class Outgoing:
     def _propose(self, group: Group, tenure: Tenure) -> None:
         ctx = self._ctx
         if self._apply_queue.behind(group.id):
-            return  # it would only wait there
+            return  # the value would only wait in the apply queue
         while (group.forwarded.waiting or group.proposals.queued) and self._may_open(group, tenure):
             commands, own = self._merge(group, tenure, large=False)
             waiting = not commands and (group.forwarded.waiting or group.proposals.queued)
@@ -114,7 +116,7 @@ class Outgoing:
                 group.awaited_to = slot  # other nodes wait for its outcome
 
     def _may_open(self, group: Group, tenure: Tenure) -> bool:
-        """Whether the group may have another slot in flight now. Over a long way more of them are, some time apart."""
+        """Return whether another slot may be opened. High-latency links get extra slots, spaced SLOT_APART_S apart."""
         flights = tenure.flights
         if len(flights) < self._ctx.options.window_slots:
             return True
@@ -127,7 +129,7 @@ class Outgoing:
         return sum([len(flight.value) for flight in flights.values()]) < group.replica.proposer.followers.window_bytes
 
     def _merge(self, group: Group, tenure: Tenure, *, large: bool) -> tuple[list[Buffer], list[Pending]]:
-        """The commands of one value: forwarded ones first, they have come a longer way."""
+        """Collect the commands for one value. Forwarded ones go first, because they have waited longer."""
         bytes_max = self._ctx.options.value_bytes_max
         commands = group.forwarded.take(bytes_max, VALUE_COMMANDS_MAX, large=large)
         size = sum(map(len, commands))
@@ -138,16 +140,16 @@ class Outgoing:
             commands.extend([pending.encoded for pending in own])
         return commands, own
 
-    # -- what is on its way
+    # -- flow control --------------------------------------------------------------------------------------------------
 
     def in_turn(self, groups: Sequence[Group]) -> Sequence[Group]:
-        """All groups, beginning with the one for which there was no room the last time."""
+        """Return all groups, starting with the one that last hit the in-flight limit."""
         self.due = float("inf")
         first, self._first = self._first, -1
         return (*groups[first:], *groups[:first]) if first > 0 else groups
 
     def _large_may_leave(self, group: Group, under_way: int) -> bool:
-        """Whether a large command may leave, with so many bytes of others like it, in all groups, on their way."""
+        """Return whether a large command may be sent while ``under_way`` bytes of large commands are in flight."""
         if under_way < self._ctx.options.flight_bytes_max:
             return True
         if self._first < 0:

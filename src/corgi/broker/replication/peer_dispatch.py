@@ -1,4 +1,4 @@
-"""Messages between nodes, to whom they belong. One table; a sender that makes no sense loses its link."""
+"""The dispatch table for messages from other nodes. A peer that sends an invalid message loses its connection."""
 
 from __future__ import annotations
 
@@ -68,12 +68,12 @@ _WHERE_ABSENT = frozenset({
     Forward, ForwardRefused, Outcomes, Question, AskSnapshot, ReadSlot, ReadSlots, Rejoin, Rejoined, SnapshotOffer,
     SnapshotPart,
 })  # fmt: skip
-SMALL_VALUE_BYTES = 4096  # below it a received value is copied, so that it does not keep a receive buffer alive
-EARLY_MAX = 256  # messages with outcomes that wait for news of `__meta`; the commands of others are forwarded again
+SMALL_VALUE_BYTES = 4096  # smaller values are copied, so that they do not keep a receive buffer alive
+EARLY_MAX = 256  # Outcomes messages that wait for a `__meta` update; beyond this, commands are forwarded again
 
 
 class PeerDispatch:
-    """Hands each message to the replica or part that it is for."""
+    """Passes each message to the replica or component that handles it."""
 
     def __init__(
         self,
@@ -149,10 +149,10 @@ class PeerDispatch:
         }
 
     def received(self, sender: NodeId, message: PeerMessage, payload: memoryview) -> None:
-        """Raises CorgiError "malformed-frame" for what no honest peer sends."""
+        """Handle a message. Raises CorgiError "malformed-frame" for one that no correct peer sends."""
         handler = self._handlers.get(type(message))
         if handler is None:
-            raise CorgiError("malformed-frame", f"{type(message).__name__} does not belong on a data connection")
+            raise CorgiError("malformed-frame", f"{type(message).__name__} is not allowed on a data connection")
         if self._identity.unsynced_votes.reserved and not self._may_handle(message):
             return
         if self._ctx.spread and not self._concerns(message):
@@ -160,8 +160,11 @@ class PeerDispatch:
         handler(sender, message, payload)
 
     def _concerns(self, message: PeerMessage) -> bool:
-        """Of an absent group only commands and questions do, and what brings it here; who asks for what was here before
-        is told that it is gone. A further group may not be known here yet."""
+        """Return whether the message is relevant to this node.
+
+        For an absent group, that is only commands, queries, the messages that bring the group here, and reads of its
+        former data, which are answered with "not found". Messages for an added group that is not known yet are dropped.
+        """
         group: int = getattr(message, "group", -1)
         return type(message) in _WHERE_ABSENT if group in self._local_groups.absent else group < len(self._ctx.groups)
 
@@ -173,7 +176,7 @@ class PeerDispatch:
             self._catch_up.on_learn(sender, message, group.replica.prefix)
 
     def _may_handle(self, message: PeerMessage) -> bool:
-        """Or it is of a group of which this node tells and takes nothing yet."""
+        """Return False for messages of a memory group whose state this node may neither share nor extend yet."""
         always = type(message) in (Rejoin, Rejoined)
         return always or self._identity.unsynced_votes.may_share(getattr(message, "group", GroupId(0)))
 
@@ -183,7 +186,7 @@ class PeerDispatch:
     def _group(self, number: int) -> Group:
         groups = self._ctx.groups
         if not 0 <= number < len(groups):
-            raise CorgiError("malformed-frame", f"group {number} does not exist here")
+            raise CorgiError("malformed-frame", f"Paxos group {number} does not exist on this node")
         return groups[number]
 
     def _accept(self, sender: NodeId, message: Accept, payload: memoryview) -> None:
@@ -252,7 +255,7 @@ class PeerDispatch:
             self._submitter.renew_origin(message.origin)
             return
         if group.held or message.origin != ctx.origin:
-            return  # it has come meanwhile, and what is confirmed here is applied here; or they are of an earlier life
+            return  # the group has moved here and is applied locally, or the outcomes are for an earlier process
         if message.meta_end > ctx.meta.end:
             self._meta_sync.heard_of(sender, message.meta_end)
             self._early.append((sender, message))

@@ -1,13 +1,17 @@
-"""Commands on their way into one group: queued here, proposed or forwarded, settled by apply.
+"""This node's commands for one Paxos group, from submission until they are applied.
 
-Rules (docs/consensus.md): a forward names its ballot; only the origin submits a command again, after it has applied the
-first slot of a newer leader without having seen the command, or to the same leader when a forward may have been lost;
-the state machine drops the second copy by the command's id. Success is told after apply here.
+The rules (docs/internals/consensus.md): a forward names its ballot. Only the origin resubmits a command. It does so
+after applying the first slot of a newer leader without having seen the command, or to the same leader if a forward may
+have been lost. The state machine drops the second copy by its command id. Success is reported only after the command is
+applied here.
 
-How order survives a takeover, as a story: (1) batches 0-9 and 10-19 of a producer go out in two commands; (2) the
-leader dies, the first became a no-op, the second was chosen; (3) at apply the second is a gap: refused, no state left;
-(4) this node has the first still unsettled, so it keeps the refused part; (5) when the new leader's epoch record is
-applied, both are submitted again in their old order.
+How order survives a takeover:
+
+1. A producer's batches 0-9 and 10-19 go out in two commands.
+2. The leader dies. The first command becomes a no-op, and the second is chosen.
+3. When applied, the second leaves a sequence gap, so it is rejected and changes no state.
+4. The first is still unsettled on this node, so the node keeps the rejected part.
+5. When the new leader's epoch record is applied, both are resubmitted in their original order.
 """
 
 from __future__ import annotations
@@ -32,13 +36,13 @@ from corgi.broker.replication.command_queue import CommandQueue
 from corgi.state.outcomes import AppendResult, Outcome
 
 GAP_RETRIES_MAX = 20
-LATE_RETRIES_MAX = 3  # of what may have been no gap of its producer's
+LATE_RETRIES_MAX = 3  # for a gap that was reported late, and so may not be the producer's fault
 
 Done = Callable[[Outcome], None]
 
 
 class Pending:
-    """One command without an outcome. ``ballot`` is the leader's it was given to; 0 while it is queued."""
+    """A command without an outcome. ``ballot`` is that of the leader it was sent to, or 0 while it is queued."""
 
     __slots__ = (
         "attempts", "ballot", "counter", "deadline", "done", "encoded", "given_at", "kind", "leader_ack", "lost",
@@ -56,23 +60,23 @@ class Pending:
     ) -> None:
         self.kind = kind
         self.counter = counter
-        self.order = counter  # the place in line; a command submitted anew keeps it
+        self.order = counter  # position in the queue; kept when the command is resubmitted
         self.encoded = encoded
         self.done = done
         self.deadline = deadline
         self.leader_ack = leader_ack
         self.ballot = Ballot(0)
         self.given_at = 0.0
-        self.repeats = 0  # how often it went to a leader again that had not told its outcome in time
-        self.lost = False  # the link on which it was forwarded broke
-        self.turn = 0  # counts what was given to leaders: who was given last goes behind
+        self.repeats = 0  # times it was resent because the outcome was overdue
+        self.lost = False  # the connection on which it was forwarded broke
+        self.turn = 0  # the order in which commands were sent to leaders
         self.attempts = 0
         self.settled = False
-        self.partial: tuple[Outcome, tuple[int, ...]] | None = None  # first outcome, and which appends are tried again
+        self.partial: tuple[Outcome, tuple[int, ...]] | None = None  # the first outcome, and the appends being retried
 
 
 class Proposals:
-    """The unsettled commands of this node in one group, in order."""
+    """This node's unsettled commands in one group, in order."""
 
     def __init__(
         self,
@@ -84,18 +88,18 @@ class Proposals:
         self.group = group
         self.origin = origin
         self.bytes_held = 0
-        self.bytes_given = 0  # of these, to leaders, …
-        self.large_bytes_given = 0  # … and of these, of large commands
+        self.bytes_given = 0  # the part of bytes_held that was sent to a leader
+        self.large_bytes_given = 0  # the part of bytes_given that is in large commands
         self.large_bytes = large_bytes
         self._count = count
         self._counter = 0
-        self._settled = 1  # every counter below it has its outcome
+        self._settled = 1  # every counter below this has an outcome
         self._unsettled: dict[int, Pending] = {}  # by counter, ascending
         self.queue = self._make_queue(())
         self._soonest = float("inf")
         self._turn = 0
-        self._settled_early_to = 0  # commands up to this counter were unsettled when one was settled out of its turn
-        self.shared: SharedCommand | None = None  # small batches of this turn, behind all that is in line
+        self._settled_early_to = 0  # commands up to this counter were unsettled when one was settled out of order
+        self.shared: SharedCommand | None = None  # this iteration's small batches; goes after everything queued
 
     def __len__(self) -> int:
         return len(self._unsettled)
@@ -119,23 +123,23 @@ class Proposals:
         self.queue.put(pending)
 
     def open_shared(self, timeout_s: float, deadline: float) -> SharedCommand:
-        """Begin a command for small batches; ``close`` has to be called before the turn ends."""
+        """Open a shared command for small batches. ``close`` must be called before the iteration ends."""
         self.close()
         self.shared = SharedCommand(timeout_s, deadline)
         return self.shared
 
     def close(self) -> None:
-        """Put the command in line that batches were gathered for, if there is one."""
+        """Queue the open shared command, if any."""
         shared, self.shared = self.shared, None
         if shared is not None:
             self.submit(CommandKind.DATA, shared.body(), shared.applied, shared.deadline)
 
     def internal_id(self) -> int:
-        """A command id for what the node proposes on its own behalf, outside this queue; nobody waits for it."""
+        """Return an id for a command that the node proposes outside this queue, and that nothing waits for."""
         return self._next()
 
     def settled_mark(self) -> int:
-        """Every counter below this one has its outcome or was given up."""
+        """Return the counter below which every command has an outcome or was abandoned."""
         unsettled, settled = self._unsettled, self._settled
         while settled < self._counter and settled not in unsettled:
             settled += 1
@@ -155,7 +159,7 @@ class Proposals:
             self._soonest = pending.deadline
 
     def renew(self, origin: Origin) -> list[Pending]:
-        """Count on under another origin; returns what was under way under the old one: its outcome stays unknown."""
+        """Switch to a new origin. Return the commands pending under the old one, whose outcomes stay unknown."""
         self.origin = origin
         given_up = list(self._unsettled.values())
         for pending in given_up:
@@ -165,8 +169,10 @@ class Proposals:
     def take(
         self, bytes_max: int, commands_max: int, ballot: Ballot, now: float, *, large: bool = True
     ) -> list[Pending]:
-        """The next commands for the leader of ``ballot``: at least one if any is queued that is not ``large``, or may
-        be."""
+        """Remove and return the next commands for the leader of ``ballot``.
+
+        Large ones are taken only with ``large``.
+        """
         while taken := self.queue.take(bytes_max, commands_max, large=large):
             waiting = [pending for pending in taken if not pending.settled]
             if waiting:
@@ -190,8 +196,11 @@ class Proposals:
             self.large_bytes_given += sign * size
 
     def settle(self, outcome: Outcome, *, late: bool = False) -> None:
-        """A command of this node was applied. ``late``: that is not told in its turn, and what was missing before a gap
-        may have been settled since."""
+        """Deliver the outcome of an applied command, or retry the appends that failed on a gap of this node's making.
+
+        ``late`` means that the outcome arrived out of order, so the command that was missing before a gap may have been
+        settled since.
+        """
         pending = self._unsettled.get(outcome.counter)
         if pending is None:
             return
@@ -213,8 +222,7 @@ class Proposals:
             self._count_given(pending, -1)
 
     def _own_gaps(self, pending: Pending, outcome: Outcome, *, late: bool) -> tuple[int, ...]:
-        """Appends refused as a gap whose missing predecessor is a command of this node that is still unsettled, or may
-        have been at that time."""
+        """Return the appends rejected for a gap whose missing predecessor is, or may have been, unsettled here."""
         refused = [i for i, result in enumerate(outcome.appends) if result.error == errors.OUT_OF_ORDER_SEQUENCE]
         if not refused:
             return ()
@@ -229,13 +237,13 @@ class Proposals:
         return tuple(refused) if gaps and whole else gaps
 
     def _earlier(self, pending: Pending) -> Iterator[Pending]:
-        """The unsettled commands with data that were submitted before this one."""
+        """Yield the unsettled DATA commands that were submitted before this one."""
         for other in self._unsettled.values():
             if other.order < pending.order and other.kind is CommandKind.DATA:
                 yield other
 
     def _keep_gaps(self, pending: Pending, outcome: Outcome, gaps: Sequence[int]) -> None:
-        """Keep the refused appends in doubt, under a new id, in the old place: they go out with their predecessor."""
+        """Keep the rejected appends under a new id at their old position, to be resent after their predecessor."""
         self._count("own_gaps", 1)
         appends = list(iter_data(pending.encoded))
         body: Buffer = encode_data([appends[i] for i in gaps])
@@ -248,7 +256,7 @@ class Proposals:
         again.attempts = pending.attempts + 1
         again.repeats = pending.repeats
         if all(other.ballot == 0 or other.turn > pending.turn for other in self._earlier(pending)):
-            # Those before it have gone out again meanwhile, or are about to: it may follow.
+            # Its predecessors have been resent already, or are about to be, so it can follow them.
             self.queue = self._make_queue((*self.queue, again))
         else:
             again.ballot = pending.ballot
@@ -257,24 +265,24 @@ class Proposals:
         again.partial = (_merged(pending, outcome), tuple(gaps) if pending.partial is None else _compose(pending, gaps))
 
     def new_leader(self, ballot: Ballot) -> None:
-        """The epoch record of ``ballot`` was applied: what was given to an older leader and not seen goes out again."""
+        """Resubmit the commands sent to older leaders, now that the epoch record of ``ballot`` is applied."""
         self._again([p for p in self._unsettled.values() if 0 < p.ballot < ballot])
 
     def peer_lost(self, peer: NodeId) -> None:
-        """The link to a node broke, and what was forwarded to it may be lost."""
+        """Mark the commands forwarded to a peer as possibly lost, because its connection broke."""
         for pending in self._unsettled.values():
             if ballot_node(pending.ballot) == peer:
                 pending.lost = True
 
     def retry_forwards(self, ballot: Ballot, now: float, *, linked: bool = True) -> bool:
-        """Forwards to the leader of ``ballot`` without outcome for too long go out again; True if there are any.
+        """Requeue overdue forwards to the leader of ``ballot``. Return whether there were any.
 
-        Links lose nothing while they hold, so what takes long is late rather than lost: each time it gets twice as
-        long, besides what a slow disk needs for all that is on its way. ``linked``: the leader can be reached, by a new
-        link perhaps; then what was on the old one need not wait.
+        A connection loses nothing while it is up, so a slow command is more likely late than lost. Its timeout doubles
+        with each resend, and allows for a slow disk writing everything in flight. If the leader is ``linked``, perhaps
+        by a new connection, commands sent on a broken one are resent without waiting.
         """
         if not ballot:
-            return False  # what was given to nobody is queued
+            return False  # commands without a ballot are still queued
         written_s = self.bytes_given / SLOW_BYTES_S
         doubtful = [
             pending
@@ -297,12 +305,12 @@ class Proposals:
         self.queue = self._make_queue((*doubtful, *self.queue))
 
     def _make_queue(self, queued: Iterable[Pending]) -> CommandQueue[Pending]:
-        """Those that still wait, in the order in which they were submitted first."""
+        """Build a queue of the unsettled commands, in their original submission order."""
         waiting = sorted((pending for pending in queued if not pending.settled), key=lambda pending: pending.order)
         return CommandQueue(_encoded, self.large_bytes, waiting)
 
     def refuse(self, which: Callable[[Buffer], bool], reason: int) -> list[tuple[Pending, Outcome]]:
-        """Give up those that wait here for a leader and that ``which`` names; what their callers must be told."""
+        """Drop the queued commands for which ``which`` returns True. Return them with the outcomes to report."""
         refused = [pending for pending in self.queue if not pending.settled and which(pending.encoded)]
         outcomes: list[tuple[Pending, Outcome]] = []
         for pending in refused:
@@ -313,7 +321,7 @@ class Proposals:
         return outcomes
 
     def expire(self, now: float, reason: int) -> None:
-        """Answer what is past its deadline: the outcome is unknown, and the command is never submitted again."""
+        """Fail the commands that are past their deadline. Their outcome is unknown, and they are never resubmitted."""
         if now < self._soonest:
             return
         late = [p for p in self._unsettled.values() if p.deadline <= now]
@@ -330,12 +338,12 @@ def _encoded(pending: Pending) -> bytes:
 
 
 def _patience_s(pending: Pending) -> float:
-    """How long a leader may take to tell the outcome of a command."""
+    """Return how long to wait for the outcome of a forwarded command."""
     return min(FORWARD_RETRY_S * (1 << pending.repeats), RETRANSMIT_MAX_S)
 
 
 def _producers(encoded: bytes) -> list[tuple[int, int, int]]:
-    """(topic, partition, producer id) of each append of an encoded DATA command."""
+    """Return (topic, partition, producer id) for each append of an encoded DATA command."""
     found = []
     for topic, partition, batch in iter_data(encoded):
         producer = parse_header(batch).producer_id if len(batch) >= HEADER_BYTES else -1
@@ -344,21 +352,21 @@ def _producers(encoded: bytes) -> list[tuple[int, int, int]]:
 
 
 def _has_claim(encoded: bytes) -> bool:
-    """Whether an encoded DATA command is one batch of a producer, stored in several parts."""
+    """Return whether an encoded DATA command holds one producer batch that was split into several appends."""
     for _, _, batch in iter_data(encoded):
         return len(batch) == HEADER_BYTES and not parse_header(batch).record_count
     return False
 
 
 def _compose(pending: Pending, gaps: Sequence[int]) -> tuple[int, ...]:
-    """Places in the first command of appends that are tried yet another time."""
+    """Map the appends of a repeated retry to their indexes in the original command."""
     assert pending.partial is not None
     indexes = pending.partial[1]
     return tuple(indexes[i] for i in gaps)
 
 
 def _merged(pending: Pending, outcome: Outcome) -> Outcome:
-    """The outcome of the whole command, when only some of its appends were tried again."""
+    """Return the outcome of the whole command, after only some of its appends were retried."""
     if pending.partial is None:
         return outcome
     first, indexes = pending.partial

@@ -1,10 +1,13 @@
-"""Nodes that do not hold a Paxos group have commands chosen in it all the same: they are told what became of them.
+"""Outcomes for commands from nodes that do not host the Paxos group.
 
-Such a node forwards a command under its own id, as any other does, to the group's leader; that one answers when it has
-applied it. As a story: (1) the leader stores the command and dies before it could tell; (2) the node forwards it again,
-to the next leader; (3) that one finds the id in the group's state, with its outcome, and tells that.
+Such a node forwards its command to the leader under its own id, like any follower. It never applies the command, so the
+leader sends it the outcome. If the leader fails:
 
-Invariant: a command is applied once, whoever is asked and however often.
+1. The leader stores the command, and dies before it replies.
+2. The node forwards the command again, to the next leader.
+3. That leader finds the id and its outcome in the group's state, and replies with the outcome.
+
+Invariant: a command is applied once, however often and to whichever leader it is sent.
 """
 
 from __future__ import annotations
@@ -17,11 +20,11 @@ from corgi.paxos.messages import Outcomes
 from corgi.state.machine import Machine
 from corgi.state.outcomes import AppendResult, Outcome
 
-OUTCOMES_MAX = 1_000  # outcomes in one message
+OUTCOMES_MAX = 1_000  # per message
 
 
 class RemoteOutcomes:
-    """Of one group: whose commands are under way, and what is to be told in this turn."""
+    """For one group: the commands that remote nodes wait for, and the outcomes to send in this iteration."""
 
     __slots__ = ("_ready", "_waiting")
 
@@ -33,13 +36,13 @@ class RemoteOutcomes:
         return bool(self._waiting or self._ready)
 
     def expect(self, machine: Machine, origin: Origin, counter: int) -> None:
-        """The origin waits for the outcome of this command; it may be known."""
+        """Register that the origin waits for this command. If it is already applied, queue its outcome."""
         if not machine.knows(origin, counter):
             self._waiting.add((origin, counter))
             return
         window = machine.windows[origin >> 48]
         found = window.outcomes.get(counter) if window.origin == origin else None
-        unknown = Outcome(origin, counter, UNSETTLED, (), machine.log_time_ms, "the command was given up")
+        unknown = Outcome(origin, counter, UNSETTLED, (), machine.log_time_ms, "the command was abandoned")
         self._queue(found or unknown)
 
     def applied(self, outcomes: Iterable[Outcome]) -> None:
@@ -49,11 +52,11 @@ class RemoteOutcomes:
                 self._queue(outcome)
 
     def forget(self) -> None:
-        """Another node leads: what was under way and is not applied goes out again, to that one."""
+        """Stop waiting, because another node leads. The origins resend their unapplied commands to it."""
         self._waiting.clear()
 
     def take(self, group: GroupId, machine: Machine) -> Iterator[tuple[NodeId, Outcomes]]:
-        """What is to be sent now."""
+        """Remove and yield the messages to send now."""
         ready, self._ready = self._ready, {}
         meta_end = Offset(0) if machine.topics is None else machine.topics.end
         for node, outcomes in ready.items():
@@ -76,7 +79,7 @@ def _plain(outcome: Outcome) -> _Plain:
 
 
 def outcomes_of(origin: Origin, ready: Sequence[_Plain]) -> Iterator[Outcome]:
-    """As the receiver's commands have them."""
+    """Convert the rows of an Outcomes message to outcomes."""
     for counter, error, appends, timestamp_ms, detail in ready:
         results = tuple([AppendResult(code, Offset(offset)) for code, offset in appends])
         yield Outcome(origin, counter, error, results, timestamp_ms, detail)

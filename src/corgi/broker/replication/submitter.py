@@ -36,11 +36,11 @@ class Submitter:
         leader_ack: Callable[[], None] | None = None,
         makes_room: bool = False,
     ) -> None:
-        """Have a command chosen and applied; ``done`` is called exactly once, never before this returns.
+        """Queue a command to be chosen and applied. ``done`` is called exactly once, and never before this returns.
 
-        The outcome's error is 0, what apply decided, or TIMEOUT (unknown), NO_QUORUM, OVERLOADED, DISK_FULL.
-        ``leader_ack`` is called when this node leads and the command is on its own disk. ``makes_room``: it goes out
-        also when the disks are full.
+        The outcome's error is 0, the error from applying the command, TIMEOUT (outcome unknown), NO_QUORUM, OVERLOADED
+        or DISK_FULL. ``leader_ack`` is called if this node leads, once the command is on its own disk. A command that
+        ``makes_room`` is accepted even when the disks are full.
         """
         proposals = self._ctx.groups[group].proposals
         self._ctx.flush_again = True
@@ -57,11 +57,11 @@ class Submitter:
     def append(
         self, group: GroupId, topic: TopicId, partition: int, batch: memoryview, taker: Taker, *, timeout_s: float
     ) -> None:
-        """As ``submit`` for a small batch, which shares a command with others of this turn."""
+        """Like ``submit``, for a small batch that shares a command with others from this iteration."""
         proposals = self._ctx.groups[group].proposals
         shared = proposals.shared
         if shared is None or not shared.takes(timeout_s):
-            if group in self._disk_space.restricted or proposals.full:  # refused there
+            if group in self._disk_space.restricted or proposals.full:  # submit reports the error
                 self.submit(group, CommandKind.DATA, b"", partial(taker.appended, at=0), timeout_s=timeout_s)
                 return
             self._ctx.flush_again = True
@@ -76,13 +76,16 @@ class Submitter:
         self.shared.clear()
 
     def renew_origin(self, seen: Origin) -> None:
-        """The log knows commands of an earlier life of this node with as high a boot: the disk was replaced, and the
-        clock went back since.
+        """Switch to a higher origin, because the log has commands from an earlier process with this boot number or
+        above.
 
-        Commands of a lower boot are refused for good, epoch records among them; so this node goes on above it, by
-        chance: (1) a first life ends, (2) a second one, on another disk, goes on above it, (3) a third one, on yet
-        another disk, does so too before it has read of the second, and (4) takes the same number and is answered with
-        the outcomes of the second one's commands.
+        That happens if the disk was replaced and the clock has gone back. Commands with a lower boot number are
+        rejected permanently, including epoch records. The new number is random, because counting up could collide:
+
+        1. A first process ends.
+        2. A second one, on a new disk, continues above the first.
+        3. A third one, on yet another disk, does the same before it has read the second one's commands.
+        4. It picks the same number, and receives the outcomes of the second one's commands.
         """
         ctx = self._ctx
         ctx.origin = make_origin(ctx.options.node, next_boot(origin_boot(seen), 0, ctx.random))
@@ -93,7 +96,7 @@ class Submitter:
                 ctx.later(partial(pending.done, outcome))
 
     def settle_from_snapshot(self, group: Group) -> None:
-        """A group has the state of a peer's snapshot: own commands may be among what it has applied."""
+        """Settle the commands of this node that a peer's snapshot has already applied, and resubmit the others."""
         window = group.machine.windows.get(self._ctx.options.node)
         if window is not None and window.origin > self._ctx.origin:
             self.renew_origin(window.origin)

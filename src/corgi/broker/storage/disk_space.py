@@ -1,13 +1,18 @@
-"""How much this node may still write down, and what for: the last segment of a full disk is kept to make room with.
+"""Disk space admission control. The last segment of a full disk is reserved for writes that free space.
 
-A full disk tells itself when the next segment cannot be made, with the present one nearly empty before it. Users'
-messages are then refused early, and what is left of that segment is for what makes room: settings and log starts of
-topics, promises, epoch records, values moved out of sparse segments. As a story: (1) too few nodes have room for a
-majority; (2) leaders propose no messages any more and clients are told "disk-full"; (3) what was in flight is still
-voted for; (4) retention passes, or is shortened; (5) log starts move, segments are freed, the next one is made.
+A disk is reported full when the next segment cannot be created, while the current one is still nearly empty. User
+messages are then rejected early. The rest of the segment is kept for topic settings, log starts, promises, epoch
+records and values moved out of sparse segments. A cluster recovers like this:
 
-It knows the disk by its port and the others by their heartbeats, and decides nothing that safety depends on. Invariant:
-what this node takes while its disk is full fits the segment that it has.
+1. Too few nodes have free space to form a majority.
+2. Leaders stop proposing messages, and clients get "disk-full".
+3. Values already in flight still get their votes.
+4. Retention expires, or an operator shortens it.
+5. Log starts advance, segments are deleted, and the next segment is created.
+
+The state of other nodes' disks comes from their heartbeats. Safety does not depend on this module.
+
+Invariant: everything that a node accepts while its disk is full fits in its current segment.
 """
 
 from __future__ import annotations
@@ -18,15 +23,14 @@ from corgi.broker.context import NodeContext
 from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.replication.group import Group
 
-MESSAGES_SHARE = 1 / 2  # of the last segment are not for messages, …
-FLIGHT_SHARE = 1 / 4  # … but for those in flight when too few nodes have room, for values that are moved or learned
-FLOOR_SHARE = 1 / 16  # nothing is taken below; promises of a candidate and the states of a restart go on
+MESSAGES_SHARE = 1 / 2  # this part of the last segment is closed to new messages
+FLIGHT_SHARE = 1 / 4  # closed even to in-flight messages of a restricted group, and to moved or learned values
+FLOOR_SHARE = 1 / 16  # closed to everything except a candidate's promises and the state records of a restart
 _WITH_MESSAGES = (CommandKind.COMPACTED, CommandKind.SPOOLED)
 
 
 class DiskSpace:
-    """``full``: no room for the node's next segment. ``restricted``: the groups in which too few members have room
-    to choose messages."""
+    """``full``: the next segment cannot be created. ``restricted``: groups without a majority that has free space."""
 
     __slots__ = ("_ctx", "_detector", "full", "restricted")
 
@@ -37,7 +41,7 @@ class DiskSpace:
         self.restricted: set[GroupId] = set()
 
     def refresh(self) -> None:
-        """See anew in which groups a majority has room. Only full disks restrict: what is not linked is no reason."""
+        """Recompute ``restricted``. Only full disks restrict a group; disconnected members alone do not."""
         ctx, detector = self._ctx, self._detector
         full = {peer for peer in detector.full if detector.linked(peer)}
         if self.full:
@@ -53,25 +57,25 @@ class DiskSpace:
 
     @property
     def any(self) -> bool:
-        """Something can still be written down."""
+        """Whether anything can still be written."""
         return not self.full or self._left() > FLOOR_SHARE * self._ctx.wal.segment_bytes
 
     @property
     def for_messages(self) -> bool:
-        """Messages may be proposed here, in groups that are not restricted."""
+        """Whether this node may propose messages in groups that are not restricted."""
         return not self.full or self._left() > MESSAGES_SHARE * self._ctx.wal.segment_bytes
 
     def is_full(self, node: NodeId) -> bool:
-        """Whether the disk of this node or another one is full, as far as is known here."""
+        """Return whether the disk of a node is known to be full."""
         view = self._detector.peers.get(node)
         return self.full if node == self._ctx.options.node else view is not None and view.full
 
     def for_copies(self, length: int = 0) -> bool:
-        """Values may be written down that are chosen already: moved, learned, or missing."""
+        """Return whether already chosen values may be written: moved, learned or missing ones."""
         return not self.full or self._left() - length > FLIGHT_SHARE * self._ctx.wal.segment_bytes
 
     def takes(self, value: Buffer) -> bool:
-        """A value of others may be written down. Raises CorgiError if it makes no sense."""
+        """Return whether a value from a peer may be written. Raises CorgiError if it is malformed."""
         if not self.full:
             return True
         left, segment = self._left() - len(value), self._ctx.wal.segment_bytes
@@ -84,8 +88,10 @@ class DiskSpace:
 
 
 def holds_messages(value: Buffer) -> bool:
-    """Whether a value appends to a user's topic, or holds what compaction leaves of one: that takes room first. Raises
-    CorgiError if it makes no sense."""
+    """Return whether a value holds user messages, including compacted batches, which use space before freeing any.
+
+    Raises CorgiError if the value is malformed.
+    """
     return any(
         command.kind in _WITH_MESSAGES
         or (
@@ -97,7 +103,7 @@ def holds_messages(value: Buffer) -> bool:
 
 
 def is_message(command: Buffer) -> bool:
-    """Whether an encoded command appends to a user's topic, or holds what compaction leaves of one."""
+    """Return whether an encoded command holds user messages, including compacted batches."""
     kind = peek_command(command)[0]
     if kind != CommandKind.DATA:
         return kind in _WITH_MESSAGES
@@ -105,5 +111,5 @@ def is_message(command: Buffer) -> bool:
 
 
 def _is_users(topic: TopicId) -> bool:
-    """Users' messages, also those that are to be published later."""
+    """Return whether a topic holds user messages. Delayed messages count."""
     return topic >= FIRST_USER_TOPIC or topic == DELAY

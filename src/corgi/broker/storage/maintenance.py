@@ -82,7 +82,7 @@ class Maintenance:
         self._snapshots.schedule(now)
 
     def _want_lost(self) -> None:
-        """What lies in segments that are gone is missing, also where no scan needed them."""
+        """Mark the values in lost segments as missing, even if the startup scan did not need those segments."""
         space = self._values.space
         for lost in space.lost():
             start, end = Position(lost * space.segment_bytes), Position((lost + 1) * space.segment_bytes)
@@ -95,7 +95,7 @@ class Maintenance:
         if any(name is None for name in self._snapshots.durable) or self._values.counting:
             return
         needed = min(name.first_segment for name in self._snapshots.durable if name is not None)
-        damaged = self._values.damaged_segments()  # what is left of a record tells which value it held
+        damaged = self._values.damaged_segments()  # a damaged record's header still identifies its value
         free = [
             s
             for s in range(max(1, space.oldest), needed)
@@ -115,7 +115,7 @@ class Maintenance:
                     self._ctx.groups[name.group].slots.forget(below, name.slot)
 
     def stored(self, record: LogRecord) -> None:
-        """A value that was moved is on disk in its new place."""
+        """Record that a moved value is durable at its new position."""
         self._values.stored(record)
         self._snapshots.moved(record.group)
         self._rewriter.stored(record.group, record.slot)

@@ -1,12 +1,13 @@
-"""Damaged values are fetched from peers, checked, and written again. Serves the same question of peers.
+"""Repair of damaged values: they are fetched from peers, verified and rewritten. Peers' requests are served here too.
 
-A value is asked of one peer after the other until one has it, together with others that are asked of the same peer. It
-goes back to where it lay if the record's header there is sound, so that the segment is as it was, byte for byte; else
-into a new record, which is knowledge and not a vote.
-When every other member has said that it cannot read the value either, it is lost as far as anybody knows: that is told,
-those who wait get "record-lost", and it is asked for again from time to time.
+A value is requested from one peer after another until one has it, batched with other requests to that peer. If the
+record's header is intact, the value is written back in place, which restores the segment byte for byte. Otherwise it
+goes into a new LEARNED record, which is not a vote.
 
-Invariant: nothing is written that does not hold the value's own checksum and, in place, the one the header tells.
+If every other member reports that it cannot read the value either, the value counts as lost. The loss is logged,
+waiting readers get "record-lost", and the value is requested again periodically.
+
+Invariant: a value is written only if it matches its own checksum and, when written in place, the header's checksum.
 """
 
 from __future__ import annotations
@@ -30,41 +31,41 @@ from corgi.broker.storage.values import Done, Faulty, Values
 from corgi.paxos.acceptor import Vote
 from corgi.paxos.messages import ReadSlot, ReadSlots, SlotRead, SlotsRead
 
-ASKS_MAX = 1024  # values asked for and not answered
+ASKS_MAX = 1024  # outstanding requested values
 ASKED_BYTES_MAX = 8 * MIB
-UNKNOWN_BYTES = VALUE_BYTES_MAX  # what a value counts whose length is not known
-REQUEST_VALUES_MAX = 64  # values in one question, and …
-REQUEST_BYTES = 256 * KIB  # … bytes, so that taking in the answer holds nobody up
-READS_MAX = 64  # of other nodes, served at once; what is above is dropped and asked again
-ASK_RETRY_S = 0.5  # without an answer
-BUSY_RETRY_S = 5.0  # … while its peer answers other questions: on a slow link they come one behind the other
-READ_SLOTS_VERSION = 2  # who speaks it knows ReadSlots
+UNKNOWN_BYTES = VALUE_BYTES_MAX  # assumed for a value of unknown length
+REQUEST_VALUES_MAX = 64  # per request
+REQUEST_BYTES = 256 * KIB  # per reply, so that processing it does not block the event loop
+READS_MAX = 64  # concurrent reads for peers; further requests are dropped, and the peer retries
+ASK_RETRY_S = 0.5  # timeout of a request
+BUSY_RETRY_S = 5.0  # timeout while the peer answers other requests: on a slow link, replies queue up
+READ_SLOTS_VERSION = 2  # the first peer protocol version with ReadSlots
 LOST_RETRY_S = 5.0  # a peer that was down may have the value
-PATIENCE_S = 2.0  # those who wait are told that it takes longer
-CHOSEN = Ballot(0)  # in an answer: the value of no vote but of the slot
-RANGES_MAX = 100  # lost values that are told with their offsets
-NOTES_MAX = 100  # values named one by one in the log of events
+PATIENCE_S = 2.0  # after this, waiting readers get a retryable error
+CHOSEN = Ballot(0)  # in a reply: the value is the slot's chosen one, not just a vote
+RANGES_MAX = 100  # lost values that are reported with their offsets
+NOTES_MAX = 100  # values that are logged individually
 
 _Key = tuple[GroupId, Slot]
 
 
 class _MissingValue:
-    """One value that is missing here."""
+    """The repair state of one value."""
 
     __slots__ = ("asked", "at", "denied", "length", "lost", "since", "waiters")
 
     def __init__(self, now: float) -> None:
         self.waiters: list[Done] = []
         self.asked = NodeId(0)
-        self.length = 0  # of what was asked for, in bytes, as far as it is known
-        self.at = now  # asked then; or, while nobody is asked, not before
+        self.length = 0  # the requested bytes, if known
+        self.at = now  # the time of the request, or of the next attempt if none is outstanding
         self.since = now
         self.denied: set[NodeId] = set()
         self.lost = False
 
 
 class Repairs:
-    """See the module. ``lost``: values that no member could read when it was asked last."""
+    """Fetches and serves damaged values. ``lost`` lists those that no member could read when last asked."""
 
     def __init__(
         self,
@@ -83,33 +84,33 @@ class Repairs:
         self._catch_up = catch_up
         self._peers = [peer for peer in ctx.options.members if peer != ctx.options.node]
         self._wants: dict[_Key, _MissingValue] = {}
-        self._queue: deque[_Key] = deque()  # to be asked as soon as there is room
+        self._queue: deque[_Key] = deque()  # waiting for a free request slot
         self._asking: dict[_Key, _MissingValue] = {}
-        self._resting: dict[_Key, _MissingValue] = {}  # nobody to ask at the moment
+        self._resting: dict[_Key, _MissingValue] = {}  # no peer to ask at present
         self._serving = 0
         self._answered = dict.fromkeys(self._peers, 0.0)  # when each peer answered last
-        self._batching: set[NodeId] = set()  # peers that can be asked for several values in one question
+        self._batching: set[NodeId] = set()  # peers that support ReadSlots
         self._notes = 0
 
     def meet(self, peer: NodeId) -> None:
-        """A node has joined the cluster."""
+        """Add a node that has joined the cluster."""
         self._peers = sorted({*self._peers, peer})
         self._answered.setdefault(peer, 0.0)
 
     def forget(self, peer: NodeId) -> None:
-        """It was removed: who waits for it asks the next one."""
+        """Drop a removed node. Requests that wait for it move on to the next peer."""
         self._peers = [other for other in self._peers if other != peer]
         for want in self._wants.values():
             want.denied.discard(peer)
 
     def drop(self, group: GroupId) -> None:
-        """The group lies here no more."""
+        """Cancel the repairs of a group that is no longer hosted here."""
         for key, want in [item for item in self._wants.items() if item[0][0] == group]:
             self._settle(key, want)
 
     @property
     def wanted(self) -> int:
-        """Values that are missing here."""
+        """The number of missing values."""
         return len(self._wants)
 
     @property
@@ -118,23 +119,23 @@ class Repairs:
 
     @property
     def recoverable(self) -> int:
-        """Values that are missing here and may come from a member."""
+        """The number of missing values that a member may still have."""
         return sum(1 for want in self._wants.values() if not want.lost)
 
     @property
     def recoverable_groups(self) -> set[GroupId]:
-        """Groups of which values are missing here and may come from a member."""
+        """The groups with missing values that a member may still have."""
         return {key[0] for key, want in self._wants.items() if not want.lost}
 
     def may_get_from(self, peer: NodeId, group: GroupId, last: Slot) -> bool:
-        """Some value up to ``last`` is missing here and may come from this peer, which has not said that it cannot."""
+        """Return whether a value up to slot ``last`` is missing here that this peer may still supply."""
         return any(
             key[0] == group and key[1] <= last and not want.lost and peer not in want.denied
             for key, want in self._wants.items()
         )
 
     def lost_ranges(self) -> list[tuple[TopicId, int, Offset, Offset]]:
-        """What of the partitions is lost, as far as anybody knows: (topic, partition, first and last offset)."""
+        """Return the lost messages as (topic, partition, first offset, last offset)."""
         slots: dict[GroupId, set[Slot]] = {}
         for group, slot in self.lost[:RANGES_MAX]:
             slots.setdefault(group, set()).add(slot)
@@ -146,14 +147,17 @@ class Repairs:
         ]
 
     def start(self) -> None:
-        """The scan is over: ask for whatever it found damaged."""
+        """Request every value that the startup scan found damaged."""
         for group in self._ctx.groups:
             for slot in group.values.faulty[group.id]:
                 self.want(group.id, slot)
 
     def want(self, group: GroupId, slot: Slot, done: Done | None = None) -> None:
-        """Have a faulty value back; ``done`` is called later with it, with "record-damaged" if it takes long, or with
-        "record-lost"."""
+        """Schedule the repair of a faulty value.
+
+        ``done`` is called later with the value, with "record-damaged" if the repair takes too long, or with
+        "record-lost".
+        """
         key = (group, slot)
         want = self._wants.get(key)
         if want is None:
@@ -161,7 +165,7 @@ class Repairs:
             if done is None:
                 self._queue.append(key)
             else:
-                self._queue.appendleft(key)  # a reader waits
+                self._queue.appendleft(key)  # a reader is waiting
             self._note("value-damaged", key)
         elif not want.waiters:
             want.since = self._ctx.clock.now()
@@ -172,7 +176,7 @@ class Repairs:
         self._ctx.wake_at(self._ctx.clock.now())
 
     def peer_connected(self, peer: NodeId, version: int) -> None:
-        """Somebody new may have what is missing."""
+        """Retry the idle repairs, because the new peer may have their values."""
         if version >= READ_SLOTS_VERSION:
             self._batching.add(peer)
         else:
@@ -183,7 +187,7 @@ class Repairs:
             self._again(key, want)
 
     def tick(self, now: float) -> None:
-        """Ask the next peer when one does not answer, and go on with what waits."""
+        """Move timed-out requests to the next peer, and send queued ones."""
         for key, want in list(self._asking.items()):
             busy = now < self._answered[want.asked] + ASK_RETRY_S
             if now >= want.at + (BUSY_RETRY_S if busy else ASK_RETRY_S):
@@ -193,13 +197,13 @@ class Repairs:
             if want.waiters and now >= want.since + PATIENCE_S:
                 self._fail_waiters(key, want)
             if now >= want.at:
-                want.denied.clear()  # who had not got it may have it by now
+                want.denied.clear()  # a peer that lacked it may have it by now
                 self._reread(key)
                 self._again(key, want)
         self._pump(now)
 
     def on_read_slot(self, sender: NodeId, message: ReadSlot) -> None:
-        """A peer's value is damaged. Answered with this node's, if it is readable here; with nothing if it is not."""
+        """Serve a peer's request for one value, or reply that it cannot be read here."""
         group, slot = self._ctx.groups[message.group], message.slot
         if not 1 <= slot <= group.replica.prefix:
             self._serve_vote(sender, message, group.replica.acceptor.votes.get(slot))
@@ -207,10 +211,15 @@ class Repairs:
             self._read_slot(sender, group, slot)
 
     def on_read_slots(self, sender: NodeId, message: ReadSlots, group: Group) -> None:
-        """The same of several: what lies on this node as it should is answered together, the rest one by one. What
-        makes the answer too large is left out, and asked for again."""
+        """Serve a peer's request for several values.
+
+        Intact chosen values share one reply, and the others are answered individually. Values that would make the reply
+        too large are omitted, and the peer requests them again.
+        """
         if len(message.slots) != len(message.ballots) or len(message.slots) > REQUEST_VALUES_MAX:
-            raise CorgiError("malformed-frame", "a ReadSlots names other ballots than slots, or too many slots")
+            raise CorgiError(
+                "malformed-frame", "a ReadSlots has too many slots, or different numbers of slots and ballots"
+            )
         if self._serving >= READS_MAX:
             return
         readable: list[Slot] = []
@@ -242,7 +251,7 @@ class Repairs:
             self._ctx.network.send(sender, SlotsRead(group.id, tuple(values), lengths), b"".join(values.values()))
 
     def _read_slot(self, sender: NodeId, group: Group, slot: Slot) -> None:
-        """A chosen value, or whatever this node has for it."""
+        """Serve the chosen value of a slot or, failing that, this node's vote in it."""
         self._serving += 1
 
         def answer(found: Buffer | CorgiError, ballot: Ballot) -> None:
@@ -261,14 +270,14 @@ class Repairs:
             read(value)
 
     def on_slot_read(self, sender: NodeId, message: SlotRead, payload: memoryview) -> None:
-        """A peer's answer."""
+        """Process a peer's reply for one value."""
         self._take(sender, message, payload)
         self._pump(self._ctx.clock.now())
 
     def on_slots_read(self, sender: NodeId, message: SlotsRead, payload: memoryview) -> None:
-        """A peer's answer to a question for several. Raises CorgiError "malformed-frame"."""
+        """Process a peer's reply for several values. Raises CorgiError "malformed-frame"."""
         if len(message.slots) != len(message.lengths) or sum(message.lengths) != len(payload):
-            raise CorgiError("malformed-frame", "the values of a SlotsRead do not fill its payload")
+            raise CorgiError("malformed-frame", "the value lengths of a SlotsRead do not match its payload")
         at = 0
         for slot, length in zip(message.slots, message.lengths, strict=True):
             self._take(sender, SlotRead(message.group, slot, found=True), payload[at : at + length])
@@ -294,7 +303,7 @@ class Repairs:
             self._deny(key, want, sender)
 
     def _reread(self, key: _Key) -> None:
-        """Nobody had the value for a while: a disk that failed to read may read now."""
+        """Read a value from the local disk again, since no peer has it and the read error may have been transient."""
         group, slot = self._ctx.groups[key[0]], key[1]
         faulty = group.values.faulty[key[0]].get(slot)
         if faulty is None or faulty.position < 0 or not faulty.proven:
@@ -310,7 +319,7 @@ class Repairs:
 
         self._ctx.wal.read_disk(faulty.position, faulty.length, read)
 
-    # -- asking ---------------------------------------------------------------------------------------------------
+    # -- requesting ----------------------------------------------------------------------------------------------------
 
     def _again(self, key: _Key, want: _MissingValue) -> None:
         self._asking.pop(key, None)
@@ -345,7 +354,7 @@ class Repairs:
             self._ask(peer, group, slots)
 
     def _ask(self, peer: NodeId, group: GroupId, slots: list[Slot]) -> None:
-        """In questions whose answers are not too large."""
+        """Request values from a peer, split so that no reply is too large."""
         faulty = self._values.faulty[group]
         at = 0
         while at < len(slots):
@@ -365,8 +374,8 @@ class Repairs:
         return [peer for peer in self._peers if peer in members]
 
     def _next_peer(self, group: GroupId, want: _MissingValue) -> NodeId:
-        """The next member in the ring that is linked and did not deny, or else any node that may have the group yet; 0
-        if there is none."""
+        """Return the next connected member that has not refused, else any other node that may have the group,
+        else 0."""
         members = self._members(group)
         at = members.index(want.asked) + 1 if want.asked in members else 0
         others = [] if self._ctx.options.is_memory(group) else self._peers
@@ -388,12 +397,12 @@ class Repairs:
         self._ctx.wake_at(want.at)
 
     def _fail_waiters(self, key: _Key, want: _MissingValue) -> None:
-        """Those who wait do not wait longer."""
+        """Fail the readers that wait for a value."""
         what = f"the value of slot {key[1]} of group {key[0]} is damaged"
         if want.lost:
             error = CorgiError("record-lost", f"{what} on every node")
         else:
-            error = CorgiError("record-damaged", f"{what} here, and no node that can be reached has it")
+            error = CorgiError("record-damaged", f"{what} on this node, and no reachable node has a copy")
         waiters, want.waiters = want.waiters, []
         for done in waiters:
             done(error)
@@ -412,8 +421,10 @@ class Repairs:
         return faulty.position < 0 or len(payload) == faulty.length
 
     def _try_in_place(self, key: _Key, want: _MissingValue, faulty: Faulty, value: bytes, peer: NodeId) -> None:
-        """A peer has voted for this value and does not know whether it was chosen. It was, if it is what the header of
-        the damaged record names by length and checksum."""
+        """Try a peer's vote, which the peer does not know to be chosen.
+
+        It is the chosen value if it matches the length and checksum in the header of the damaged record.
+        """
         group = self._ctx.groups[key[0]]
 
         def written(error: CorgiError | None) -> None:
@@ -429,14 +440,14 @@ class Repairs:
         self._in_place(faulty, value, written)
 
     def _in_place(self, faulty: Faulty, value: bytes, written: Callable[[CorgiError | None], None]) -> None:
-        """What is only written, and not yet synced, lies where the writer is."""
+        """Overwrite the damaged record, unless it is unsynced: that region still belongs to the log writer."""
         if faulty.position >= 0 and faulty.position + len(value) <= self._ctx.wal.synced_position:
             self._ctx.wal.repair(faulty.position, value, written)
         else:
             written(CorgiError("record-damaged"))
 
     def _restored(self, key: _Key, want: _MissingValue, value: bytes) -> None:
-        self._snapshots.moved(key[0])  # the last snapshot may have told it as missing
+        self._snapshots.moved(key[0])  # the last snapshot may list it as missing
         self._finish(key)
         self._ctx.count("repaired_values")
         self._ctx.count("repaired_bytes", len(value))
@@ -447,7 +458,7 @@ class Repairs:
             done(value)
 
     def _restore(self, key: _Key, want: _MissingValue, faulty: Faulty, value: bytes) -> None:
-        """Serve it from memory at once, and write it down."""
+        """Serve a fetched value from memory immediately, and write it to disk."""
         group = self._ctx.groups[key[0]]
         group.values.fetched(*key, value)
         self._restored(key, want, value)
@@ -465,7 +476,7 @@ class Repairs:
         self._in_place(faulty, value, written)
 
     def _settle(self, key: _Key, want: _MissingValue) -> None:
-        """The value came another way, or is no longer wanted."""
+        """End a repair because the value arrived another way or is no longer needed."""
         self._finish(key)
         if want.lost:
             self._ctx.count("lost_values", -1)
@@ -480,7 +491,7 @@ class Repairs:
         self._resting.pop(key, None)
 
     def _serve_vote(self, peer: NodeId, message: ReadSlot, vote: Vote | None) -> None:
-        """The vote in the ballot that is asked for, else the highest that can be read."""
+        """Serve the vote in the requested ballot, or else the highest readable vote."""
         readable = {} if vote is None else {ballot: value for ballot, value in vote.told() if value is not None}
         ballot = message.ballot if message.ballot in readable else max(readable, default=Ballot(0))
         self._serve(peer, message.group, message.slot, readable.get(ballot), ballot)
@@ -495,7 +506,7 @@ class Repairs:
 
     def _note(self, name: str, key: _Key) -> None:
         if not self._ctx.groups[key[0]].held:
-            return  # nothing is damaged: the group is being copied
+            return  # not damage: the group is being copied to this node
         self._notes += 1
         if self._notes <= NOTES_MAX or name == "value-lost":
             self._ctx.note(name, key[0], f"slot {key[1]}")

@@ -1,8 +1,10 @@
-"""The scrubber: reads sealed segments from the disk at a bounded rate, for ever, and has repaired what it finds.
+"""The scrubber: continuous background verification of sealed segments, which starts a repair for any damage found.
 
-Cold data rots unread: without it a second copy may go before anybody notices that the first one has. One small read is
-under way at a time, off the loop; what was read is checked in a turn of its own. Invariant: on average no more than the
-rate is read, and nothing at all while a repair waits for peers.
+Cold data decays unnoticed. Without scrubbing, a second copy could be lost before anyone notices that the first is gone.
+One small read is outstanding at a time, outside the event loop, and each is verified in its own iteration.
+
+Invariant: the average read rate stays within ``scrub_bytes_s``. Scrubbing pauses while more than REPAIRS_MAX values are
+waiting for peers.
 """
 
 from __future__ import annotations
@@ -17,12 +19,12 @@ from corgi.broker.storage.repair import Repairs
 from corgi.log.record import LogIdentity
 from corgi.log.scrub import Scrub, Wanted, scrub_segment
 
-REPAIRS_MAX = 64  # values on their way from peers, above which scrubbing pauses
+REPAIRS_MAX = 64  # scrubbing pauses while more values than this are being fetched
 PAUSE_S = 0.25
 
 
 class Scrubber:
-    """``segment``: the one being read, 0 between two passes. ``passed_at``: when a pass over all was complete."""
+    """``segment`` is the one being read, or 0 between passes. ``passed_at`` is when the last pass ended."""
 
     def __init__(self, ctx: NodeContext, repairs: Repairs, identity: Identity) -> None:
         self._ctx = ctx
@@ -31,13 +33,13 @@ class Scrubber:
         self._rate = ctx.options.scrub_bytes_s
         self._scrub: Scrub | None = None
         self._reading = False
-        self._known: set[tuple[int, int]] = set()  # holes that were told
+        self._known: set[tuple[int, int]] = set()  # holes already reported
         self.segment = 0
         self.passed_at: float | None = None
         self.next_at = ctx.clock.now() + ctx.options.scrub_pause_s if self._rate else float("inf")
 
     def next_deadline(self) -> float:
-        """When ``advance`` has something to do; a read that is under way ends by itself, however long it takes."""
+        """Return when ``advance`` has work. An outstanding read needs no timer, however long it takes."""
         return float("inf") if self._reading else self.next_at
 
     def advance(self, now: float) -> None:
@@ -51,7 +53,7 @@ class Scrubber:
         self._step(b"")
 
     def _begin(self, now: float) -> bool:
-        """Go to the next sealed segment; False at the end of a pass."""
+        """Start the next sealed segment. Return False at the end of a pass."""
         wal = self._ctx.wal
         ahead = [number for number in wal.segments() if self.segment < number < wal.segment]
         if not ahead:
@@ -67,7 +69,7 @@ class Scrubber:
         return True
 
     def _step(self, data: bytes) -> None:
-        """Send what was read, and ask for more."""
+        """Pass the data to the verifier, and start the read that it requests."""
         assert self._scrub is not None
         try:
             wanted = self._scrub.send(data) if data else next(self._scrub)
@@ -90,11 +92,11 @@ class Scrubber:
         if isinstance(data, CorgiError):
             if self.segment in self._ctx.wal.segments():
                 self._hole(Hole(self.segment, 0, self._ctx.wal.segment_bytes, data.message))
-            self._scrub = None  # the file cannot be read, or was freed meanwhile
+            self._scrub = None  # the file is unreadable, or was deleted meanwhile
             return
         self._step(data)
 
-    # -- what is found --------------------------------------------------------------------------------------------
+    # -- findings ------------------------------------------------------------------------------------------------------
 
     def _found(self, item: LogRecord | Hole) -> None:
         if isinstance(item, Hole):
@@ -103,7 +105,7 @@ class Scrubber:
             self._faulty(item)
 
     def _hole(self, hole: Hole) -> None:
-        """The node itself lacks nothing now; a restart would. So what a recovery would give it is written once more."""
+        """Handle unreadable records. The running node still knows them but a restart would not, so write them again."""
         if (hole.segment, hole.start) in self._known:
             return
         self._known.add((hole.segment, hole.start))
@@ -113,7 +115,7 @@ class Scrubber:
         self._identity.reaffirm()
 
     def _faulty(self, record: FaultyRecord) -> None:
-        """The copy in use is fetched from a peer; any other is written again from what this node has."""
+        """Repair a damaged record: from a peer if it is the copy in use, otherwise from this node's memory."""
         group = self._ctx.groups[record.group]
         if group.slots.position(record.slot) == record.position and record.slot <= group.replica.prefix:
             self._ctx.count("scrub_damaged")

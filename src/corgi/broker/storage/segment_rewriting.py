@@ -1,10 +1,11 @@
-"""Sparse segments are emptied: what still lives in them is written once more, at a bounded rate, so that they can go.
+"""Rewriting of sparse segments: their live values are copied forward at a limited rate, so that they can be deleted.
 
-Only segments that no scan needs are looked at, so nothing young is ever copied. A value goes out as a STORE record,
-which is knowledge and not a vote; its slot takes the new place when that is durable, and a value that died meanwhile is
-not taken up. What cannot be read is fetched from a peer first, by whoever repairs, and moved at another time.
+Only segments that no startup scan needs are considered, so recent data is never copied. A value is written as a STORE
+record, which is not a vote. Its slot points to the new position once that is durable, unless the value has died
+meanwhile. An unreadable value is first repaired from a peer, and moved later.
 
-Invariant: one segment at a time; at most so many bytes a second, and at most IN_FLIGHT_BYTES on their way.
+Invariant: one segment is rewritten at a time, within ``rewrite_bytes_per_s`` and with at most IN_FLIGHT_BYTES in
+flight.
 """
 
 from __future__ import annotations
@@ -23,13 +24,13 @@ from corgi.broker.storage.snapshots import Snapshotter
 from corgi.broker.storage.values import Values
 
 IN_FLIGHT_BYTES = 4 * MIB
-BLOCKS_PER_STEP = 64  # of slot tables searched in one go
-THINNED_BELOW = 0.8  # a segment that held a group which has gone is emptied if a smaller part of it lives
-REST_S = 5.0  # before a segment that could not be emptied is tried again
+BLOCKS_PER_STEP = 64  # slot table blocks searched in one step
+THINNED_BELOW = 0.8  # the live fraction below which a segment that held a dropped group is rewritten
+REST_S = 5.0  # delay before retrying a segment that could not be emptied
 
 
 class SegmentRewriter:
-    """Chooses segments and moves values out of them."""
+    """Chooses sparse segments and moves their live values."""
 
     def __init__(
         self, ctx: NodeContext, disk_space: DiskSpace, values: Values, snapshots: Snapshotter, repairs: Repairs
@@ -44,10 +45,10 @@ class SegmentRewriter:
         self._in_flight: dict[tuple[GroupId, Slot], int] = {}
         self._budget = 0.0
         self._since = ctx.clock.now()
-        self._tried: dict[int, float] = {}  # segments that were gone through, and when
+        self._tried: dict[int, float] = {}  # when each segment was last processed
 
     def advance(self, now: float, needed: int) -> None:
-        """Move some values; ``needed`` is the first segment that a scan needs."""
+        """Move some values. ``needed`` is the first segment that a startup scan needs."""
         options = self._ctx.options
         per_second = options.rewrite_bytes_per_s
         self._budget = min(self._budget + (now - self._since) * per_second, per_second / 4)
@@ -72,12 +73,12 @@ class SegmentRewriter:
         return in_flight < IN_FLIGHT_BYTES and self._disk_space.for_copies(in_flight)
 
     def stored(self, group: GroupId, slot: Slot) -> None:
-        """A value has its new place."""
+        """Record that a moved value is durable at its new position."""
         if self._in_flight.pop((group, slot), None) is not None:
             self._ctx.count("values_moved")
 
     def _choose(self, now: float, needed: int) -> None:
-        """The oldest segment in which little lives."""
+        """Choose the oldest sparse segment, if any."""
         space = self._values.space
         thinned_to = max(self._snapshots.void_before) // space.segment_bytes
         self._tried = {s: at for s, at in self._tried.items() if space.has(s) and now < at + REST_S}
@@ -90,7 +91,7 @@ class SegmentRewriter:
                 return
 
     def _search(self, segment: int) -> Iterator[tuple[GroupId, Slot]]:
-        """Live values in the segment; slot 0: a piece of a table was searched."""
+        """Yield the segment's live values. Slot 0 marks a searched block, at which the caller may pause."""
         size = self._values.space.segment_bytes
         for group in self._ctx.groups:
             for slot in group.slots.live_within(Position(segment * size), Position((segment + 1) * size)):

@@ -1,12 +1,18 @@
-"""When a group's state is written down, what of the log is then needed no more, and how a node begins from it.
+"""Snapshots of group state: when they are taken, how they are written, and how a node starts from them.
 
-A snapshot of a group, as a story: (1) the log has grown by so many segments since its last one; (2) the state is
-captured at the slot applied then, piece by piece between the turns; every record for a later slot lies in the present
-segment or behind, except open votes, which name the segment to begin a scan from; (3) when every value that the state
-names is on disk, the places of the values follow; (4) it is made durable, and counts from then on. A group that has not
-changed since only has its snapshot named anew. Open votes that would hold old segments are written once more.
+Taking a snapshot:
 
-Invariant: a segment is freed only when no scan begins before its end and no value in it is live.
+1. The log has grown by enough segments since the group's last snapshot.
+2. The state at the applied slot is captured and written piece by piece, across event loop iterations. Every record for
+   a later slot is in the current segment or after it, except for open votes, which determine the segment at which a
+   scan must start.
+3. Once every value that the state refers to is on disk, the positions of those values are written.
+4. The snapshot is made durable, and counts from then on.
+
+If a group has not changed, its snapshot is only renamed to a later first segment. Open votes that would pin old
+segments are written again.
+
+Invariant: a scan from a durable snapshot's first segment finds every vote above the snapshot's slot.
 """
 
 from __future__ import annotations
@@ -43,14 +49,14 @@ from corgi.log.snapshot import (
 from corgi.state.machine import Machine
 from corgi.state.snapshot import Capture, Restorer
 
-PIECE_BYTES = 512 * KIB  # of one write: what making it may cost a turn
+PIECE_BYTES = 512 * KIB  # per write; limits the time spent in one iteration
 PIECE_SECTIONS = 64
-BYTES_S = 8 * MIB  # of snapshots that are taken for the sake of a short start, on average
-RETRY_S = 5.0  # after a snapshot could not be written
+BYTES_S = 8 * MIB  # average write rate of the snapshots taken only to keep restarts short
+RETRY_S = 5.0  # delay after a failed snapshot
 
 
 class _SnapshotWrite:
-    """A snapshot on its way to the disk; ``done`` is called when it is durable."""
+    """A snapshot that is being written. ``done`` is called when it is durable."""
 
     __slots__ = ("capture", "done", "name", "pieces", "size", "waiting", "work")
 
@@ -72,7 +78,7 @@ class _SnapshotWrite:
 
 
 class Snapshotter:
-    """Takes snapshots of all groups, one at a time, and frees segments. Without a port it does nothing."""
+    """Takes snapshots of all groups, one at a time. Without a port it takes none."""
 
     def __init__(
         self,
@@ -94,21 +100,22 @@ class Snapshotter:
         self.durable: list[SnapshotName | None] = [None] * groups
         self.sizes = [0] * groups  # bytes of the durable snapshots
         self.taken_at = [ctx.clock.now()] * groups
-        self.void_before = [Position(0)] * groups  # the group was given up there: earlier records do not count
+        self.void_before = [Position(0)] * groups  # where each group was dropped; earlier records are void
         self.unmarked: set[GroupId] = set()  # dropped groups whose last records may not be durable yet
         self._demanded: set[GroupId] = set()
-        self._unknown_from: dict[GroupId, int] = {}  # groups of which only the log tells, from this segment on
-        self._scan_from = 0  # until the scan is over
+        # groups without a snapshot, and the segment at which their records start
+        self._unknown_from: dict[GroupId, int] = {}
+        self._scan_from = 0  # set only during the startup scan
         self.work = work
-        self._spares_until = 0.0  # what was written for a short start is enough until then
-        self._moved = [False] * groups  # values were moved since the durable snapshot was begun
-        self._moved_now = [False] * groups  # ... since the one under way was
+        self._spares_until = 0.0  # no snapshot is taken for the sake of restart time before this
+        self._moved = [False] * groups  # values were moved since the durable snapshot was started
+        self._moved_now = [False] * groups  # the same for the snapshot being written
         self.taking: _SnapshotWrite | None = None
         self._anchoring = False
-        self._copied: dict[tuple[GroupId, Slot], tuple[Ballot, int]] = {}  # votes written again, in which segment
-        self.due: list[Group] = []  # whose scan would begin too early, the earliest first
+        self._copied: dict[tuple[GroupId, Slot], tuple[Ballot, int]] = {}  # rewritten votes, with their new segment
+        self.due: list[Group] = []  # groups to snapshot, the most urgent first
         self._retry_at = 0.0
-        self._content: Callable[[SnapshotName], memoryview] | None = None  # of those found, until the scan is over
+        self._content: Callable[[SnapshotName], memoryview] | None = None  # reads snapshots during the startup scan
         self.on_reset: Callable[[Group], None] = lambda _: None  # called when a group starts again from an empty state
 
     @property
@@ -116,7 +123,7 @@ class Snapshotter:
         return self._port is not None
 
     def add_group(self, number: GroupId) -> None:
-        """A further group. Until it has a snapshot, those of the others have a scan begin before its records."""
+        """Add a group. Until it has a snapshot, the other snapshots make the scan start before its records."""
         self.durable.append(None)
         self.sizes.append(0)
         self.taken_at.append(self._ctx.clock.now())
@@ -128,14 +135,14 @@ class Snapshotter:
         self.demand(number)
 
     def is_leaving(self, number: GroupId) -> bool:
-        """It was given up, and a restart would find it here again."""
+        """Return whether the group was dropped, but a restart would still find it."""
         return number in self.unmarked or (self.void_before[number] > 0 and self.durable[number] is None)
 
     def demand(self, number: GroupId) -> None:
-        """Have a snapshot of the group taken before all others."""
+        """Schedule a snapshot of the group ahead of all others."""
         self._demanded.add(number)
 
-    # -- beginning from a snapshot ------------------------------------------------------------------------------------
+    # -- restoring -----------------------------------------------------------------------------------------------------
 
     def restore(
         self,
@@ -143,10 +150,11 @@ class Snapshotter:
         content: Callable[[SnapshotName], memoryview],
         damaged: Callable[[SnapshotName, CorgiError], None],
     ) -> int:
-        """Begin from the newest whole snapshot of each group, before the scan; the segment at which that must begin.
+        """Load each group's newest intact snapshot. Return the segment at which the startup scan must begin.
 
-        ``names`` by group, the newest first. One that is ``damaged`` is passed over for an older one, or for the whole
-        log: whether that is still there, the scan will tell. Raises CorgiError "unsupported-version".
+        ``names`` is sorted by group, newest first. A damaged snapshot is reported to ``damaged``, and an older one or
+        the whole log is used instead. The scan detects whether that log still exists. Raises CorgiError
+        "unsupported-version".
         """
         self._content = content
         self._scan_from = 1
@@ -168,15 +176,19 @@ class Snapshotter:
         return self._scan_from
 
     def restore_again(self, group: GroupId) -> None:
-        """Within the scan: go back to the group's snapshot, since what was applied behind it is not to count. Raises
-        CorgiError "snapshot-damaged"."""
+        """During the scan, discard what was applied after the group's snapshot.
+
+        Raises CorgiError "snapshot-damaged".
+        """
         name = self.durable[group]
         if name is not None and self._content is not None:
             self._restore(name, self._content(name))
 
     def begin_from_nothing(self, group: Group) -> list[Slot]:
-        """The group's state, what it knows chosen and its votes are given up. The slots of its snapshots, in case that
-        a start finds them."""
+        """Discard the group's state, chosen slots and votes.
+
+        Return the slots of its snapshots, so that a restart that still finds them can ignore them.
+        """
         void = [Slot(0) if (name := self.durable[group.id]) is None else name.slot]
         if self.taking is not None and self.taking.name.group == group.id:
             void.append(self.taking.name.slot)
@@ -203,10 +215,10 @@ class Snapshotter:
         return void
 
     def _restore(self, name: SnapshotName, content: memoryview) -> None:
-        """Changes nothing if the snapshot is damaged."""
+        """Load one snapshot. If it is damaged, nothing changes."""
         ctx = self._ctx
         if decode_header(content)[:2] != (name.group, name.slot):
-            raise CorgiError("snapshot-damaged", "a snapshot is of another group or slot than its name says")
+            raise CorgiError("snapshot-damaged", "the snapshot's group or slot does not match its file name")
         group = ctx.groups[name.group]
         restorer = Restorer(group.id, ctx.options.first_groups)
         runs: list[Run] = []
@@ -220,7 +232,7 @@ class Snapshotter:
                 restorer.take(kind, body)
         restorer.finish()
         if restorer.state.applied != name.slot:
-            raise CorgiError("snapshot-damaged", f"it is of slot {restorer.state.applied}, not {name.slot}")
+            raise CorgiError("snapshot-damaged", f"the snapshot is for slot {restorer.state.applied}, not {name.slot}")
         for run in runs:
             group.slots.load(run)
         restorer.adopt_into(group.machine)
@@ -234,14 +246,14 @@ class Snapshotter:
         self._values.covered[group.id] = name.slot
 
     def start(self) -> None:
-        """The scan is over."""
+        """Finish the startup scan."""
         self._content = None
         self._scan_from = 0
         segments = self._ctx.wal.segments()
         if segments:
             self._values.space.present(segments)
 
-    # -- time ---------------------------------------------------------------------------------------------------------
+    # -- scheduling ----------------------------------------------------------------------------------------------------
 
     def flush(self) -> None:
         """Start a snapshot that is due, or continue the one that was waiting for the disk."""
@@ -268,7 +280,7 @@ class Snapshotter:
             self.due[:0] = [self._ctx.groups[number] for number in sorted(self._demanded)]
 
     def gauges(self) -> dict[str, float]:
-        """How things stand: what the log holds, what of it lives, and what is to come. Sizes in bytes."""
+        """Return gauges for the log's size, its live part and the snapshots. Sizes are in bytes."""
         ctx = self._ctx
         segments = len(ctx.wal.segments())
         now = ctx.clock.now()
@@ -283,9 +295,11 @@ class Snapshotter:
         }
 
     def held_in_doubt(self, recovers: Callable[[GroupId], bool]) -> int:
-        """Bytes of the log that scans of all other groups would pass over: a memory group that recovers knows that
-        something is chosen which nobody can tell it, or has voted for it, and no snapshot is taken until that is known
-        or given up."""
+        """Return the log bytes that are retained only for recovering memory groups.
+
+        Such a group may know of a chosen slot, or have a vote, whose value no node can supply. It takes no snapshot
+        until the value is found or given up.
+        """
         doubtful = {group for group in self._ctx.groups if recovers(group.id)}
         stuck = [g for g in doubtful if g.replica.acceptor.lazy and self._cannot_renew(g)]
         if not stuck:
@@ -296,58 +310,65 @@ class Snapshotter:
 
     @staticmethod
     def _cannot_renew(group: Group) -> bool:
-        """A chosen value is missing, or one that was voted for."""
+        """Return whether a chosen value, or the value of a vote, is missing."""
         behind = group.machine.applied < group.replica.prefix
         return behind or any(vote.value is None for vote in group.replica.acceptor.votes.values())
 
     def first_segment(self, group: GroupId) -> int:
-        """Where a scan would have to begin for this group."""
+        """Return the segment at which a startup scan must begin for this group."""
         name = self.durable[group]
         if group in self._unknown_from:
             return self._unknown_from[group]
         return max(1, self._values.space.oldest) if name is None else name.first_segment
 
     def moved(self, group: GroupId) -> None:
-        """A value has a new place that only the log tells."""
+        """Record that a value has a new position that no snapshot contains."""
         self._moved[group] = self._moved_now[group] = True
 
     @property
     def busy(self) -> bool:
-        """One is being written."""
+        """Whether a snapshot is being written or renamed."""
         return self.taking is not None or self._anchoring
 
     def keep(self, group: Group, machine: Machine, runs: Iterator[Run], done: Callable[[], None]) -> None:
-        """Write the state of another machine, received from a peer, as the group's snapshot; none is being written.
+        """Write a state received from a peer as the group's snapshot. The snapshotter must not be ``busy``.
 
-        ``runs``: where the values lie in this node's log. ``done`` is called when it is durable, with nothing changed
-        yet; it never is if that fails.
+        ``runs`` gives the positions of the values in this node's log. ``done`` is called when the snapshot is durable,
+        before the group's state has changed. It is not called on failure.
         """
         check(not self.busy, "one snapshot is written at a time")
-        # What is chosen above it lies somewhere behind, and so do votes for values that it names and that are not here.
+        # The scan must also find the later chosen slots, and this node's votes for values that the state refers to but
+        # that are missing here.
         first = min(self._first_needed(group, machine.applied), self.first_segment(group.id))
         self._begin(group, machine, first, runs, done)
 
     def _distance(self) -> int:
-        """Segments of log between two snapshots of a group: more when snapshots are large, so that they cost little.
-        With a full disk the one that is written does not move on, and everything before it should become free."""
+        """Return the segments between two snapshots of a group. Large snapshots are taken less often, to limit their
+        cost.
+
+        On a full disk the current segment does not advance, so every earlier segment should become deletable.
+        """
         if self._disk_space.full:
             return 1
         options = self._ctx.options
         return max(options.snapshot_segments, 4 * sum(self.sizes) // self._values.space.segment_bytes)
 
     def _renew(self, group: Group) -> bool:
-        """Have the group's scan begin later; False if that cannot be done yet."""
+        """Start a snapshot or rename, so that the group's scan begins later.
+
+        Return False if that is not possible yet.
+        """
         if self.busy or group.id in self.unmarked or not group.machine.quiet:
             return False
         if group.machine.applied < group.replica.prefix:
-            return False  # a value before the prefix is damaged, and being fetched
+            return False  # a chosen value is damaged and being fetched
         name = self.durable[group.id]
         first = self._first_needed(group, group.machine.applied)
         if name is not None and name.slot == group.machine.applied:
             self._demanded.discard(group.id)
         urgent = group.id in self._demanded or self.work.much(group.id)
         if name is not None and first <= name.first_segment and not urgent:
-            return False  # an open vote lies there; it is being copied
+            return False  # an open vote pins that segment, and is being copied forward
         if name is None or self._moved[group.id] or group.machine.applied != name.slot:
             self._begin(group, group.machine, first, None, lambda: None)
             return True
@@ -365,7 +386,7 @@ class Snapshotter:
             self.durable[name.group] = name._replace(first_segment=first)
 
     def _first_needed(self, group: Group, applied: Slot) -> int:
-        """The segment from which a scan finds every vote above a slot."""
+        """Return the segment from which a scan finds every vote above ``applied``."""
         first = segment = self._ctx.wal.segment
         size = self._values.space.segment_bytes
         for slot, vote in group.replica.acceptor.votes.items():
@@ -388,12 +409,15 @@ class Snapshotter:
         self._ctx.count("votes_copied")
         self._ctx.wal.append(LogRecord(RecordKind.ACCEPT, group.id, ballot, slot, group.replica.prefix, value))
 
-    # -- taking one ---------------------------------------------------------------------------------------------------
+    # -- writing -------------------------------------------------------------------------------------------------------
 
     def _begin(
         self, group: Group, machine: Machine, first: int, runs: Iterator[Run] | None, done: Callable[[], None]
     ) -> None:
-        check(machine is not group.machine or machine.quiet, "a snapshot begins when readers were told of all changes")
+        check(
+            machine is not group.machine or machine.quiet,
+            "a snapshot starts only after readers were notified of all changes",
+        )
         name = SnapshotName(group.id, machine.applied, first)
         capture = Capture(machine)
         self._moved_now[group.id] = False
@@ -401,7 +425,7 @@ class Snapshotter:
         self._write(self.taking)
 
     def _pieces(self, group: Group, capture: Capture, runs: Iterator[Run] | None) -> Iterator[list[Buffer] | None]:
-        """The file, section by section; None: not now, something has to reach the disk first."""
+        """Yield the file section by section. None means that something must reach the disk first."""
         yield [encode_header(group.id, capture.slot, capture.ballot)]
         count = 0
         for kind, chunks in capture.sections():
@@ -417,15 +441,16 @@ class Snapshotter:
         for run in runs or group.slots.runs(capture.slot):
             for slot in [slot for slot in faulty if 0 <= slot - run.first < len(run.positions)]:
                 if faulty[slot].proven:
-                    run.positions[slot - run.first] = faulty[slot].position  # where it is repaired, or found damaged
+                    # it will be repaired there, or found damaged
+                    run.positions[slot - run.first] = faulty[slot].position
             while max(run.positions) >= self._ctx.wal.synced_position:
-                yield None  # else a power loss could leave something else there
+                yield None  # a power loss could leave other bytes at an unsynced position
             yield encode_run(run)
             count += 1
         yield encode_end(count)
 
     def _write(self, taking: _SnapshotWrite, error: CorgiError | None = None) -> None:
-        """Write the next piece, or make the whole durable."""
+        """Write the next piece, or commit the finished snapshot."""
         if taking is not self.taking or self._port is None:
             return
         if error is not None:
@@ -477,7 +502,7 @@ class Snapshotter:
         self._port.discard(taking.name)
 
     def _failed(self, error: CorgiError) -> None:
-        """Tried again later: until then the log only grows."""
+        """Log a failure and retry later. Until then no segment is freed."""
         self._ctx.count("snapshots_failed")
         self._ctx.note("snapshot-failed", GroupId(0), error.message)
         self._retry_at = self._ctx.clock.now() + RETRY_S

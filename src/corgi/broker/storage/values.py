@@ -1,9 +1,9 @@
-"""Chosen values by slot: from the bounded tail in memory, else from the WAL through the slot table.
+"""Chosen values by slot, read from the bounded in-memory tail or from the WAL through the slot table.
 
-Invariant: a value that fails its checksum is never given out and never forgotten; it is noted in ``faulty`` until it
-was fetched from a peer and lies on the disk again. So is one that a snapshot names and that is not on this node.
+A value is live while some partition's index refers to a batch in it. References are counted per slot.
 
-What lives is counted per slot: a value is wanted while some partition's index names a batch in it.
+Invariant: a value that fails its checksum is never returned and never forgotten. It stays in ``faulty`` until it has
+been fetched from a peer and is on disk again. So does a value that a snapshot refers to but this node lacks.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ NOWHERE = Position(-1)
 
 
 class Faulty(NamedTuple):
-    """What is known of a chosen value that this node cannot read: where it lies (-1: unknown), its ``length`` in bytes,
-    and the ballot of the damaged record (0: unknown), whose value is the chosen one.
+    """A chosen value that this node cannot read.
 
-    Not ``proven``: what lies there is whole, but only a vote of this node, perhaps not for the chosen value.
+    ``position`` is -1 if unknown. ``ballot`` is that of the damaged record, which held the chosen value, or 0 if
+    unknown. If not ``proven``, the record is intact but only a vote of this node, possibly for a different value.
     """
 
     position: Position
@@ -39,8 +39,10 @@ class Faulty(NamedTuple):
 
 
 class _Unplaced(dict[tuple[GroupId, Slot], Buffer]):
-    """Chosen values that are not on the disk yet. ``bytes``: of all of them, which is asked for again and again while a
-    node catches up with tens of thousands."""
+    """Chosen values that are not on disk yet.
+
+    ``bytes`` is a running total, because it is read constantly while a node catches up with tens of thousands.
+    """
 
     bytes = 0
 
@@ -58,28 +60,28 @@ class _Unplaced(dict[tuple[GroupId, Slot], Buffer]):
 
 
 class Values:
-    """Where the bytes of chosen slots are. Values not yet placed on disk are held here until they are.
+    """The location of each chosen value. Values that are not on disk yet are held in memory until they are.
 
-    A slot may be written more than once before it is chosen, with different values, and the chosen one may be the last
-    to reach the disk or be known chosen before it does; so a place counts only for the value that lies there.
+    A slot may be written several times, with different values, before it is chosen. The chosen value may be the last to
+    reach the disk, or may be known as chosen before it does. So a position is valid only for the value stored there.
     """
 
     def __init__(
         self, groups: int, wal: Wal, tail_bytes_max: int, mend: Callable[[GroupId, Slot, Done | None], None]
     ) -> None:
-        """``mend`` has a faulty value fetched from a peer; its last argument is called later with it or an error."""
+        """``mend`` starts the repair of a faulty value. Its last argument later receives the value or an error."""
         self.space = Space(wal.segment_bytes)
         self.tables = [SlotTable(self.space) for _ in range(groups)]
-        self.covered = [Slot(0)] * groups  # up to here a durable snapshot tells the state
+        self.covered = [Slot(0)] * groups  # the slot of each group's durable snapshot
         self.tail = TailCache(tail_bytes_max)
         self.faulty: list[dict[Slot, Faulty]] = [{} for _ in range(groups)]
         self._wal = wal
         self._mend = mend
         self._chosen = [Slot(0)] * groups
-        self._placed: dict[tuple[GroupId, Slot], LogRecord] = {}  # on disk, not yet chosen: written last
+        self._placed: dict[tuple[GroupId, Slot], LogRecord] = {}  # on disk but not yet chosen; the latest write
         self._unplaced = _Unplaced()  # chosen, not yet on disk
-        self._uncounted: deque[tuple[GroupId, Dropped, int]] = deque()  # an index names these from now on, or no more
-        self._unheld = 0  # of these parts, how many are named from now on
+        self._uncounted: deque[tuple[GroupId, Dropped, int]] = deque()  # index references to add (+1) or drop (-1)
+        self._unheld = 0  # the number of +1 entries in _uncounted
 
     def add_group(self) -> None:
         self.tables.append(SlotTable(self.space))
@@ -88,7 +90,7 @@ class Values:
         self._chosen.append(Slot(0))
 
     def drop(self, group: GroupId) -> None:
-        """The group lies here no more."""
+        """Forget a group that is no longer hosted here."""
         self.tables[group].clear()
         self.faulty[group].clear()
         self.tail.drop(group)
@@ -106,7 +108,7 @@ class Values:
             self._unplaced[group, slot] = value
 
     def chosen_unread(self, group: GroupId, slot: Slot) -> None:
-        """A slot is chosen whose value was on the disk and is damaged, or may be lost."""
+        """Record a chosen slot whose value on disk is damaged, or may be lost."""
         self._chosen[group] = slot
         placed = self._placed.pop((group, slot), None)
         if isinstance(placed, FaultyRecord):
@@ -115,27 +117,30 @@ class Values:
             self._lose(group, slot, Faulty(NOWHERE, 0, Ballot(0)))
 
     def placed(self, record: LogRecord) -> bool:
-        """A record with a value is on disk (or was found there by the scan); True: the value is one that a snapshot
-        names, and only the log tells where it lies now."""
+        """Record that a value is on disk, either just written or found by the scan.
+
+        Return True if a snapshot refers to the value, so that only the log has its new position.
+        """
         if record.kind not in (RecordKind.ACCEPT, RecordKind.LEARNED):
             return False
         group, slot = record.group, record.slot
         if slot < 1:
-            raise CorgiError("log-damaged", f"group {group}: a record of the log holds the value of no slot")
+            raise CorgiError("log-damaged", f"group {group}: a log record holds a value without a slot")
         key = (group, slot)
         if isinstance(record, FaultyRecord):
             before = self._placed.get(key)
             again = before is not None and before.ballot == record.ballot and not isinstance(before, FaultyRecord)
-            if slot > self._chosen[group] and not again:  # else the vote can be read where it lay before
+            if slot > self._chosen[group] and not again:  # otherwise an earlier copy of the vote is readable
                 self._placed[key] = record
-                self.tables[group].put(slot, record.position, record.length)  # a vote that is still needed lies there
+                self.tables[group].put(slot, record.position, record.length)  # the vote is still needed
             return False
         if slot > self._chosen[group]:
             self._placed[key] = record
         elif key in self._unplaced and same_bytes(self._unplaced[key], record.payload):
             del self._unplaced[key]
         elif record.kind is RecordKind.LEARNED:
-            pass  # known to be chosen: fetched, perhaps in an earlier life, because it was not where the snapshot told
+            # a chosen value that was fetched, perhaps before a restart, because it was not at the snapshot's position
+            pass
         elif slot not in self.faulty[group] or slot > record.commit:
             self._voted(group, slot, Faulty(record.position, len(record.payload), record.ballot, proven=False))
             return False
@@ -144,27 +149,27 @@ class Values:
         return slot <= self.covered[group]
 
     def damaged_segments(self) -> set[int]:
-        """Where records of values lie that are damaged and not yet repaired."""
+        """Return the segments that contain damaged records awaiting repair."""
         size = self.space.segment_bytes
         return {f.position // size for faulty in self.faulty for f in faulty.values() if f.position >= 0}
 
     def fetched(self, group: GroupId, slot: Slot, value: bytes) -> None:
-        """A peer had the faulty value; it is held here until it is ``restored`` or placed anew."""
+        """Hold a value fetched from a peer until it is ``restored`` or written as a new record."""
         self._unplaced[group, slot] = value
 
     def restored(self, group: GroupId, slot: Slot, position: Position, length: int) -> None:
-        """The value lies on the disk again where it lay."""
+        """Record that a value is intact again at its old position."""
         self._unplaced.discard((group, slot))
         self.faulty[group].pop(slot, None)
         self.tables[group].put(slot, position, length)
 
     def readable(self, group: GroupId) -> Slot:
-        """All chosen slots up to here can be told by this node, by their values or by a snapshot; -1: all of them."""
+        """Return the slot up to which this node can supply all chosen slots, as values or a snapshot; -1 for all."""
         missing = [slot for slot in self.faulty[group] if slot > self.covered[group]]
         return Slot(min(missing) - 1) if missing else Slot(-1)
 
     def stored(self, record: LogRecord) -> None:
-        """A value that a snapshot covers is on disk in a new place, if somebody wants it still."""
+        """Record the new position of a moved value that a snapshot covers, if it is still live."""
         group, slot = record.group, record.slot
         table = self.tables[group]
         if slot > self._chosen[group] or not (table.count(slot) or self._unheld):
@@ -176,7 +181,7 @@ class Values:
             table.put(slot, record.position, len(record.payload))
 
     def applied(self, group: GroupId, slot: Slot, batches: int, dropped: list[Dropped]) -> None:
-        """The value of ``slot`` was applied: so many of its batches are in an index, and these left one."""
+        """Count references after applying ``slot``: ``batches`` of it entered an index, and ``dropped`` left one."""
         self.tables[group].hold(slot, batches)
         if dropped:
             self._uncounted.extend((group, part, -1) for part in dropped)
@@ -190,9 +195,12 @@ class Values:
         *,
         known: Slot | None = None,
     ) -> None:
-        """The group's state is that of a snapshot after ``slot``; ``index`` is all that it names; ``votes`` of this
-        node are overtaken by it, perhaps for other values. What is ``known`` chosen may go further: only values that
-        could not be read kept this node from applying it."""
+        """Reset the group to a snapshot taken at ``slot``.
+
+        ``index`` is everything that the snapshot refers to. ``votes`` are this node's votes in the slots that it
+        covers, possibly for other values. ``known`` is the chosen prefix, which may be higher if unreadable values kept
+        this node from applying it.
+        """
         self._chosen[group] = max(slot, known or slot)
         for held in (self._placed, self._unplaced):
             for key in [key for key in held if key[0] == group and key[1] <= slot]:
@@ -207,7 +215,7 @@ class Values:
             self._voted(group, voted, vote)
 
     def cut(self, group: GroupId, slot: Slot) -> None:
-        """What was chosen behind ``slot`` is given up; nothing of it was applied."""
+        """Discard the chosen slots after ``slot``. None of them has been applied."""
         for gone in range(slot + 1, self._chosen[group] + 1):
             self._unplaced.discard((group, Slot(gone)))
             self.faulty[group].pop(Slot(gone), None)
@@ -220,12 +228,14 @@ class Values:
 
     @property
     def counting(self) -> bool:
-        """Whether something may live that is not counted yet."""
+        """Whether some live values may not be counted yet."""
         return self._unheld > 0
 
     def recount(self, batches_max: int) -> bool:
-        """Count what indexes name since snapshots were loaded, and what they have dropped, in the order in which it
-        happened, so many batches at most; True if more is left."""
+        """Process pending reference changes in order, for at most ``batches_max`` batches.
+
+        Return whether more remain.
+        """
         while self._uncounted and batches_max > 0:
             group, (block, start, stop), sign = self._uncounted.popleft()
             until = min(stop, start + batches_max)
@@ -246,29 +256,29 @@ class Values:
         return bool(self._uncounted)
 
     def unplaced(self, group: GroupId, last: Slot) -> bool:
-        """Whether a value of a slot up to ``last`` is chosen and not yet on disk."""
+        """Return whether a chosen value up to slot ``last`` is not on disk yet."""
         return any(key[0] == group and key[1] <= last for key in self._unplaced)
 
     def on_its_way(self, group: GroupId, slot: Slot) -> bool:
-        """Whether a chosen value is held here until it is on disk."""
+        """Return whether a chosen value is held in memory until it reaches the disk."""
         return (group, slot) in self._unplaced
 
     @property
     def unwritten_bytes(self) -> int:
-        """Of chosen values that are held here until they are on disk."""
+        """The size of the chosen values that are not on disk yet."""
         return self._unplaced.bytes
 
     @property
     def to_come(self) -> int:
-        """Values that indexes name and that are neither on disk nor on their way there."""
+        """The number of live values that are neither on disk nor being written."""
         return max(0, sum(table.missing for table in self.tables) - len(self._unplaced))
 
     def is_local(self, group: GroupId, slot: Slot) -> bool:
-        """Whether the value of a chosen slot is on this node, as far as it knows."""
+        """Return whether this node has the value of a chosen slot, as far as it knows."""
         return self.in_memory(group, slot) is not None or self.space.holds(self.tables[group].position(slot))
 
     def length(self, group: GroupId, slot: Slot) -> int:
-        """Bytes of a value that is on this node; 0 if unknown."""
+        """Return the size of a local value in bytes, or 0 if unknown."""
         value = self.in_memory(group, slot)
         return self.tables[group].length(slot) if value is None else len(value)
 
@@ -279,9 +289,10 @@ class Values:
         return value
 
     def read(self, group: GroupId, slot: Slot, done: Done) -> Buffer | CorgiError | None:
-        """The value if it is in memory, an error if nobody wants it any more; else None, and ``done`` is called later.
+        """Return the value if it is in memory, or an error if it has been freed. Else return None and call ``done``
+        later.
 
-        A damaged value is fetched from a peer first.
+        A damaged value is first fetched from a peer.
         """
 
         def mended(found: bytes | CorgiError) -> None:
@@ -297,12 +308,12 @@ class Values:
         return value
 
     def read_here(self, group: GroupId, slot: Slot, done: Done) -> Buffer | CorgiError | None:
-        """As ``read``, without asking a peer: "record-damaged" is the answer, now or later."""
+        """Like ``read``, but a damaged value yields "record-damaged", now or later, instead of waiting for a peer."""
         value = self.in_memory(group, slot)
         if value is not None:
             return value
         if slot in self.faulty[group]:
-            return CorgiError("record-damaged", f"the value of slot {slot} of group {group} is damaged here")
+            return CorgiError("record-damaged", f"the value of slot {slot} of group {group} is damaged on this node")
         position = self.tables[group].position(slot)
         length = self.tables[group].length(slot)
         if not self.space.holds(position):
@@ -316,13 +327,15 @@ class Values:
     def read_many(
         self, group: GroupId, slots: Sequence[Slot], done: Callable[[list[Buffer | CorgiError]], None]
     ) -> None:
-        """As ``read_here`` of several slots, in their order, for much less than one by one; ``done`` is called once,
-        now or later."""
+        """Like ``read_here`` for several slots, at a much lower cost.
+
+        ``done`` is called once, now or later, in order.
+        """
         found: list[Buffer | CorgiError] = []
-        at: list[int] = []  # in ``slots``, of those that lie on the disk
+        at: list[int] = []  # indexes in ``slots`` of the values to read from disk
         extents: list[tuple[Position, int]] = []
         table = self.tables[group]
-        missing = CorgiError("record-damaged", f"a value of group {group} is not readable here")
+        missing = CorgiError("record-damaged", f"a value of group {group} cannot be read on this node")
         for number, slot in enumerate(slots):
             value = self.in_memory(group, slot)
             if value is None and self.space.holds(position := table.position(slot)):
@@ -341,7 +354,7 @@ class Values:
             done(found)
 
     def _checked(self, group: GroupId, slot: Slot, position: Position, found: bytes | CorgiError) -> bytes | CorgiError:
-        """What was read of a value; if it is damaged, that is noted."""
+        """Verify a value read from disk, and record it as damaged if it fails."""
         if not isinstance(found, CorgiError):
             try:
                 check_value(found)
@@ -352,7 +365,7 @@ class Values:
         return found
 
     def damaged(self, group: GroupId, slot: Slot, position: Position) -> None:
-        """The bytes at ``position`` are not those of the value; no matter if it lies elsewhere by now."""
+        """Record that the bytes at ``position`` are corrupt, unless the value has moved since."""
         table = self.tables[group]
         if table.position(slot) != position:
             return
@@ -361,29 +374,32 @@ class Values:
             self._mend(group, slot, None)
 
     def let_go(self, group: GroupId, slot: Slot) -> bool:
-        """Forget a faulty value if nobody can ask for it any more; True if it is not faulty now.
+        """Forget a faulty value that can no longer be requested. Return whether the slot is now not faulty.
 
-        No index names it, for certain, and a restart begins behind it: as if its segment had been freed. Peers may have
-        freed it, so that nobody has it, and nothing is lost by that. Who wants to learn it is offered a snapshot.
+        That applies if no index refers to it and a restart begins after it, as if its segment had been deleted. Peers
+        may have deleted it too, and nothing is lost if no node has it: a peer that needs the slot is offered a
+        snapshot.
         """
         if slot <= self.covered[group] and not self.counting and not self.tables[group].count(slot):
             self.faulty[group].pop(slot, None)
         return slot not in self.faulty[group]
 
     def give_up_vote(self, group: GroupId, slot: Slot) -> None:
-        """Nobody can use the vote that lies in place of the chosen value."""
+        """Forget the vote that was kept in place of a chosen value, because no node can confirm it."""
         faulty = self.faulty[group].get(slot)
         if faulty is not None and not faulty.proven:
             self._lose(group, slot, Faulty(NOWHERE, faulty.length, Ballot(0)))
 
     def absent(self, group: GroupId, slot: Slot) -> None:
-        """A value that an index names is not on this node: have it fetched."""
+        """Start fetching a value that an index refers to but this node lacks."""
         self._lose(group, slot, Faulty(NOWHERE, self.tables[group].length(slot), Ballot(0)))
         self._mend(group, slot, None)
 
     def _voted(self, group: GroupId, slot: Slot, vote: Faulty) -> None:
-        """A vote for a value that a snapshot names and that is not on this node. It may be one of the last copies: kept
-        until a peer's value tells whether it is one."""
+        """Keep a vote in a slot whose chosen value a snapshot refers to but this node lacks.
+
+        The vote may be one of the last copies, so it is kept until a peer's value shows whether it is.
+        """
         known, table = self.faulty[group].get(slot), self.tables[group]
         if slot > self.covered[group] or table.position(slot) >= 0 or (group, slot) in self._unplaced:
             return
