@@ -1,1 +1,1 @@
-"""Transactions over several partitions and Paxos groups."""
+"""Transactions that span partitions and Paxos groups, and prepared messages."""

@@ -1,4 +1,4 @@
-"""What the record of a transactional name says: the states of its newest transaction, and the format of the record."""
+"""The record of a transactional name: its format, and the phases of the name's latest transaction."""
 
 from __future__ import annotations
 
@@ -11,45 +11,45 @@ from corgi.state.transaction_records import TRANSACTION
 
 
 class Phase(IntEnum):
-    """How the newest transaction of a name stands. The numbers are stored."""
+    """The phase of a name's latest transaction. The numbers are stored on disk."""
 
     DONE = 0
     OPEN = 1
-    COMMIT = 2  # decided, and being carried out
+    COMMIT = 2  # decided; the markers are being written
     ABORT = 3
-    STAGED = 4  # sent whole: committed as soon as all of its parts are stored, see ``in_doubt``
+    STAGED = 4  # sent in one request, and committed once all of its parts are stored; see ``in_doubt``
 
     @property
     def shown(self) -> str:
-        """As users are told."""
+        """The name that users see."""
         return _SHOWN[self]
 
 
 _SHOWN = ("done", "open", "committing", "aborting", "open")
 
 NEXT = {
-    (Phase.DONE, Phase.DONE): "another producer begins under the name",
+    (Phase.DONE, Phase.DONE): "another producer takes the name",
     (Phase.DONE, Phase.OPEN): "a transaction is opened",
-    (Phase.DONE, Phase.STAGED): "a transaction is sent whole",
-    (Phase.DONE, Phase.ABORT): "parts of a transaction were found that no record tells of",
+    (Phase.DONE, Phase.STAGED): "a transaction is sent in one request",
+    (Phase.DONE, Phase.ABORT): "parts of a transaction were found without a record",
     (Phase.OPEN, Phase.OPEN): "it writes to more partitions",
     (Phase.OPEN, Phase.COMMIT): "its producer commits it",
-    (Phase.OPEN, Phase.ABORT): "its producer aborts it, another one begins under the name, or its time is over",
-    (Phase.STAGED, Phase.ABORT): "a part of it was refused, or did not come in time",
+    (Phase.OPEN, Phase.ABORT): "its producer aborts it, another producer takes the name, or it times out",
+    (Phase.STAGED, Phase.ABORT): "a part of it was refused, or did not arrive in time",
     (Phase.COMMIT, Phase.DONE): "its markers are applied in every group",
     (Phase.COMMIT, Phase.OPEN): "the same, and the next one is opened at once",
-    (Phase.COMMIT, Phase.STAGED): "the same, and the next one is sent whole",
+    (Phase.COMMIT, Phase.STAGED): "the same, and the next one is sent in one request",
     (Phase.ABORT, Phase.DONE): "its markers are applied in every group",
     (Phase.ABORT, Phase.OPEN): "the same, and the next one is opened at once",
-    (Phase.ABORT, Phase.STAGED): "the same, and the next one is sent whole",
+    (Phase.ABORT, Phase.STAGED): "the same, and the next one is sent in one request",
     (Phase.STAGED, Phase.DONE): "it is committed in every group",
     (Phase.STAGED, Phase.OPEN): "the same, and the next one is opened at once",
-    (Phase.STAGED, Phase.STAGED): "the same, and the next one is sent whole",
+    (Phase.STAGED, Phase.STAGED): "the same, and the next one is sent in one request",
 }  # docs/adr/0009-transactions.md has this table
 
 
 class Decided(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The body of a record. ``committed`` and ``timed_out`` tell of transaction ``number`` once it is done."""
+    """The body of a record. ``committed`` and ``timed_out`` describe transaction ``number`` once it is done."""
 
     producer_id: int
     epoch: int
@@ -68,7 +68,7 @@ decode = msgspec.msgpack.Decoder(Decided).decode
 
 
 def done(found: Decided) -> Decided:
-    """The record of what was carried out."""
+    """Return the record as it is once the markers are applied."""
     committed = found.state in (Phase.COMMIT, Phase.STAGED)
     return msgspec.structs.replace(found, state=Phase.DONE, committed=committed, groups=(), partitions=())
 

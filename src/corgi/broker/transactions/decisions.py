@@ -1,17 +1,15 @@
-"""What became of each transaction, and carrying it out: records in `__transactions`, then markers wherever it wrote.
+"""Transaction decisions: writing them to `__transactions`, then writing markers to every Paxos group involved.
 
-A transactional name has one record, in the Paxos group that its CRC chooses. Any node may write it, if it names the
-version that it replaces; so decisions need no coordinator. Who decides carries out; and whoever leads the record's
-group carries out what was left behind, and aborts what has been open for too long: by log time, or by the leader's own
-clock since it saw it, since log time stands still behind a clock that was ahead and was set back.
+A transactional name has one record, in the Paxos group that its CRC selects. Any node may write it by naming the
+version that it replaces, so decisions need no coordinator. The node that decides writes the markers. The leader of the
+record's group completes abandoned decisions, and aborts transactions that time out. It measures both by log time and by
+its own clock, because log time stalls after a clock that ran ahead was set back.
 
-How a record may change is the table ``decided.NEXT``.
+``decided.NEXT`` lists the legal changes of a record. The client is answered when the markers are applied. Shortly
+afterwards the record becomes done, or goes directly to the next transaction.
 
-Who asked for the decision is answered when the markers are applied. The record is done a little later, or says at once
-that the next transaction is open.
-
-Invariant: a marker is proposed only behind its decision, or when all of a staged transaction is stored; a record is
-done, or open again, only behind its markers.
+Invariant: a marker is proposed only after its decision, or when all parts of a staged transaction are stored. A record
+becomes done, or open again, only after its markers are applied.
 """
 
 from __future__ import annotations
@@ -37,19 +35,19 @@ from corgi.broker.transactions.records import Records, Then
 from corgi.state.transaction_records import TRANSACTION, StoredRecord
 from corgi.state.transaction_rules import EPOCH_MAX, encode_marker
 
-LOOK_S = 0.25  # how often a leader looks for what is late
-NEXT_S = 0.050  # in which the next transaction may follow, before the record says that the last one is done
-LEFT_BEHIND_MS = 1_000  # a decision this old is carried out by the leader as well
+SCAN_S = 0.25  # how often a leader checks for overdue transactions
+NEXT_S = 0.050  # how long to wait for the next transaction before writing that the last one is done
+ABANDONED_MS = 1_000  # the leader also writes the markers of a decision this old
 SUBMIT_TIMEOUT_S = 5.0
-IDLE_MS = int(TRANSACTION_IDLE_S * 1000)  # names that did nothing for so long are forgotten
-EXPIRE_PER_LOOK = 200
+IDLE_MS = int(TRANSACTION_IDLE_S * 1000)  # names that are idle for this long are deleted
+EXPIRED_PER_SCAN = 200
 
 
 _replace = msgspec.structs.replace
 
 
 class Decisions:
-    """``live``: by name, the records that are not done, of the groups that lie here."""
+    """``live`` has the records that are not done, by name, for each Paxos group on this node."""
 
     def __init__(self, host: ServiceHost, questions: Questions) -> None:
         self._host = host
@@ -57,21 +55,21 @@ class Decisions:
         self.records = Records(host, questions)
         self._questions = questions
         self._marking: dict[bytes, list[Then]] = {}
-        self._marked: dict[bytes, tuple[Decided, float]] = {}  # by this host, since when; the records do not tell yet
+        self._marked: dict[bytes, tuple[Decided, float]] = {}  # markers that this node applied, and when
         self._finishing: dict[bytes, list[Then]] = {}
         self._aborting: set[bytes] = set()
-        self._standing: dict[bytes, tuple[tuple[int, int, int], float]] = {}  # how a live one stands, and since when
-        self._look_at = host.clock.now()
+        self._phase_since: dict[bytes, tuple[tuple[int, int, int], float]] = {}  # the last phase seen, and since when
+        self._scan_at = host.clock.now()
         self._idle: dict[GroupId, Iterator[tuple[bytes, StoredRecord]]] = {}
         self._in_doubt = InDoubt(host, questions, self)
         self._running: set[GroupId] = set()  # groups in which transactions may be open
 
     def home(self, name: str) -> GroupId:
-        """The Paxos group of a name's record."""
+        """Return the Paxos group that stores the record of ``name``."""
         return self.records.home(name)
 
     def get(self, name: str) -> Decided | None:
-        """The record of a name, as far as this node knows."""
+        """Return the record of ``name`` as this node knows it, which may be stale."""
         body = self.records.get(name).body
         return decode(body) if body else None
 
@@ -79,49 +77,51 @@ class Decisions:
         self,
         client: ClientSession,
         asked: Mapping[GroupId, Names],
-        patience_s: float,
+        remaining_s: float,
         then: Callable[[Told[Named]], None],
     ) -> None:
-        """Tell records as users are shown them: what is carried out is done. Raises CorgiError "overloaded"."""
+        """Query records for display: a transaction whose markers are applied counts as done. Raises "overloaded"."""
 
-        def told(found: Told[Named]) -> None:
+        def on_reply(found: Told[Named]) -> None:
             for rows in found.rows.values():
-                rows[:] = [Named(one.name, done(one.decided)) if self.carried_out(*one) else one for one in rows]
+                rows[:] = [Named(one.name, done(one.decided)) if self.markers_applied(*one) else one for one in rows]
             then(found)
 
-        self._questions.ask(client, DECIDED, asked, patience_s, told)
+        self._questions.ask(client, DECIDED, asked, remaining_s, on_reply)
 
-    def write(self, name: str, before: Decided | None, after: Decided, patience_s: float, then: Then) -> None:
-        """Replace what was read; "unsettled" if somebody else did before, and the view tells then what."""
+    def write(self, name: str, before: Decided | None, after: Decided, remaining_s: float, then: Then) -> None:
+        """Replace the record ``before``. The result is "unsettled" if another write came first, which ``get`` then
+        sees.
+        """
         group = self.home(name)
         found = self.records.get(name)
         if (decode(found.body) if found.body else None) != before:
-            self._host.later(lambda: then(UNSETTLED, "the transaction has changed meanwhile"))
+            self._host.later(lambda: then(UNSETTLED, "the transaction was changed concurrently"))
             return
-        stood = Phase.DONE if before is None else before.state
-        if (stood, after.state) not in NEXT:  # nothing is written, and whoever asked is told: nobody else is harmed
-            change = f"transaction {after.number} of {name!r}: {stood.name} becomes {after.state.name}"
+        previous = Phase.DONE if before is None else before.state
+        if (previous, after.state) not in NEXT:  # our bug, but it only needs to fail this request
+            change = f"transaction {after.number} of {name!r}: {previous.name} becomes {after.state.name}"
             self._host.note("transaction-wrong", group, change)
             self._host.later(lambda: then(BY_CODE["invariant-failed"].number, change))
             return
-        self.records.replace(name, found.version, encode(after), patience_s, then)
+        self.records.replace(name, found.version, encode(after), remaining_s, then)
 
-    def carried_out(self, name: str, found: Decided) -> bool:
-        """Whether this record, which is not done, could be: its markers are applied."""
+    def markers_applied(self, name: str, found: Decided) -> bool:
+        """Return whether the markers of this record are applied, so that it could become done."""
         marked = self._marked.get(key_of(name))
         if marked is not None and marked[0] == found:
             return True
         return found.state == Phase.STAGED and self._in_doubt.ended(found)
 
-    def carry_out(self, name: str, patience_s: float, then: Then) -> None:
-        """Carry out what was decided; ``then`` is called when it is so everywhere, at once if nothing is to be done."""
+    def write_markers(self, name: str, remaining_s: float, then: Then) -> None:
+        """Write the markers of a decision, and call ``then`` when all are applied, or at once if there is none."""
         key = key_of(name)
         waiting = self._marking.get(key)
         if waiting is not None:
             waiting.append(then)
             return
         found = self.get(name)
-        if found is None or found.state in (Phase.DONE, Phase.OPEN) or self.carried_out(name, found):
+        if found is None or found.state in (Phase.DONE, Phase.OPEN) or self.markers_applied(name, found):
             then(OK, "")
             return
         if found.state == Phase.STAGED and not self._in_doubt.committed(found):
@@ -130,9 +130,9 @@ class Decisions:
                 if error and error != UNSETTLED:
                     then(error, text)
                 else:
-                    self.carry_out(name, patience_s, then)
+                    self.write_markers(name, remaining_s, then)
 
-            self._in_doubt.settle(name, found, patience_s, settled)
+            self._in_doubt.settle(name, found, remaining_s, settled)
             return
         self._marking[key] = [then]
 
@@ -142,10 +142,10 @@ class Decisions:
             for call in self._marking.pop(key):
                 call(error, text)
 
-        self.mark(found.groups, found, found.state != Phase.ABORT, patience_s, marked)
+        self.mark(found.groups, found, found.state != Phase.ABORT, remaining_s, marked)
 
-    def finish(self, name: str, patience_s: float, then: Then) -> None:
-        """As ``carry_out``, and the record is done."""
+    def finish(self, name: str, remaining_s: float, then: Then) -> None:
+        """Write the markers, then mark the record as done."""
         key = key_of(name)
         waiting = self._finishing.get(key)
         if waiting is not None:
@@ -154,29 +154,29 @@ class Decisions:
         self._finishing[key] = [then]
 
         def marked(error: int, text: str) -> None:
-            found = self.get(name)  # what was staged may have been aborted meanwhile
-            if error or found is None or not self.carried_out(name, found):
+            found = self.get(name)  # a staged transaction may have been aborted meanwhile
+            if error or found is None or not self.markers_applied(name, found):
                 self._finished(key, error, text)
             else:
-                self.write(name, found, done(found), patience_s, written)
+                self.write(name, found, done(found), remaining_s, written)
 
         def written(error: int, text: str) -> None:
             self._finished(key, OK if error == UNSETTLED else error, text)
 
-        self.carry_out(name, patience_s, marked)
+        self.write_markers(name, remaining_s, marked)
 
-    def mark(self, groups: tuple[GroupId, ...], found: Decided, commit: bool, patience_s: float, then: Then) -> None:
-        """Have what this producer has open in these groups ended, and what is older than it fenced."""
+    def mark(self, groups: tuple[GroupId, ...], found: Decided, commit: bool, remaining_s: float, then: Then) -> None:
+        """End the producer's open transaction in ``groups``, and fence its older epochs there."""
         marks = AllOf(len(groups), then)
         now_ms = self._host.wall_ms()
         body = encode_marker(found.producer_id, found.epoch, found.number, now_ms, commit=commit)
         for group in groups:
-            self._host.submit(group, CommandKind.MARKER, body, marks.ended, timeout_s=patience_s, makes_room=True)
+            self._host.submit(group, CommandKind.MARKER, body, marks.ended, timeout_s=remaining_s, makes_room=True)
 
-    # -- what the leader of a record's group does of itself -----------------------------------------------------------
+    # -- background work of the leader of a record's group ------------------------------------------------------------
 
     def applied(self, group: PaxosGroup) -> None:
-        """Records were changed in ``group`` in this turn."""
+        """Update ``live`` from the records that changed in ``group``."""
         records = group.machine.transaction_records
         live = self.live[group.id]
         for key in records.changed:
@@ -189,31 +189,31 @@ class Decisions:
                     self._in_doubt.forget(decided.producer_id)
                 if decided is None or decided.state == Phase.DONE:
                     live.pop(key, None)
-                    self._standing.pop(key, None)
+                    self._phase_since.pop(key, None)
                 else:
                     live[key] = decided
 
     def opened(self, group: GroupId) -> None:
-        """Transactions are open in this group."""
+        """Note that ``group`` has open transactions."""
         self._running.add(group)
 
     def next_deadline(self) -> float | None:
         if self._marked:
-            return min(self._look_at, next(iter(self._marked.values()))[1] + NEXT_S)
-        return self._look_at if self._running or any(self.live.values()) else None
+            return min(self._scan_at, next(iter(self._marked.values()))[1] + NEXT_S)
+        return self._scan_at if self._running or any(self.live.values()) else None
 
     def advance(self, now: float) -> None:
-        """Look for what no other transaction has followed, and for what is late in the groups that this node leads."""
+        """Close completed records, and check for overdue transactions in the Paxos groups that this node leads."""
         if self._marked:
             self._close(now)
-        if now < self._look_at:
+        if now < self._scan_at:
             return
-        self._look_at = now + LOOK_S
+        self._scan_at = now + SCAN_S
         for group in self._host.groups:
             if group.replica.leading:
                 now_ms = max(group.machine.log_time_ms, self._host.wall_ms())
                 for key, decided in list(self.live[group.id].items()):
-                    self._look(group, key, decided, now_ms, self._waited_ms(key, decided, now))
+                    self._check_overdue(group, key, decided, now_ms, self._waited_ms(key, decided, now))
                 self._expire(group, now_ms)
             else:
                 self._idle.pop(group.id, None)
@@ -222,41 +222,41 @@ class Decisions:
             known = {found.producer_id for live in here for found in live.values()}
             for running in list(self._running):
                 group = self._host.groups[running]
-                self._in_doubt.look(group, known, now)
+                self._in_doubt.find_strays(group, known, now)
                 if not group.machine.transactions.running:
                     self._running.discard(running)
 
     def _close(self, now: float) -> None:
-        """Write that those are done which no other transaction has followed in time."""
+        """Mark records as done if no further transaction followed within ``NEXT_S``."""
         for key, (found, since) in list(self._marked.items()):
             if now - since < NEXT_S:
                 return
             del self._marked[key]
             name = key[1:].decode()
             if self.get(name) != found:
-                continue  # a snapshot has told more
-            self._marked[key] = found, now  # behind the others, until the record is written
+                continue  # a snapshot brought a newer record
+            self._marked[key] = found, now  # requeued until the record is written
             if key not in self._finishing:
                 self.finish(name, SUBMIT_TIMEOUT_S, lambda error, text: None)
 
     def _waited_ms(self, key: bytes, decided: Decided, now: float) -> float:
-        """For how long this node, leading, has seen a transaction stand as it does."""
+        """Return how long this node, as leader, has seen the transaction in its current phase."""
         how = (decided.epoch, decided.number, decided.state)
-        seen, since = self._standing.get(key, (None, now))
+        seen, since = self._phase_since.get(key, (None, now))
         if seen != how:
-            self._standing[key] = how, now
+            self._phase_since[key] = how, now
             return 0.0
         return (now - since) * 1000
 
-    def _look(self, group: PaxosGroup, key: bytes, decided: Decided, now_ms: int, waited_ms: float) -> None:
+    def _check_overdue(self, group: PaxosGroup, key: bytes, decided: Decided, now_ms: int, waited_ms: float) -> None:
         name = key[1:].decode()
         if decided.state != Phase.OPEN:
             stored = group.machine.transaction_records.by_key[key]
-            # What is staged is aborted if it is incomplete: its coordinator has as much time as if it were open.
+            # An incomplete staged transaction is aborted, so its coordinator gets the full transaction timeout.
             doubtful = decided.state == Phase.STAGED and self._in_doubt.committed(decided) is None
             if doubtful and waited_ms:
-                self._in_doubt.learn(decided, LOOK_S, lambda: None)
-            late = max(now_ms - stored.log_time_ms, waited_ms) >= (decided.life_ms if doubtful else LEFT_BEHIND_MS)
+                self._in_doubt.learn(decided, SCAN_S, lambda: None)
+            late = max(now_ms - stored.log_time_ms, waited_ms) >= (decided.life_ms if doubtful else ABANDONED_MS)
             if late and key not in self._finishing:
                 self._host.count("transactions_left_behind")
                 self.finish(name, SUBMIT_TIMEOUT_S, lambda error, text: None)
@@ -269,23 +269,23 @@ class Decisions:
                 if not error:
                     self.finish(name, SUBMIT_TIMEOUT_S, lambda error, text: None)
 
-            # The epoch rises, so that what the producer still sends is refused and begins no other transaction.
+            # A new epoch rejects the producer's late requests, which could otherwise start another transaction.
             epoch = min(decided.epoch + 1, EPOCH_MAX)
             over = _replace(decided, state=Phase.ABORT, epoch=epoch, timed_out=True)
             self.write(name, decided, over, SUBMIT_TIMEOUT_S, aborted)
 
     def _expire(self, group: PaxosGroup, now_ms: int) -> None:
-        """Forget names that have been idle for long, some at a time."""
+        """Delete the records of names that have been idle for long, a few per call."""
         records = group.machine.transaction_records
         round_ = self._idle.get(group.id)
         if round_ is None:
             round_ = self._idle[group.id] = iter(list(records.by_key.items()))
-        looked = 0
-        for key, stored in islice(round_, EXPIRE_PER_LOOK):
-            looked += 1
+        scanned = 0
+        for key, stored in islice(round_, EXPIRED_PER_SCAN):
+            scanned += 1
             if key[:1] == TRANSACTION and now_ms - stored.log_time_ms > IDLE_MS and key not in self.live[group.id]:
                 self.records.replace(key[1:].decode(), stored.version, None, SUBMIT_TIMEOUT_S, lambda error, text: None)
-        if looked < EXPIRE_PER_LOOK:
+        if scanned < EXPIRED_PER_SCAN:
             del self._idle[group.id]
 
     def _finished(self, key: bytes, error: int, text: str) -> None:

@@ -1,11 +1,15 @@
-"""Fencing in all Paxos groups, also in those that are made later and so have no marker of an earlier takeover.
+"""Producer fencing in every Paxos group, including groups created after a takeover, which have no marker of it.
 
-As a story: (1) a producer begins under a name, and its predecessor is fenced in every group; (2) a further group is
-made; (3) the predecessor writes there, where nothing tells of its end. So a node confirms a producer's epoch by its
-record before it first writes for it to a further group; and who begins under a name learns, behind the write of the
-record, which groups there are. Whichever of the two comes second sees the other.
+The race:
 
-Invariant: once a producer is told that it has begun, no group takes anything of an older epoch.
+1. A producer takes a name, and its predecessor is fenced in every Paxos group.
+2. A new Paxos group is created.
+3. The predecessor writes to the new group, which does not know that it was fenced.
+
+So a node checks a producer's epoch against its record before the first write to a new group, and a producer that takes
+a name lists the groups after its record is written. Whichever comes second sees the other.
+
+Invariant: once a producer's initialisation is acknowledged, no Paxos group accepts a write from an older epoch.
 """
 
 from __future__ import annotations
@@ -32,7 +36,7 @@ Producer = tuple[int, int]  # id and epoch
 
 
 class Fencing:
-    """Both halves of it."""
+    """Both sides of the race: fencing predecessors, and admitting producers to new groups."""
 
     def __init__(self, host: ServiceHost, questions: Questions, decisions: Decisions) -> None:
         self._host = host
@@ -40,8 +44,8 @@ class Fencing:
         self._decisions = decisions
         self._highest: Recent[Producer, int] = Recent(host.clock, inf)  # the last group that a successor would fence
 
-    def fence(self, name: str, written: Decided, patience_s: float, then: Then) -> None:
-        """End in every group what is older than this record, which has just been written."""
+    def fence(self, name: str, written: Decided, remaining_s: float, then: Then) -> None:
+        """Fence everything older than the record just written, in every Paxos group."""
         known = self._host.options.durable
         may_grow = self._host.groups[self._decisions.home(name)].level >= levels.REPLICA_SETS
         marks = AllOf(1 + may_grow, then)
@@ -50,27 +54,27 @@ class Fencing:
             if outcome.error:
                 marks.ended(outcome)
             else:
-                self._decisions.mark(self._host.options.durable[len(known) :], written, False, patience_s, marks.told)
+                self._decisions.mark(self._host.options.durable[len(known) :], written, False, remaining_s, marks.told)
 
-        self._decisions.mark(known, written, False, patience_s, marks.told)
+        self._decisions.mark(known, written, False, remaining_s, marks.told)
         if may_grow:
-            self._host.submit(META_GROUP, CommandKind.BARRIER, b"", passed, timeout_s=patience_s, makes_room=True)
+            self._host.submit(META_GROUP, CommandKind.BARRIER, b"", passed, timeout_s=remaining_s, makes_room=True)
 
     def covers(self, producer: Producer, groups: Iterable[GroupId]) -> bool:
-        """Whether these groups refuse the producer by themselves once it has a successor."""
+        """Return whether a successor of the producer would fence it in all of ``groups``."""
         return max(groups, default=0) <= (self._highest.get(producer) or self._host.options.first_groups - 1)
 
     def confirmed(self, producer: Producer, groups: Iterable[GroupId]) -> None:
-        """It had no successor at a time when these groups, which were not covered, were there."""
+        """Note that the producer had no successor at a time when ``groups`` existed."""
         self._highest.put(producer, max(groups))
 
-    def admit(self, producer: Producer, group: GroupId, patience_s: float, then: Then) -> None:
-        """Call ``then`` when the group covers a producer whose name is not known, or with why it does not."""
+    def admit(self, producer: Producer, group: GroupId, remaining_s: float, then: Then) -> None:
+        """Call ``then`` once ``group`` covers a producer whose name is unknown, or with the error that prevents it."""
         if producer[0] < 0 or self.covers(producer, (group,)):
             then(OK, "")
             return
 
-        def told(found: Told[Named]) -> None:
+        def on_reply(found: Told[Named]) -> None:
             epochs = [one.decided.epoch for one in found.all()]
             if epochs and epochs[0] > producer[1]:
                 then(TRANSACTION_FENCED, "a newer producer of this name has taken over")
@@ -81,4 +85,4 @@ class Fencing:
                 then(OK, "")
 
         homes = map(GroupId, range(self._host.options.groups))
-        self._questions.ask(None, NAMES, dict.fromkeys(homes, producer[0]), patience_s, told)
+        self._questions.ask(None, NAMES, dict.fromkeys(homes, producer[0]), remaining_s, on_reply)

@@ -1,11 +1,9 @@
-"""Prepared messages: kept unseen in `__transactions` of their partition's group until their producer settles them.
+"""Prepared messages, stored invisibly in `__transactions` of their partition's Paxos group until they are settled.
 
-Committing is one command in that group: the batch is appended and the record says so. No reader ever waits for a
-prepared message. Whoever is silent is asked back: every node asks those of its own clients that watch under the
-producer's name. After so many rounds nobody is asked any more; the message stays listed until somebody settles it.
-
-    prepared ── commit ──▶ settled, batch appended         settled records are remembered for a minute, so that
-             ── roll back ──▶ settled                      settling may be repeated, and then forgotten
+A commit is one command that appends the batch and updates the record, so readers never wait for a prepared message. If
+the producer stays silent, each node sends checks to its own clients that watch the producer's name. After the last
+round of checks, the message stays listed until it is settled. A settled record is kept for a minute, so that a commit
+or rollback can be retried.
 
 Invariant: a prepared message is appended at most once, and only by a commit.
 """
@@ -30,24 +28,24 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.questions import Questions, Told
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
-from corgi.broker.transactions.questions import RECORD, WAITING, PreparedMessage, Undone
+from corgi.broker.transactions.questions import RECORD, WAITING, PreparedMessage, Unfinished
 from corgi.state.commands import guard_record_at
 from corgi.state.outcomes import Outcome
 from corgi.state.transaction_records import ABSENT, BODY_BYTES_MAX, PREPARED, StoredRecord, encode_record
 from corgi.wire import transaction_messages as t
 
-LOOK_S = 0.25  # how often somebody is asked back, and what is settled is forgotten
-ASK_S = 1.0  # how often groups that lie elsewhere are asked what waits for those who watch here
+SCAN_S = 0.25  # how often checks are sent and settled records are deleted
+QUERY_S = 1.0  # how often Paxos groups on other nodes are queried for the producers watched here
 REMEMBERED_MS = 60_000
-FORGOTTEN_PER_LOOK = 500
-LOOKED_PER_LOOK = 1_000  # prepared messages of one group; the others have their turn at the next look
+DELETED_PER_SCAN = 500
+CHECKED_PER_SCAN = 1_000  # prepared messages of one group; the next scan continues with the rest
 SUBMIT_TIMEOUT_S = 5.0
-NAME_BYTES = 250 * 4 + 8_192  # of a record beside its batch, at most
+NAME_BYTES = 250 * 4 + 8_192  # the maximum size of a record without its batch
 _UNKNOWN = BY_CODE["unknown-transaction"].number
 
 
-class Kept(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The body of a record. Once settled the batch is empty and ``settled`` tells: 1 committed, 2 rolled back."""
+class PreparedRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The body of a record. Once ``settled`` is COMMITTED or ROLLED_BACK, the batch is empty."""
 
     producer: str
     topic: TopicId
@@ -61,52 +59,52 @@ class Kept(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 COMMITTED, ROLLED_BACK = 1, 2
 _encode = msgspec.msgpack.Encoder().encode
-_decode = msgspec.msgpack.Decoder(Kept).decode
+_decode = msgspec.msgpack.Decoder(PreparedRecord).decode
 
 
 class Prepared:
-    """The prepared messages of all groups as this node has applied them, or as their leaders tell."""
+    """The prepared messages of all Paxos groups, as applied on this node or reported by their leaders."""
 
     def __init__(self, host: ServiceHost, router: PartitionRouter, questions: Questions) -> None:
         self._questions = questions
-        self._elsewhere: dict[GroupId, dict[bytes, Kept]] = {}  # what waits there, without its batch
-        self._ask_at: dict[GroupId, float] = {}
+        self._remote: dict[GroupId, dict[bytes, PreparedRecord]] = {}  # pending on other nodes, without the batches
+        self._query_at: dict[GroupId, float] = {}
         self._host = host
         self._router = router
-        self._waiting: dict[GroupId, dict[bytes, Kept]] = defaultdict(dict)
+        self._waiting: dict[GroupId, dict[bytes, PreparedRecord]] = defaultdict(dict)
         self._settled: dict[GroupId, dict[bytes, StoredRecord]] = defaultdict(dict)
-        self._watching: dict[str, dict[ClientSession, None]] = {}
-        self._seen_at: dict[bytes, float] = {}  # since when a waiting one has been known here
-        self._asked: dict[bytes, int] = {}  # rounds done
-        self._rounds: dict[GroupId, Iterator[bytes]] = {}  # messages that are still to be looked at
-        self._look_at = host.clock.now()
+        self._watchers: dict[str, dict[ClientSession, None]] = {}
+        self._seen_at: dict[bytes, float] = {}  # when this node first saw each pending message
+        self._asked: dict[bytes, int] = {}  # rounds of checks sent
+        self._rounds: dict[GroupId, Iterator[bytes]] = {}  # where each scan continues
+        self._scan_at = host.clock.now()
 
     # -- requests -----------------------------------------------------------------------------------------------------
 
     def prepare(self, client: ClientSession, correlation: int, message: t.Prepare, payload: memoryview) -> None:
-        """Raises CorgiError when nothing of it was tried."""
+        """Store a prepared message. If this raises CorgiError, nothing was written."""
         if check_batch(payload).attributes & ~7:
-            raise CorgiError("invalid-argument", "a prepared batch belongs to no other transaction")
+            raise CorgiError("invalid-argument", "a prepared batch must not be transactional")
         if check_batch(payload).producer_id >= 0:
-            raise CorgiError("invalid-argument", "a prepared batch names no producer: its id tells it apart")
+            raise CorgiError("invalid-argument", "a prepared batch must not have a producer ID")
         place = self._router.to_write(message.topic, message.partition)
         check_writable(place, payload)
         if len(payload) > BODY_BYTES_MAX - NAME_BYTES:
             raise CorgiError("record-too-large", f"a prepared batch has at most {BODY_BYTES_MAX - NAME_BYTES} bytes")
         now_ms = self._now_ms(self._host.groups[place.group])
-        kept = Kept(
+        kept = PreparedRecord(
             message.producer, message.topic, message.partition, bytes(payload), message.check_ms, message.check_limit,
             now_ms,
         )  # fmt: skip
         key = PREPARED + message.id.encode()
 
         def applied(outcome: Outcome) -> None:
-            if outcome.error == UNSETTLED:  # it is there already: sent before, or another of this id
-                self._questions.ask_one(RECORD, place.group, key, timeout_s(message.timeout_ms), told)
+            if outcome.error == UNSETTLED:  # the ID exists: a retry, or a different message
+                self._questions.ask_one(RECORD, place.group, key, timeout_s(message.timeout_ms), on_reply)
             else:
                 answer(outcome.error, outcome.detail)
 
-        def told(error: int, found: StoredRecord | None) -> None:
+        def on_reply(error: int, found: StoredRecord | None) -> None:
             if error or (found is not None and msgspec.structs.replace(_decode(found.body), since_ms=now_ms) == kept):
                 answer(error)
             else:
@@ -120,7 +118,7 @@ class Prepared:
         self._host.submit(place.group, CommandKind.DATA, body, applied, timeout_s=timeout_s(message.timeout_ms))
 
     def settle(self, client: ClientSession, correlation: int, message: t.Settle) -> None:
-        """Raises CorgiError when nothing of it was tried."""
+        """Commit or roll back a prepared message. If this raises CorgiError, nothing was written."""
         place = self._router.to_write(message.topic, message.partition)
         deadline = self._host.clock.now() + timeout_s(message.timeout_ms)
         key = PREPARED + message.id.encode()
@@ -151,7 +149,7 @@ class Prepared:
                 self._host.submit(place.group, CommandKind.DATA, body, applied, timeout_s=left_s())
 
         def applied(outcome: Outcome) -> None:
-            if outcome.error == UNSETTLED:  # another sending was faster: see what it did
+            if outcome.error == UNSETTLED:  # a concurrent request won, so read its outcome
                 read(current=True)
             elif outcome.error or not message.commit:
                 answer(outcome.error, outcome.detail)
@@ -163,29 +161,29 @@ class Prepared:
     def watch(self, client: ClientSession, correlation: int, message: t.Watch) -> None:
         self.client_closed(client)
         for name in message.producers:
-            self._watching.setdefault(name, {})[client] = None
+            self._watchers.setdefault(name, {})[client] = None
         client.reply(correlation, t.WatchReply())
 
-    def infos(self, undone: Iterable[Undone]) -> Iterable[t.TransactionInfo]:
-        """The prepared messages among these."""
+    def infos(self, unfinished: Iterable[Unfinished]) -> Iterable[t.TransactionInfo]:
+        """Describe the prepared messages among ``unfinished``."""
         now_ms = self._host.wall_ms()
-        for one in undone:
+        for one in unfinished:
             found = one.prepared
             if found is not None:
                 age_ms = self._age_ms(PREPARED + found.id.encode(), found.since_ms, now_ms)
                 where = ((found.topic, found.partition),)
                 yield t.TransactionInfo(found.producer, "prepared", age_ms, 0, where, id=found.id)
 
-    # -- facts and time -----------------------------------------------------------------------------------------------
+    # -- events and time ----------------------------------------------------------------------------------------------
 
     def client_closed(self, client: ClientSession) -> None:
-        for name in [name for name, clients in self._watching.items() if client in clients]:
-            del self._watching[name][client]
-            if not self._watching[name]:
-                del self._watching[name]
+        for name in [name for name, clients in self._watchers.items() if client in clients]:
+            del self._watchers[name][client]
+            if not self._watchers[name]:
+                del self._watchers[name]
 
     def applied(self, group: PaxosGroup) -> None:
-        """Values were applied in ``group`` in this turn."""
+        """Update the view from the records that changed in ``group``."""
         records = group.machine.transaction_records
         waiting, settled = self._waiting[group.id], self._settled[group.id]
         for key in records.changed:
@@ -205,21 +203,21 @@ class Prepared:
                 self._seen_at.pop(key, None)
 
     def next_deadline(self) -> float | None:
-        asks = self._watching and (self._ask_at or any(self._waiting.values()))
-        return self._look_at if asks or any(self._settled.values()) else None
+        asks = self._watchers and (self._query_at or any(self._waiting.values()))
+        return self._scan_at if asks or any(self._settled.values()) else None
 
     def advance(self, now: float) -> None:
-        """Ask back, and forget what has been settled long enough."""
-        if now < self._look_at:
+        """Send the checks that are due, and delete old settled records."""
+        if now < self._scan_at:
             return
-        self._look_at = now + LOOK_S
+        self._scan_at = now + SCAN_S
         for group in self._host.groups:
             now_ms = self._now_ms(group)
-            if self._watching and not group.held:
+            if self._watchers and not group.held:
                 self._learn(group.id, now)
-            elif group.id in self._elsewhere:
-                self._wait_elsewhere(group.id, {})
-            if self._watching:
+            elif group.id in self._remote:
+                self._set_remote(group.id, {})
+            if self._watchers:
                 for key, kept, age_ms in self._due(group.id, now_ms):
                     self._ask(key, kept, age_ms)
             if group.replica.leading:
@@ -229,20 +227,20 @@ class Prepared:
         return max(group.machine.log_time_ms if group.held else 0, self._host.wall_ms())
 
     def _learn(self, group: GroupId, now: float) -> None:
-        """Ask a group that lies elsewhere what waits there, unless that was done lately."""
-        if now < self._ask_at.get(group, now):
+        """Query a Paxos group on other nodes for its pending messages, at most once per ``QUERY_S``."""
+        if now < self._query_at.get(group, now):
             return
 
-        def told(found: Told[PreparedMessage]) -> None:
-            self._ask_at[group] = self._host.clock.now() + ASK_S
+        def on_reply(found: Told[PreparedMessage]) -> None:
+            self._query_at[group] = self._host.clock.now() + QUERY_S
             if not found.errors:
-                self._wait_elsewhere(group, {PREPARED + one.id.encode(): _as_kept(one) for one in found.all()})
+                self._set_remote(group, {PREPARED + one.id.encode(): _as_record(one) for one in found.all()})
 
-        self._ask_at[group] = now + SUBMIT_TIMEOUT_S
-        self._questions.ask(None, WAITING, {group: list(self._watching)}, SUBMIT_TIMEOUT_S, told, current=False)
+        self._query_at[group] = now + SUBMIT_TIMEOUT_S
+        self._questions.ask(None, WAITING, {group: list(self._watchers)}, SUBMIT_TIMEOUT_S, on_reply, current=False)
 
-    def _wait_elsewhere(self, group: GroupId, waiting: dict[bytes, Kept]) -> None:
-        for key in self._elsewhere.pop(group, ()):
+    def _set_remote(self, group: GroupId, waiting: dict[bytes, PreparedRecord]) -> None:
+        for key in self._remote.pop(group, ()):
             if key not in waiting and key not in self._waiting[group]:
                 self._asked.pop(key, None)
                 self._seen_at.pop(key, None)
@@ -250,35 +248,34 @@ class Prepared:
         for key in waiting:
             self._seen_at.setdefault(key, now)
         if waiting:
-            self._elsewhere[group] = waiting
+            self._remote[group] = waiting
 
     def _age_ms(self, key: bytes, since_ms: int, now_ms: int) -> int:
-        """By log time, or by this node's own clock since it saw the message: log time stands still behind a clock that
-        was ahead and was set back."""
+        """Return the age by log time or by this node's clock, as log time stalls after a fast clock was set back."""
         now = self._host.clock.now()
         return max(now_ms - since_ms, int((now - self._seen_at.get(key, now)) * 1000))
 
-    def _due(self, group: GroupId, now_ms: int) -> Iterator[tuple[bytes, Kept, int]]:
-        """Those of the next LOOKED_PER_LOOK messages about which somebody is to be asked, and their age."""
-        waiting = self._waiting[group] if self._host.groups[group].held else self._elsewhere.get(group, {})
+    def _due(self, group: GroupId, now_ms: int) -> Iterator[tuple[bytes, PreparedRecord, int]]:
+        """Yield the messages that are due for a check, with their ages, out of the next ``CHECKED_PER_SCAN``."""
+        waiting = self._waiting[group] if self._host.groups[group].held else self._remote.get(group, {})
         keys = self._rounds.get(group)
         if keys is None:
             keys = self._rounds[group] = iter(list(waiting))
-        looked = 0
-        for key in islice(keys, LOOKED_PER_LOOK):
-            looked += 1
+        scanned = 0
+        for key in islice(keys, CHECKED_PER_SCAN):
+            scanned += 1
             kept = waiting.get(key)
-            if kept is None or kept.producer not in self._watching:
+            if kept is None or kept.producer not in self._watchers:
                 continue
             age_ms = self._age_ms(key, kept.since_ms, now_ms)
             if _round(kept, age_ms) > self._asked.get(key, 0):
                 yield key, kept, age_ms
-        if looked < LOOKED_PER_LOOK:
+        if scanned < CHECKED_PER_SCAN:
             del self._rounds[group]
 
-    def _ask(self, key: bytes, kept: Kept, age_ms: int) -> None:
+    def _ask(self, key: bytes, kept: PreparedRecord, age_ms: int) -> None:
         round_ = self._asked[key] = _round(kept, age_ms)
-        clients = [client for client in self._watching[kept.producer] if not client.closed]
+        clients = [client for client in self._watchers[kept.producer] if not client.closed]
         if clients:
             self._host.count("prepared_checks")
             client = clients[round_ % len(clients)]
@@ -289,7 +286,7 @@ class Prepared:
         settled = self._settled[group.id]
         old = [
             key
-            for key, stored in islice(settled.items(), FORGOTTEN_PER_LOOK)
+            for key, stored in islice(settled.items(), DELETED_PER_SCAN)
             if now_ms - stored.log_time_ms >= REMEMBERED_MS
         ]
         if not old:
@@ -302,8 +299,8 @@ class Prepared:
 NO_OFFSET = Offset(-1)
 
 
-def _settling(group: GroupId, key: bytes, kept: Kept, version: int, now_ms: int, *, commit: bool) -> bytes:
-    """The command that settles a prepared message, if its record still has this version."""
+def _settling(group: GroupId, key: bytes, kept: PreparedRecord, version: int, now_ms: int, *, commit: bool) -> bytes:
+    """Return the command that settles a prepared message if its record still has ``version``."""
     settled = msgspec.structs.replace(kept, batch=b"", settled=COMMITTED if commit else ROLLED_BACK)
     appends = [(TRANSACTIONS, int(group), encode_record(key, _encode(settled), now_ms))]
     if commit:
@@ -311,11 +308,11 @@ def _settling(group: GroupId, key: bytes, kept: Kept, version: int, now_ms: int,
     return encode_data(appends, [guard_record_at(key, version)])
 
 
-def _as_kept(one: PreparedMessage) -> Kept:
-    return Kept(one.producer, one.topic, one.partition, b"", one.check_ms, one.check_limit, one.since_ms)
+def _as_record(one: PreparedMessage) -> PreparedRecord:
+    return PreparedRecord(one.producer, one.topic, one.partition, b"", one.check_ms, one.check_limit, one.since_ms)
 
 
-def _round(kept: Kept, age_ms: int) -> int:
+def _round(kept: PreparedRecord, age_ms: int) -> int:
     return min(age_ms // kept.check_ms, kept.check_limit)
 
 

@@ -1,4 +1,4 @@
-"""What the leader of a Paxos group is asked of transactions and prepared messages, read from applied state alone."""
+"""Queries about transactions and prepared messages, answered by a Paxos group's leader from its applied state."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from corgi.state.transaction_records import PREPARED, TRANSACTION, StoredRecord
 
 
 class PreparedMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One that its producer has yet to settle, and since when."""
+    """A prepared message that is not settled yet."""
 
     id: str
     producer: str
@@ -27,20 +27,20 @@ class PreparedMessage(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Names(NamedTuple):
-    """Transactional names; None: all."""
+    """Transactional names, or None for all."""
 
     names: list[str] | None
 
 
 class Named(NamedTuple):
-    """The record of a transactional name."""
+    """A transactional name and its record."""
 
     name: str
     decided: Decided
 
 
-class Sent(NamedTuple):
-    """A batch of a transaction by its header, and its place ``at`` among the others."""
+class SentBatch(NamedTuple):
+    """The header of a transaction's batch, and its position ``at`` in the request."""
 
     at: int
     topic: TopicId
@@ -48,16 +48,16 @@ class Sent(NamedTuple):
     header: bytes
 
 
-class Undone(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A transaction whose record does not say that it is done, or a prepared message."""
+class Unfinished(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A transaction whose record is not done, or a prepared message."""
 
     name: str = ""
     decided: Decided | None = None
     prepared: PreparedMessage | None = None
 
 
-class FenceTold(NamedTuple):
-    """The newest transaction of a producer in a Paxos group. ``whole``: each of its partitions there has a batch."""
+class FenceInfo(NamedTuple):
+    """A producer's latest transaction in a Paxos group. ``whole``: each of its partitions there has a batch."""
 
     epoch: int
     number: int
@@ -65,8 +65,8 @@ class FenceTold(NamedTuple):
     whole: bool
 
 
-class _Kept(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """As ``prepared.Kept``, without a copy of the batch."""
+class _PreparedHeader(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The layout of ``prepared.PreparedRecord``, decoded without copying the batch."""
 
     producer: str
     topic: TopicId
@@ -78,18 +78,18 @@ class _Kept(msgspec.Struct, frozen=True, array_like=True, gc=False):
     settled: int = 0
 
 
-_kept = msgspec.msgpack.Decoder(_Kept).decode
+_kept = msgspec.msgpack.Decoder(_PreparedHeader).decode
 
 
-def _undone(group: PaxosGroup, _: None) -> Iterator[Undone | None]:
+def _unfinished(group: PaxosGroup, _: None) -> Iterator[Unfinished | None]:
     for key, stored in list(group.machine.transaction_records.by_key.items()):
         name = key[1:].decode()
         if key[:1] == TRANSACTION:
             decided = decode(stored.body)
-            yield None if decided.state == Phase.DONE else Undone(name, decided)
+            yield None if decided.state == Phase.DONE else Unfinished(name, decided)
         else:
             message = _unsettled(key, stored)
-            yield None if message is None else Undone(prepared=message)
+            yield None if message is None else Unfinished(prepared=message)
 
 
 def _unsettled(key: bytes, stored: StoredRecord) -> PreparedMessage | None:
@@ -118,16 +118,16 @@ def _decided(group: PaxosGroup, asked: Names) -> Iterator[Named | None]:
         yield None if stored is None else Named(key[1:].decode(), decode(stored.body))
 
 
-def _stored(group: PaxosGroup, batches: list[Sent]) -> Iterator[tuple[int, Offset] | None]:
+def _stored(group: PaxosGroup, batches: list[SentBatch]) -> Iterator[tuple[int, Offset] | None]:
     for one in batches:
         offset = group.machine.stored_at(one.header, one.topic, one.partition, 0, len(one.header))
         yield None if offset is None else (one.at, offset)
 
 
-def _fence(group: PaxosGroup, producer_id: int) -> Iterator[FenceTold]:
+def _fence(group: PaxosGroup, producer_id: int) -> Iterator[FenceInfo]:
     fence = group.machine.transactions.fences.get(producer_id)
     if fence is not None:
-        yield FenceTold(fence.epoch, fence.number, fence.open, fence.whole)
+        yield FenceInfo(fence.epoch, fence.number, fence.open, fence.whole)
 
 
 def _names(group: PaxosGroup, producer_id: int) -> Iterator[Named | None]:
@@ -135,11 +135,11 @@ def _names(group: PaxosGroup, producer_id: int) -> Iterator[Named | None]:
         yield one if one is not None and one.decided.producer_id == producer_id else None
 
 
-UNDONE = Kind(7, type(None), Undone, _undone)
-FENCE = Kind(9, int, FenceTold, _fence)  # of this producer
+UNFINISHED = Kind(7, type(None), Unfinished, _unfinished)
+FENCE = Kind(9, int, FenceInfo, _fence)  # of this producer
 NAMES = Kind(10, int, Named, _names)  # transactional names of this producer
 RECORD = Kind(16, bytes, StoredRecord, _record)  # of this key
 DECIDED = Kind(17, Names, Named, _decided)
 WAITING = Kind(18, list[str], PreparedMessage, _waiting)  # of these producers
-STORED = Kind(19, list[Sent], tuple[int, Offset], _stored)
-KINDS = (UNDONE, FENCE, NAMES, RECORD, DECIDED, WAITING, STORED)
+STORED = Kind(19, list[SentBatch], tuple[int, Offset], _stored)
+KINDS = (UNFINISHED, FENCE, NAMES, RECORD, DECIDED, WAITING, STORED)

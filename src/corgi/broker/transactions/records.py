@@ -1,8 +1,8 @@
-"""The records of transactional names as this node knows them: applied here, or told by their Paxos group's leader.
+"""This node's view of transaction records: applied locally, or reported by the leader of their Paxos group.
 
-Either may be behind. That does no harm, since a write names the version that it replaces.
+Either may be stale. That is harmless, because a write names the version that it replaces.
 
-Invariant: behind ``confirm``, and behind a write that was stored or lost against another, what is read is not older.
+Invariant: after ``confirm``, and after a write that succeeded or lost to another, reads are at least that recent.
 """
 
 from __future__ import annotations
@@ -22,81 +22,81 @@ from corgi.state.commands import guard_record_at
 from corgi.state.outcomes import Outcome
 from corgi.state.transaction_records import ABSENT, StoredRecord, encode_record
 
-TOLD_S = 30.0  # for which what a leader told is kept
+CACHE_S = 30.0  # how long a reply from a leader is cached
 NO_RECORD = StoredRecord(Offset(ABSENT), 0, b"")
 
-Then = Callable[[int, str], None]  # error number, 0: done; what it says
+Then = Callable[[int, str], None]  # the error number (0 for success) and its text
 
 
 class Records:
-    """Reads and replaces them, on any node."""
+    """Reads and replaces transaction records, on any node."""
 
     def __init__(self, host: ServiceHost, questions: Questions) -> None:
         self._host = host
         self._questions = questions
-        self._told: Recent[str, StoredRecord] = Recent(host.clock, TOLD_S)
+        self._reported: Recent[str, StoredRecord] = Recent(host.clock, CACHE_S)
 
     def home(self, name: str) -> GroupId:
-        """The Paxos group of a name's record."""
+        """Return the Paxos group that stores the record of ``name``."""
         return GroupId(crc32(name.encode()) % self._host.options.groups)
 
     def held(self, name: str) -> bool:
-        """Whether that group lies on this node."""
+        """Return whether this node hosts that Paxos group."""
         return self._host.groups[self.home(name)].held
 
-    def told(self, name: str) -> bool:
-        """Whether something is kept of what its leader told."""
-        return self._told.get(name) is not None
+    def cached(self, name: str) -> bool:
+        """Return whether a copy from the leader is cached."""
+        return self._reported.get(name) is not None
 
     def get(self, name: str) -> StoredRecord:
-        """The newest that is known here, or NO_RECORD."""
+        """Return the newest known record, or NO_RECORD."""
         home = self._host.groups[self.home(name)]
         applied = home.machine.transaction_records.by_key.get(key_of(name)) if home.held else None
-        return max(applied or NO_RECORD, self._told.get(name) or NO_RECORD)
+        return max(applied or NO_RECORD, self._reported.get(name) or NO_RECORD)
 
     def now_ms(self, name: str) -> int:
-        """The time by which a transaction of this name begins: not before its group's log time, as far as known."""
+        """Return the start time for a transaction of ``name``, which is not before the known log time of its group."""
         home = self._host.groups[self.home(name)]
         return max(home.machine.log_time_ms if home.held else self.get(name).log_time_ms, self._host.wall_ms())
 
-    def confirm(self, name: str, patience_s: float, then: Then) -> None:
-        """Call ``then`` when ``get`` tells all that was written before now."""
-        before = self._told.get(name)
+    def confirm(self, name: str, remaining_s: float, then: Then) -> None:
+        """Call ``then`` once ``get`` reflects every write that completed before this call."""
+        before = self._reported.get(name)
 
-        def told(error: int, found: StoredRecord | None) -> None:
+        def on_reply(error: int, found: StoredRecord | None) -> None:
             if not error:
-                if self._told.get(name) is before:  # else something later may have overtaken this answer
-                    self._told.forget(name)
-                self._keep(name, found or NO_RECORD)
+                if self._reported.get(name) is before:  # otherwise a newer record may have overtaken this reply
+                    self._reported.forget(name)
+                self._cache(name, found or NO_RECORD)
             then(error, "")
 
         def passed(outcome: Outcome) -> None:
             if outcome.error or self.held(name):
                 then(outcome.error, outcome.detail)
             else:
-                self.confirm(name, patience_s, then)
+                self.confirm(name, remaining_s, then)
 
         if self.held(name):
-            self._host.submit(self.home(name), CommandKind.BARRIER, b"", passed, timeout_s=patience_s)
+            self._host.submit(self.home(name), CommandKind.BARRIER, b"", passed, timeout_s=remaining_s)
         else:
-            self._questions.ask_one(RECORD, self.home(name), key_of(name), patience_s, told)
+            self._questions.ask_one(RECORD, self.home(name), key_of(name), remaining_s, on_reply)
 
-    def replace(self, name: str, version: int, body: bytes | None, patience_s: float, then: Then) -> None:
-        """Write over this version; None ends the record. "unsettled": somebody else did before."""
+    def replace(self, name: str, version: int, body: bytes | None, remaining_s: float, then: Then) -> None:
+        """Replace ``version`` with ``body`` (None deletes it). "unsettled" means another write came first."""
 
         def written(outcome: Outcome) -> None:
             if not self.held(name):
                 if outcome.error == UNSETTLED:
-                    self.confirm(name, patience_s, lambda error, text: then(error or UNSETTLED, text))
+                    self.confirm(name, remaining_s, lambda error, text: then(error or UNSETTLED, text))
                     return
                 if not outcome.error and body is not None:
-                    self._keep(name, StoredRecord(outcome.appends[0].base_offset, outcome.timestamp_ms, body))
+                    self._cache(name, StoredRecord(outcome.appends[0].base_offset, outcome.timestamp_ms, body))
             then(outcome.error, outcome.detail)
 
         home, key = self.home(name), key_of(name)
         batch = encode_record(key, body, self._host.wall_ms())
         command = encode_data([(TRANSACTIONS, int(home), batch)], [guard_record_at(key, version)])
-        self._host.submit(home, CommandKind.DATA, command, written, timeout_s=patience_s, makes_room=True)
+        self._host.submit(home, CommandKind.DATA, command, written, timeout_s=remaining_s, makes_room=True)
 
-    def _keep(self, name: str, found: StoredRecord) -> None:
-        self._told.put(name, max(found, self._told.get(name) or NO_RECORD))
+    def _cache(self, name: str, found: StoredRecord) -> None:
+        self._reported.put(name, max(found, self._reported.get(name) or NO_RECORD))

@@ -1,4 +1,4 @@
-"""The parts of a node that serve transactions, where they meet its facts, its time and its clients' requests."""
+"""The service that routes requests, applied records and timers to the transaction components."""
 
 from __future__ import annotations
 
@@ -17,16 +17,16 @@ from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.fencing import Fencing
 from corgi.broker.transactions.prepared import Prepared
-from corgi.broker.transactions.questions import UNDONE, Undone
+from corgi.broker.transactions.questions import UNFINISHED, Unfinished
+from corgi.broker.transactions.staged import StagedTransactions
 from corgi.broker.transactions.transactions import Transactions
-from corgi.broker.transactions.whole import WholeTransactions
 from corgi.wire import transaction_messages as t
 
 LISTED_MAX = 10_000
 
 
 class TransactionRequests(Service):
-    """Decisions, transactions and prepared messages of one node."""
+    """The decisions, transactions and prepared messages of one node."""
 
     def __init__(
         self,
@@ -41,7 +41,7 @@ class TransactionRequests(Service):
         self.decisions = Decisions(host, questions)
         fencing = Fencing(host, questions, self.decisions)
         self.transactions = Transactions(host, router, self.decisions, fencing, producers, names)
-        self.whole = WholeTransactions(host, router, questions, self.decisions, self.transactions)
+        self.staged = StagedTransactions(host, router, questions, self.decisions, self.transactions)
         self.prepared = Prepared(host, router, questions)
 
     def handlers(self) -> Mapping[type, Handler]:
@@ -50,7 +50,7 @@ class TransactionRequests(Service):
             t.OpenTransaction: plain(self.transactions.open),
             t.EndTransaction: plain(self.transactions.end),
             t.Atomic: cast("Handler", self.transactions.atomic),
-            t.Transact: cast("Handler", self.whole.transact),
+            t.Transact: cast("Handler", self.staged.transact),
             t.Prepare: cast("Handler", self.prepared.prepare),
             t.Settle: plain(self.prepared.settle),
             t.Watch: plain(self.prepared.watch),
@@ -58,7 +58,6 @@ class TransactionRequests(Service):
         }
 
     def applied(self, group: PaxosGroup) -> None:
-        """Values were applied in ``group`` in this turn."""
         if group.machine.transactions.running:
             self.decisions.opened(group.id)
         records = group.machine.transaction_records
@@ -81,14 +80,16 @@ class TransactionRequests(Service):
         return min(decisions, prepared)
 
     def _list(self, client: ClientSession, correlation: int, message: t.ListTransactions) -> None:
-        """Raises CorgiError "overloaded"."""
+        """List open transactions and prepared messages. Raises "overloaded"."""
 
-        def told(found: Told[Undone]) -> None:
+        def on_reply(found: Told[Unfinished]) -> None:
             if found.errors:
                 client.reply(correlation, t.ListTransactionsReply(found.error, BY_NUMBER[found.error].meaning))
                 return
-            undone = [one for _, rows in sorted(found.rows.items()) for one in sorted(rows, key=lambda one: one.name)]
-            infos = (*self.transactions.infos(undone), *self.prepared.infos(undone))[:LISTED_MAX]
+            unfinished = [
+                one for _, rows in sorted(found.rows.items()) for one in sorted(rows, key=lambda one: one.name)
+            ]
+            infos = (*self.transactions.infos(unfinished), *self.prepared.infos(unfinished))[:LISTED_MAX]
             client.reply(correlation, t.ListTransactionsReply(OK, "", infos))
 
-        self._questions.ask_all(client, UNDONE, None, timeout_s(message.timeout_ms), told)
+        self._questions.ask_all(client, UNFINISHED, None, timeout_s(message.timeout_ms), on_reply)

@@ -1,12 +1,12 @@
-"""Requests of transactions: from a client's words to decisions, openings and one-command acts.
+"""Transaction requests: initialising producers, opening and ending transactions, and single-command transactions.
 
-Each request may be repeated. It reads the record as known here, writes what follows from it, and looks again if
-somebody else wrote first; what looks like a client's mistake is judged only after a barrier, for this node may be
-behind. Producers are told apart by epoch, transactions of one producer by number.
+Every request is idempotent. It reads the record as this node knows it, writes the change, and starts again if another
+write came first. An apparent client error is reported only after a barrier, because this node may be stale. Epochs
+distinguish producers, and numbers distinguish the transactions of one producer.
 
-Kafka's protocol has no numbers. Its requests mean the transaction that is open, or the next one, or the one that ended
-last; which that is stands in the record, so any node can tell: what is written names the record that it replaces, and
-what is answered from the record alone is answered only behind a barrier.
+Kafka's protocol has no transaction numbers. Its requests mean the open transaction, the next one, or the last one, and
+the record says which that is, so any node can serve them. A write names the record that it replaces, and a reply based
+on the record alone is sent only after a barrier.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ from corgi.broker.service.validation import check_writable
 from corgi.broker.transactions.decided import Decided, Phase
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.fencing import Fencing
-from corgi.broker.transactions.questions import Undone
+from corgi.broker.transactions.questions import Unfinished
 from corgi.broker.transactions.records import Records
 from corgi.state.commands import CursorGuard, guard_cursor_at, guard_producer_at
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
@@ -40,21 +40,21 @@ from corgi.state.outcomes import Outcome
 from corgi.state.transaction_rules import EPOCH_MAX, StagedCheckpoint, encode_transaction_open
 from corgi.wire import transaction_messages as t
 
-ATTEMPTS_MAX = 50  # of one request against others that write the same record
-LIFE_MS = 60_000  # of a transaction whose producer did not tell
-OPEN_OR_NEXT = -1  # as the number of a transaction: the open one, or the next
-OPEN_ONE = -2  # … the open one
-IN_MEMORY = "a transaction cannot touch topics with durability memory: a loss of power could take a part of it"
-LAST_ONE = -3  # … the open one, or the one that ended last
+ATTEMPTS_MAX = 50  # of one request that competes for a record
+LIFE_MS = 60_000  # the default transaction timeout
+OPEN_OR_NEXT = -1  # a transaction number that means the open transaction, or else the next
+OPEN_ONE = -2  # the open transaction
+LAST_ONE = -3  # the open transaction, or else the one that ended last
+IN_MEMORY = "a transaction cannot include topics with durability memory: a power loss could lose a part of it"
 _replace = msgspec.structs.replace
 
 Answer = Callable[[int, str], None]
-Became = Callable[[int, str, Decided | None], None]
+Initialised = Callable[[int, str, Decided | None], None]
 Request = t.OpenTransaction | t.EndTransaction | t.Transact
 
 
 class Call:
-    """One request about the record of ``name``: ``step`` is run until it answers."""
+    """One request about the record of ``name``. ``step`` runs repeatedly until it answers."""
 
     def __init__(
         self,
@@ -69,14 +69,14 @@ class Call:
         self._records = records
         self._name = name
         self._step = step
-        self._told = False  # by the leader of a record that lies elsewhere
+        self._reported = False  # a remote leader has reported the record
         self._answer = answer
         self._deadline = host.clock.now() + timeout_s(timeout_ms)
         self._attempts = 0
-        self.current = False  # a barrier was passed since the request came
+        self.current = False  # a barrier has passed since the request arrived
 
     @property
-    def patience_s(self) -> float:
+    def remaining_s(self) -> float:
         return max(self._deadline - self._host.clock.now(), 0.001)
 
     def run(self) -> None:
@@ -84,9 +84,9 @@ class Call:
         if self._host.clock.now() >= self._deadline:
             self._answer(TIMEOUT, "")
         elif self._attempts > ATTEMPTS_MAX:
-            self._answer(UNSETTLED, "others write the same transaction all the time")
-        elif not self._records.held(self._name) and not (self._told and self._records.told(self._name)):
-            self.look_again()
+            self._answer(UNSETTLED, "too many concurrent writes to the same transaction")
+        elif not self._records.held(self._name) and not (self._reported and self._records.cached(self._name)):
+            self.refresh_and_retry()
         else:
             try:
                 self._step(self)
@@ -94,42 +94,42 @@ class Call:
                 self._answer(error.kind.number, error.message)
 
     def written(self, error: int, text: str) -> None:
-        """A record was written, or carried out, and the next step sees it; or somebody else wrote first."""
+        """Continue after a write that succeeded or lost to another write. Any other error ends the request."""
         if error and error != UNSETTLED:
             self._answer(error, text)
         else:
             self.run()
 
     def refuse(self, error: CorgiError) -> None:
-        """What this node knows speaks against it; is it so?"""
+        """Fail with ``error``, once it is certain that this node's view is current."""
         self.confirm(error.kind.number, error.message)
 
     def confirm(self, error: int = OK, text: str = "") -> None:
-        """Answer this, if what this node knows is current; otherwise look again behind a barrier."""
+        """Answer if this node's view is current. Otherwise run the step again after a barrier."""
         if self.current:
             self._answer(error, text)
         else:
-            self.look_again()
+            self.refresh_and_retry()
 
-    def look_again(self) -> None:
-        """Run the step once more when this node knows all that was written before now."""
+    def refresh_and_retry(self) -> None:
+        """Run the step again once this node has seen every earlier write."""
 
         def passed(error: int, text: str) -> None:
             self.current = True
-            self._told = not self._records.held(self._name)
+            self._reported = not self._records.held(self._name)
             if error:
                 self._answer(error, text)
             else:
                 self.run()
 
-        self._records.confirm(self._name, self.patience_s, passed)
+        self._records.confirm(self._name, self.remaining_s, passed)
 
     def answer(self, error: int = OK, text: str = "") -> None:
         self._answer(error, text)
 
 
 class Transactions:
-    """Everything but prepared messages."""
+    """Serves all transaction requests except those for prepared messages."""
 
     def __init__(
         self,
@@ -164,14 +164,17 @@ class Transactions:
         name: str,
         client: str,
         timeout_ms: int,
-        answer: Became,
+        answer: Initialised,
         *,
         life_ms: int = 0,
         mine: tuple[int, int] | None = None,
     ) -> None:
-        """Begin as the producer ``name``. ``client``: under which name people know who does. ``life_ms``: of its
-        transactions that do not tell theirs; ``mine``: the producer id and epoch that go on, unless somebody else has
-        begun meanwhile ("transaction-fenced")."""
+        """Initialise a producer under the transactional ``name``.
+
+        ``client`` is its name in traces, and ``life_ms`` the default timeout of its transactions. ``mine`` is the
+        producer ID and epoch to continue from; the result is "transaction-fenced" if another producer has taken the
+        name since.
+        """
         became: list[Decided] = []
 
         def answered(error: int, text: str) -> None:
@@ -183,8 +186,8 @@ class Transactions:
         def step(call: Call) -> None:
             nonlocal mine
             found = self._decisions.get(name)
-            if mine is not None and not _goes_on(found, mine):
-                call.refuse(CorgiError("transaction-fenced", f"others began as {name!r}"))
+            if mine is not None and not _still_owns_name(found, mine):
+                call.refuse(CorgiError("transaction-fenced", f"another producer has taken the name {name!r}"))
             elif found is not None and found.state == Phase.OPEN:
                 aborted = _replace(found, state=Phase.ABORT, epoch=min(found.epoch + 1, EPOCH_MAX))
 
@@ -194,9 +197,9 @@ class Transactions:
                         mine = aborted.producer_id, aborted.epoch
                     call.written(error, text)
 
-                self._decisions.write(name, found, aborted, call.patience_s, written)
+                self._decisions.write(name, found, aborted, call.remaining_s, written)
             elif found is not None and found.state != Phase.DONE:
-                self._decisions.finish(name, call.patience_s, call.written)
+                self._decisions.finish(name, call.remaining_s, call.written)
             elif not self._producers.ready:
                 self._producers.prepare(call.run)
             else:
@@ -205,11 +208,11 @@ class Transactions:
         Call(self._host, self._decisions.records, name, timeout_ms, step, answered).run()
 
     def _become(self, name: str, found: Decided | None, call: Call, became: list[Decided], life_ms: int) -> None:
-        """Write the next epoch, or the first of a new producer id, and fence the last one wherever transactions are."""
+        """Write the next epoch, or the first epoch of a new producer ID, and fence the previous one in every group."""
         fences: list[Decided] = []
         before = found
         if found is not None and self._home_level(name) >= levels.STAGED_TRANSACTIONS:
-            # Parts of the next transaction may lie somewhere without a record: they are over as well.
+            # Parts of the next transaction may be stored without a record, so that one is ended too.
             found = _replace(found, number=found.number + 1)
         if found is None or found.epoch >= EPOCH_MAX - 1:
             mine = Decided(self._new_id(), 0, 0 if found is None else found.number, life_ms=life_ms)
@@ -224,11 +227,11 @@ class Transactions:
                 return
             became.append(mine)
             if fences:
-                self.fencing.fence(name, fences[0], call.patience_s, call.answer)
+                self.fencing.fence(name, fences[0], call.remaining_s, call.answer)
             else:
                 call.answer()
 
-        self._decisions.write(name, before, mine, call.patience_s, written)
+        self._decisions.write(name, before, mine, call.remaining_s, written)
 
     def _home_level(self, name: str) -> levels.Level:
         return self._host.groups[self._decisions.home(name)].level
@@ -236,7 +239,7 @@ class Transactions:
     def _new_id(self) -> int:
         number = self._producers.next()
         if number is None:
-            raise CorgiError("overloaded", "more producers begin in this millisecond than have ids")
+            raise CorgiError("overloaded", "no producer IDs are left for this millisecond")
         return number
 
     # -- open ---------------------------------------------------------------------------------------------------------
@@ -248,8 +251,10 @@ class Transactions:
         self.begin(message, answer)
 
     def begin(self, message: t.OpenTransaction, answer: Answer) -> None:
-        """Open a transaction, or add to it. ``number`` may be OPEN_OR_NEXT or OPEN_ONE; ``life_ms`` 0: as told when
-        the producer began."""
+        """Open a transaction, or add partitions to it.
+
+        ``message.number`` may be OPEN_OR_NEXT or OPEN_ONE. A ``life_ms`` of 0 means the producer's default.
+        """
         opened = 0  # the number under which the record was written
 
         def step(call: Call) -> None:
@@ -278,20 +283,20 @@ class Transactions:
                 opened = 0 if error else opened
                 call.written(error, text)
 
-            self._decisions.write(message.name, found, after, call.patience_s, written)
+            self._decisions.write(message.name, found, after, call.remaining_s, written)
 
         def in_groups(call: Call, error: int, text: str) -> None:
             nonlocal opened
             if error == TRANSACTION_ENDED and message.number < 0 and not call.current:
-                opened = 0  # it was another one that is open
-                call.look_again()
+                opened = 0  # a different transaction is open
+                call.refresh_and_retry()
             else:
                 call.answer(error, text)
 
         self._run(message.name, message.timeout_ms, step, answer)
 
     def _opened(self, found: Decided, number: int, message: t.OpenTransaction, call: Call) -> Decided | None:
-        """The record with the transaction open; None if ``call`` looks again."""
+        """Return the record with the transaction open, or None if ``call`` will run again."""
         if found.number == number and found.state != Phase.OPEN:
             code: Code = "transaction-aborted" if found.timed_out else "transaction-ended"
             error = CorgiError(code, f"transaction {number} of {message.name!r} has ended")
@@ -303,15 +308,15 @@ class Transactions:
             return found
         if found.state == Phase.OPEN:
             raise CorgiError("transaction-in-progress", f"transaction {found.number} has not ended")
-        if found.state != Phase.DONE and not self._decisions.carried_out(message.name, found):
-            self._decisions.carry_out(message.name, call.patience_s, call.written)
+        if found.state != Phase.DONE and not self._decisions.markers_applied(message.name, found):
+            self._decisions.write_markers(message.name, call.remaining_s, call.written)
             return None
         now_ms = self._decisions.records.now_ms(message.name)
         life_ms = message.life_ms or found.life_ms or LIFE_MS
         return Decided(found.producer_id, found.epoch, number, Phase.OPEN, life_ms=life_ms, started_ms=now_ms)
 
     def _open_in_groups(self, message: t.OpenTransaction, call: Call, done: Callable[[Call, int, str], None]) -> None:
-        """The record names the groups: now they may know of it."""
+        """Open the transaction in its Paxos groups. The record must already list them."""
         partitions: dict[GroupId, list[tuple[TopicId, int]]] = {}
         checkpoints: dict[GroupId, list[StagedCheckpoint]] = {}
         for topic, partition in message.partitions:
@@ -329,7 +334,7 @@ class Transactions:
                 partitions.get(group, []),
                 checkpoints.get(group, []),
             )
-            self._host.submit(group, CommandKind.TRANSACTION_OPEN, body, openings.ended, timeout_s=call.patience_s)
+            self._host.submit(group, CommandKind.TRANSACTION_OPEN, body, openings.ended, timeout_s=call.remaining_s)
 
     # -- end ----------------------------------------------------------------------------------------------------------
 
@@ -340,7 +345,7 @@ class Transactions:
         self.decide(message, answer)
 
     def decide(self, message: t.EndTransaction, answer: Answer) -> None:
-        """Commit or abort. ``number`` may be LAST_ONE."""
+        """Commit or abort. ``message.number`` may be LAST_ONE."""
 
         def step(call: Call) -> None:
             found = self.known(message, call)
@@ -348,24 +353,24 @@ class Transactions:
                 return
             number = _number_of(found, message)
             if message.number < 0 and found.state != Phase.OPEN and not call.current:  # another may be open by now
-                call.look_again()
-            elif found.number < number:  # nothing was ever opened in it, or this node has yet to hear of that
+                call.refresh_and_retry()
+            elif found.number < number:  # it was never opened, or this node is stale
                 if found.state == Phase.DONE:
                     call.confirm()
                 else:
                     raise CorgiError("transaction-in-progress", f"transaction {found.number} has not ended")
             elif found.state == Phase.OPEN:
                 decided = _replace(found, state=Phase.COMMIT if message.commit else Phase.ABORT)
-                self._decisions.write(message.name, found, decided, call.patience_s, call.written)
-            elif found.state == Phase.STAGED and not self._decisions.carried_out(message.name, found):
-                self._decisions.carry_out(message.name, call.patience_s, call.written)
+                self._decisions.write(message.name, found, decided, call.remaining_s, call.written)
+            elif found.state == Phase.STAGED and not self._decisions.markers_applied(message.name, found):
+                self._decisions.write_markers(message.name, call.remaining_s, call.written)
             elif (found.committed if found.state == Phase.DONE else found.state != Phase.ABORT) != message.commit:
                 code: Code = "transaction-aborted" if message.commit else "transaction-ended"
-                raise CorgiError(code, f"transaction {number} ended otherwise")
-            elif found.state == Phase.DONE or self._decisions.carried_out(message.name, found):
+                raise CorgiError(code, f"transaction {number} has ended with the opposite outcome")
+            elif found.state == Phase.DONE or self._decisions.markers_applied(message.name, found):
                 call.answer()
             else:
-                self._decisions.carry_out(message.name, call.patience_s, call.written)
+                self._decisions.write_markers(message.name, call.remaining_s, call.written)
 
         self._run(message.name, message.timeout_ms, step, answer)
 
@@ -376,24 +381,25 @@ class Transactions:
         Call(self._host, self._decisions.records, name, timeout_ms, step, explained).run()
 
     def known(self, message: Request, call: Call) -> Decided | None:
-        """The record, if this producer and this number may go on with it; None if ``call`` looks again.
+        """Return the record if the request's producer and number are current, or None if ``call`` will run again.
 
-        Raises CorgiError "transaction-fenced", "transaction-aborted", "transaction-ended".
+        Raises:
+            CorgiError: "transaction-fenced", "transaction-aborted" or "transaction-ended".
         """
         name = message.name
         found = self._decisions.get(name)
         if found is None:
-            call.refuse(CorgiError("unknown-transaction", f"nobody has begun as {name!r}"))
+            call.refuse(CorgiError("unknown-transaction", f"no producer was initialised as {name!r}"))
             return None
         number = _number_of(found, message)
         theirs, ours = (found.producer_id, found.epoch), (message.producer_id, message.producer_epoch)
         if theirs != ours:
             late = found.timed_out and found.number == number and theirs == (ours[0], ours[1] + 1)
-            if late and message.number >= 0:  # without a number it could not be told from a later one
+            if late and message.number >= 0:  # without a number, it looks the same as a later transaction
                 text = f"transaction {number} of {name!r} was open for too long"
-                call.refuse(CorgiError("transaction-aborted", text))  # somebody may have begun since
+                call.refuse(CorgiError("transaction-aborted", text))  # the name may have been taken since
                 return None
-            text = f"a newer producer has begun as {name!r}"
+            text = f"a newer producer has taken the name {name!r}"
             if theirs > ours:
                 raise CorgiError("transaction-fenced", text)
             call.refuse(CorgiError("transaction-fenced", text))
@@ -409,8 +415,8 @@ class Transactions:
     # -- one command --------------------------------------------------------------------------------------------------
 
     def atomic(self, client: ClientSession, correlation: int, message: t.Atomic, payload: memoryview) -> None:
-        """Raises CorgiError when nothing of it was tried."""
-        patience_s = timeout_s(message.timeout_ms)
+        """Commit a transaction in one Paxos group as one command. If this raises CorgiError, nothing was written."""
+        remaining_s = timeout_s(message.timeout_ms)
         groups: dict[GroupId, None] = {}
         appends: list[tuple[TopicId, int, memoryview | bytes]] = []
         at = 0
@@ -418,7 +424,7 @@ class Transactions:
             batch = payload[at : at + length]
             at += length
             if check_batch(batch).attributes & ~7:
-                raise CorgiError("invalid-argument", "what one command does needs no transaction")
+                raise CorgiError("invalid-argument", "an atomic batch must not be transactional")
             place = self._router.to_write(topic, partition)
             check_writable(place, batch)
             groups[place.group] = None
@@ -432,11 +438,11 @@ class Transactions:
             guards.append(_cursor_guard(one))
             appends.append((CHECKPOINTS, int(group), self._checkpoint(one)))
         if len(groups) != 1:
-            raise CorgiError("invalid-argument", "it does not lie in one Paxos group: it needs a transaction")
-        # Without a guard a command of one batch would be told apart from its neighbours' no more than any other.
+            raise CorgiError("invalid-argument", "the request spans several Paxos groups: use a transaction")
+        # A command is atomic only if it has a guard, so one that always passes is added.
         body = encode_data(appends, guards or [guard_producer_at(0, 0)])
         if len(body) > COMMAND_BYTES_MAX:
-            text = f"{len(body)} bytes in one act, {COMMAND_BYTES_MAX} are the most"
+            text = f"the transaction has {len(body)} bytes, and the limit is {COMMAND_BYTES_MAX}"
             raise CorgiError("record-too-large", text)
         count = len(message.batches)
 
@@ -452,28 +458,28 @@ class Transactions:
             if error:
                 _reply(client, correlation, t.AtomicReply(error, text or _meaning(error)))
             else:
-                self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=patience_s)
+                self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=remaining_s)
 
         [group] = groups
-        self.fencing.admit((message.producer_id, max(message.producer_epoch, 0)), group, patience_s, admitted)
+        self.fencing.admit((message.producer_id, max(message.producer_epoch, 0)), group, remaining_s, admitted)
 
     def _checkpoint(self, one: t.Checkpoint) -> bytes:
         if one.version < 0:
-            raise CorgiError("invalid-argument", "a checkpoint beside results names the version that it replaces")
+            raise CorgiError("invalid-argument", "a checkpoint with results must name the version that it replaces")
         key = CursorKey(one.group, one.topic, one.partition, one.slice)
         record = CheckpointRecord(
             one.owner_epoch, one.member, one.offset, one.ranges, one.metadata, one.reset, one.leader_epoch
         )
         return encode_checkpoint(key, record, self._host.wall_ms())
 
-    # -- what is open -------------------------------------------------------------------------------------------------
+    # -- listing ------------------------------------------------------------------------------------------------------
 
-    def infos(self, undone: Iterable[Undone]) -> Iterable[t.TransactionInfo]:
-        """The transactions among these, without those of which this node knows that they are carried out."""
+    def infos(self, unfinished: Iterable[Unfinished]) -> Iterable[t.TransactionInfo]:
+        """Describe the transactions among ``unfinished``, except those whose markers are known to be applied."""
         now_ms = self._host.wall_ms()
-        for one in undone:
+        for one in unfinished:
             found = one.decided
-            if found is None or self._decisions.carried_out(one.name, found):
+            if found is None or self._decisions.markers_applied(one.name, found):
                 continue
             yield t.TransactionInfo(
                 one.name,
@@ -492,14 +498,14 @@ def _touched(message: t.OpenTransaction) -> list[tuple[TopicId, int]]:
 
 
 def _number_of(found: Decided, message: Request) -> int:
-    """Which transaction is meant, as far as the record tells."""
+    """Return the number of the transaction that the request means, according to the record."""
     if message.number >= 0:
         return message.number
     return found.number + (message.number == OPEN_OR_NEXT and found.state != Phase.OPEN)
 
 
-def _goes_on(found: Decided | None, mine: tuple[int, int]) -> bool:
-    """Whether nobody has begun since this producer did. An epoch that rose because it was late is still its own."""
+def _still_owns_name(found: Decided | None, mine: tuple[int, int]) -> bool:
+    """Return whether no other producer took the name after ``mine``. An epoch raised by a timeout does not count."""
     if found is None:
         return False
     return mine == (found.producer_id, found.epoch) or (
@@ -508,7 +514,7 @@ def _goes_on(found: Decided | None, mine: tuple[int, int]) -> bool:
 
 
 def _joined(found: Decided, groups: set[GroupId], partitions: Iterable[tuple[TopicId, int]]) -> Decided:
-    """The record with more groups and partitions."""
+    """Return the record with these groups and partitions added."""
     return _replace(
         found,
         groups=tuple(dict.fromkeys((*found.groups, *sorted(groups)))),

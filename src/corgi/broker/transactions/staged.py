@@ -1,11 +1,10 @@
-"""Transactions that a client sends whole: the node that it asks coordinates them, in two rounds.
+"""Transactions sent in one request, which the receiving node coordinates in two rounds.
 
-First the record and the parts of all Paxos groups go out at the same time, then the markers. There is no round for the
-decision: the transaction is committed when all of that is stored (``in_doubt`` tells what follows if a coordinator
-stops on the way). Whatever goes wrong, the answer is what the record says in the end; so a request may be repeated, at
-any node.
+The first round writes the record and the parts of all Paxos groups concurrently, and the second writes the markers. No
+round is needed for the decision: the transaction is committed once the first round is stored. ``in_doubt`` handles the
+failure of a coordinator. The reply always follows the final record, so a request may be retried on any node.
 
-Invariant: a part is sent only for the transaction behind the last one that is over, as the record tells here.
+Invariant: parts are sent only for the transaction that follows the last ended one, according to this node's record.
 """
 
 from __future__ import annotations
@@ -36,14 +35,14 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
 from corgi.broker.transactions.decided import Decided, Phase
 from corgi.broker.transactions.decisions import Decisions
-from corgi.broker.transactions.questions import STORED, Sent
+from corgi.broker.transactions.questions import STORED, SentBatch
 from corgi.broker.transactions.transactions import IN_MEMORY, Call, Transactions
 from corgi.state.outcomes import Outcome
 from corgi.state.transaction_rules import StagedCheckpoint, encode_transaction_open
 from corgi.wire import transaction_messages as t
 
 _NOWHERE = (Offset(-1), -1)
-_SAY_NOTHING = (OK, TIMEOUT, TRANSACTION_ABORTED, TRANSACTION_ENDED, TRANSACTION_FENCED)  # the record tells more
+_UNSPECIFIC = (OK, TIMEOUT, TRANSACTION_ABORTED, TRANSACTION_ENDED, TRANSACTION_FENCED)  # the record is more specific
 
 
 class _Batch(NamedTuple):
@@ -53,8 +52,8 @@ class _Batch(NamedTuple):
     bytes: bytes
 
 
-class WholeTransactions:
-    """Takes the requests."""
+class StagedTransactions:
+    """Serves Transact requests."""
 
     def __init__(
         self,
@@ -71,7 +70,7 @@ class WholeTransactions:
         self._transactions = transactions
 
     def transact(self, client: ClientSession, correlation: int, message: t.Transact, payload: memoryview) -> None:
-        """Raises CorgiError when nothing of it was tried."""
+        """Coordinate one transaction. If this raises CorgiError, nothing was written."""
         batches: list[_Batch] = []
         at = 0
         for topic, partition, length in message.batches:
@@ -83,7 +82,7 @@ class WholeTransactions:
                 message.producer_id,
                 message.producer_epoch,
             ):
-                raise CorgiError("invalid-argument", "a batch of a transaction says so, and names its producer")
+                raise CorgiError("invalid-argument", "a batch must be transactional and have the producer's ID")
             place = self._router.to_write(topic, partition)
             check_writable(place, batch)
             batches.append(_Batch(place.group, topic, partition, bytes(batch)))
@@ -96,9 +95,7 @@ class WholeTransactions:
             raise CorgiError("invalid-argument", IN_MEMORY)
         for group in (self._decisions.home(message.name), *groups):
             if self._host.groups[group].level < levels.STAGED_TRANSACTIONS:
-                raise CorgiError(
-                    "unsupported-version", "the cluster has not risen to the feature level that this needs"
-                )
+                raise CorgiError("unsupported-version", "single-request transactions need a higher feature level")
         request = _Request(self._host, self._decisions, self._transactions, message, batches, checkpoints, groups)
 
         def reply(error: int = OK, text: str = "") -> None:
@@ -109,14 +106,14 @@ class WholeTransactions:
             if error:
                 reply(error, text)
             else:
-                request.find_offsets(self._questions, call.patience_s, reply)
+                request.find_offsets(self._questions, call.remaining_s, reply)
 
         call = Call(self._host, self._decisions.records, message.name, message.timeout_ms, request.step, answer)
         call.run()
 
 
 class _Request:
-    """One transaction on its way. ``cause``: why a part of it was refused first."""
+    """One transaction in progress. ``_cause`` is the first error with which a part was refused."""
 
     def __init__(
         self,
@@ -142,14 +139,14 @@ class _Request:
         self._cause: tuple[int, str] = (OK, "")
 
     def step(self, call: Call) -> None:
-        """Do what the record asks for. Raises CorgiError."""
+        """Take the next step that the record calls for. Raises CorgiError."""
         message, decisions = self._message, self._decisions
         found = self._transactions.known(message, call)
         if found is None:
             return
         if found.state == Phase.OPEN:
             raise CorgiError("transaction-in-progress", f"transaction {found.number} was opened, and has not ended")
-        over = found.state == Phase.DONE or decisions.carried_out(message.name, found)
+        over = found.state == Phase.DONE or decisions.markers_applied(message.name, found)
         if found.number < message.number and over:
             self._send(call, found)
         elif over:
@@ -157,42 +154,44 @@ class _Request:
                 raise CorgiError("transaction-aborted", f"transaction {found.number} was aborted")
             call.answer()
         elif found.number == message.number and found.state == Phase.STAGED and not self._sent:
-            self._send(call, found)  # another node was asked before, and may have died
+            self._send(call, found)  # another node had this request, and may have died
         else:
-            decisions.carry_out(message.name, call.patience_s, call.written)
+            decisions.write_markers(message.name, call.remaining_s, call.written)
 
     def reply(self, error: int, text: str) -> t.TransactReply:
         if error == TRANSACTION_ABORTED:
-            if self._cause[0] not in _SAY_NOTHING:
+            if self._cause[0] not in _UNSPECIFIC:
                 error, text = self._cause
             return t.TransactReply(error, text or BY_NUMBER[error].meaning, aborted=True)
         if error:
             return t.TransactReply(error, text or BY_NUMBER[error].meaning)
         return t.TransactReply(OK, "", tuple(self._stored))
 
-    def find_offsets(self, questions: Questions, patience_s: float, then: Callable[[], None]) -> None:
-        """Ask where the batches lie that an earlier sending has stored."""
-        asked: dict[GroupId, list[Sent]] = {}
+    def find_offsets(self, questions: Questions, remaining_s: float, then: Callable[[], None]) -> None:
+        """Look up the offsets of batches that an earlier attempt stored."""
+        asked: dict[GroupId, list[SentBatch]] = {}
         for at, one in enumerate(self._batches):
             if self._stored[at][0] < 0:
-                asked.setdefault(one.group, []).append(Sent(at, one.topic, one.partition, one.bytes[:HEADER_BYTES]))
+                asked.setdefault(one.group, []).append(
+                    SentBatch(at, one.topic, one.partition, one.bytes[:HEADER_BYTES])
+                )
 
-        def told(found: Told[tuple[int, Offset]]) -> None:
+        def on_reply(found: Told[tuple[int, Offset]]) -> None:
             for at, offset in found.all():
                 self._stored[at] = offset, -1
             then()
 
-        questions.ask(None, STORED, asked, patience_s, told, current=False)
+        questions.ask(None, STORED, asked, remaining_s, on_reply, current=False)
 
     # -- sending ------------------------------------------------------------------------------------------------------
 
     def _send(self, call: Call, found: Decided) -> None:
-        """The record and all parts, at the same time."""
+        """Write the record and all parts concurrently."""
         message = self._message
         fencing, producer = self._transactions.fencing, (message.producer_id, message.producer_epoch)
         if not fencing.covers(producer, self._groups):
             if not call.current:
-                call.look_again()
+                call.refresh_and_retry()
                 return
             fencing.confirmed(producer, self._groups)
         self._sent = True
@@ -206,7 +205,7 @@ class _Request:
         if found.number == message.number:
             self._host.later(lambda: recorded(OK, ""))
         else:
-            self._decisions.write(message.name, found, self._staged(), call.patience_s, recorded)
+            self._decisions.write(message.name, found, self._staged(), call.remaining_s, recorded)
         for group in self._groups:
             places = [(batch.topic, batch.partition) for batch in self._batches if batch.group == group]
             who = message.producer_id, message.producer_epoch, message.number
@@ -237,7 +236,7 @@ class _Request:
                 self._stored[number] = outcome.appends[0].base_offset, outcome.timestamp_ms
             self._ended(call)
 
-        self._host.submit(group, kind, body, ended, timeout_s=call.patience_s)
+        self._host.submit(group, kind, body, ended, timeout_s=call.remaining_s)
 
     def _ended(self, call: Call) -> None:
         self._waiting -= 1
@@ -249,4 +248,4 @@ class _Request:
         elif self._record[0]:
             call.answer(*self._record)
         else:
-            self._decisions.carry_out(self._message.name, call.patience_s, call.written)
+            self._decisions.write_markers(self._message.name, call.remaining_s, call.written)
