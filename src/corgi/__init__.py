@@ -20,7 +20,7 @@ _WHERE = {
     "GroupDescription": "corgi.client.groups",
     "Delivered": "corgi.client.consume.delivered",
     "GroupSubscription": "corgi.client.consume.group_subscription",
-    "RunStatistics": "corgi.client.consume.run",
+    "RunStatistics": "corgi.client.consume.runner",
     "GroupSummary": "corgi.client.groups",
     "Message": "corgi.client.messages",
     "NodeDescription": "corgi.client.messages",

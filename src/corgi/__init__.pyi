@@ -7,7 +7,7 @@ from corgi.client.codecs import Codec as Codec
 from corgi.client.consume.delivered import Delivered as Delivered
 from corgi.client.consume.group_subscription import GroupSubscription as GroupSubscription
 from corgi.client.consume.queue_reader import QueueReader as QueueReader
-from corgi.client.consume.run import RunStatistics as RunStatistics
+from corgi.client.consume.runner import RunStatistics as RunStatistics
 from corgi.client.consume.subscription import Subscription as Subscription
 from corgi.client.corgi import Corgi as Corgi
 from corgi.client.corgi import connect as connect

@@ -393,7 +393,7 @@ def test_groups_whose_names_differ_by_case_have_checkpoints_of_their_own(engine:
     database.create_table()
     store = _Store(database, book)
     store._claim(UNIT, 1)
-    store._act(UNIT, 1, (), 7)
+    store._act(UNIT, 1, (), 7, threading.Event())
     assert store._claim(UNIT._replace(group="G"), 1) == -1
     assert [row.next_offset for row in database.checkpoints("g")] == [7]
     store.close()

@@ -18,7 +18,7 @@ from corgi.bench.histogram import Histogram
 from corgi.bench.pace import schedule
 from corgi.bench.target import Target, check_count, fresh_topic
 from corgi.bench.values import SIZE_MIN, Stamps, read_stamp
-from corgi.client.consume.consuming import Semantics
+from corgi.client.consume.options import Semantics
 from corgi.client.corgi import Corgi, connect
 from corgi.client.messages import Message
 

@@ -14,7 +14,7 @@ from typing import Any
 from corgi.base.errors import CorgiError
 from corgi.chaos.recorder import Recorder
 from corgi.chaos.work import REQUEST_TIMEOUT_S, Job, name_of
-from corgi.client.consume.consuming import Semantics
+from corgi.client.consume.options import Semantics
 from corgi.client.corgi import connect
 from corgi.client.messages import Message
 from corgi.history.lines import HandleLine, ResultLine, UnfinishedLine

@@ -1,8 +1,8 @@
-"""``corgi dlq``: messages that a consumer group could not handle; see why, and put them back."""
+"""``corgi dlq``: list, replay, retry and drop a consumer group's dead letters."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING, Any, cast
 
 from cyclopts import App
 
@@ -14,14 +14,14 @@ from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import plural, say
 
 if TYPE_CHECKING:
-    from collections.abc import AsyncIterator, Callable
+    from collections.abc import Awaitable, Callable
 
-    from corgi.client.corgi import Corgi
+    from corgi.client.consume.redrive import Outcome, Redrive
     from corgi.client.messages import Message
 
 app = App(
     name="dlq",
-    help="See, replay, retry and drop the messages that a consumer group gave up.",
+    help="List, replay, retry and drop the dead letters of a consumer group.",
     help_epilogue="""Examples:
 
 corgi dlq list orders billing
@@ -31,55 +31,52 @@ corgi dlq replay orders billing
 corgi dlq retry inbox push""",
     help_format="plaintext",
 )
-REPLAY = "replay"  # the consumer group that remembers what was put back
 
 
 @app.command(name="list", alias="ls", help_epilogue="")
 def list_(topic: str, group: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """List the dead messages of a topic that were not put back yet.
+    """List the dead letters that have not been replayed, retried or dropped.
 
     Example: corgi dlq list orders billing -o json
 
     JSON: [{"partition", "offset", "attempts", "error", "from_topic",
-    "from_partition", "from_offset", "message"}]; "message" is as corgi sub -o
-    json shows it.
+    "from_partition", "from_offset", "message"}], where "message" has the format
+    of corgi sub -o json.
 
     Parameters
     ----------
     topic
         The topic that was consumed.
     group
-        The consumer group that could not handle them.
+        The consumer group that failed to handle the messages.
     """
+    import json
 
-    async def work() -> list[Message[bytes]]:
+    async def work() -> list[dict[str, Any]]:
         async with connected(cluster) as mq:
-            begin, ends = await _left(mq, topic, group)
-            return [message async for message in _between(mq, _dead(topic, group), begin, ends)]
+            letters = mq.open_dead_letters(topic, group).unresolved()
+            if output == "json":
+                return [{**_summary(letter), "message": json.loads(as_json(letter))} async for letter in letters]
+            return [_summary(letter) async for letter in letters]
 
-    messages = run(work())
+    rows = run(work())
     if output == "json":
-        import json
-
-        print_json([{**_story(message), "message": json.loads(as_json(message))} for message in messages])
-    elif not messages:
-        say(f"{group} has given up no message of {topic} that is still to be handled")
+        print_json(rows)
+    elif not rows:
+        say(f"consumer group {group} has no unresolved dead letters of {topic}")
     else:
-        columns = ("partition", "offset", "attempts", "error", "from_topic", "from_partition", "from_offset")
-        print_table(
-            [name.upper().replace("_", " ") for name in columns],
-            [[str(_story(message)[name]) for name in columns] for message in messages],
-        )
+        headings = [name.upper().replace("_", " ") for name in rows[0]]
+        print_table(headings, [[str(value) for value in row.values()] for row in rows])
     return Exit.OK
 
 
 @app.command(help_epilogue="")
 def replay(topic: str, group: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Put the dead messages back into the topic that they came from.
+    """Publish the dead letters to their original topic again.
 
-    Each is put back once, also if this is interrupted and begun again: its
-    record and the note that it was put back are stored as one act. All groups
-    that consume the topic see it again.
+    Every consumer group of the topic receives them. The command can be
+    interrupted and repeated without publishing a message twice, because it
+    records its progress in the same transaction.
 
     Example: corgi dlq replay orders billing
 
@@ -90,36 +87,25 @@ def replay(topic: str, group: str, /, *, cluster: ClusterOption = None, output: 
     topic
         The topic that was consumed.
     group
-        The consumer group that could not handle them.
+        The consumer group that failed to handle the messages.
     """
-
-    async def work() -> int:
-        from corgi.base.dead_letters import OWN
-        from corgi.client.messages import Message
-
-        def back(dead: Message[bytes]) -> Message[bytes]:
-            headers = tuple([header for header in dead.headers if header[0] not in OWN])
-            return Message(topic, dead.partition, key=dead.key, value=dead.value, headers=headers)
-
-        async with connected(cluster) as mq:
-            begin, ends = await _left(mq, topic, group)
-            return await _done_with(mq, _dead(topic, group), group, begin, ends, back)
-
-    count = run(work(), until_terminated=True) or 0
-    if output == "json":
-        print_json({"replayed": count})
-    else:
-        say(f"{plural(count, 'message')} put back")
-    return Exit.OK
+    replayed, remaining = _resolve(cluster, topic, group, lambda letters: letters.replay())
+    if remaining:
+        raise CorgiError(
+            "invalid-record",
+            f"{plural(replayed, 'message')} replayed, and {remaining} could not be published to {topic}: "
+            "they exceed its max_batch_bytes, lack a key that it requires, or have no stored value",
+            hint=f"inspect them with: corgi dlq list {topic} {group}",
+        )
+    return _report(output, "replayed", replayed, "replayed")
 
 
 @app.command(help_epilogue="")
 def retry(topic: str, group: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Have the group handle its dead messages once more, where they were.
+    """Redeliver the original messages to this consumer group only.
 
-    Only for topics with queues. Nothing is published, and other groups see
-    nothing of it. Messages that the topic does not store any more cannot be
-    handled again; corgi dlq replay puts them back.
+    This works only on topics with queues, and only while the topic still stores
+    the original messages. Otherwise, use corgi dlq replay.
 
     Example: corgi dlq retry inbox push
 
@@ -130,41 +116,24 @@ def retry(topic: str, group: str, /, *, cluster: ClusterOption = None, output: O
     topic
         The topic that was consumed.
     group
-        The consumer group that could not handle them.
+        The consumer group that failed to handle the messages.
     """
-
-    async def work() -> int:
-        async with connected(cluster) as mq:
-            name = _dead(topic, group)
-            begin, ends = await _left(mq, topic, group)
-            stored = await mq.topics.offsets(topic, "earliest")
-            places: dict[int, list[int]] = {}
-            async for message in _between(mq, name, begin, ends):
-                story = _story(message)
-                partition, offset = story["from_partition"], story["from_offset"]
-                if offset < stored.get(partition, 0):
-                    text = f"{topic}/{partition} does not store the message at offset {offset} any more"
-                    raise CorgiError("offset-out-of-range", text, hint=f"corgi dlq replay {topic} {group}")
-                places.setdefault(partition, []).append(offset)
-            for partition, offsets in places.items():
-                await mq.queues.reopen(topic, partition, offsets, group=group)
-            await _done_with(mq, name, group, begin, ends, lambda _: None)
-            return sum(map(len, places.values()))
-
-    count = run(work(), until_terminated=True) or 0
-    if output == "json":
-        print_json({"retried": count})
-    else:
-        say(f"{plural(count, 'message')} will be handled again")
-    return Exit.OK
+    retried, remaining = _resolve(cluster, topic, group, lambda letters: letters.retry())
+    if remaining:
+        raise CorgiError(
+            "offset-out-of-range",
+            f"{plural(retried, 'message')} will be redelivered, but {topic} no longer stores {remaining} more",
+            hint=f"publish them again, to all consumer groups, with: corgi dlq replay {topic} {group}",
+        )
+    return _report(output, "retried", retried, "will be redelivered")
 
 
 @app.command(help_epilogue="")
 def drop(topic: str, group: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Be done with the dead messages: nobody will handle them any more.
+    """Mark the dead letters as resolved without handling them.
 
-    They stay readable in the topic TOPIC.dead.GROUP for as long as that keeps
-    them, and corgi dlq list shows them no more.
+    corgi dlq list no longer shows them. They remain readable in the topic
+    TOPIC.dead.GROUP until its retention deletes them.
 
     Example: corgi dlq drop orders billing
 
@@ -175,113 +144,40 @@ def drop(topic: str, group: str, /, *, cluster: ClusterOption = None, output: Ou
     topic
         The topic that was consumed.
     group
-        The consumer group that could not handle them.
+        The consumer group that failed to handle the messages.
     """
+    dropped, _ = _resolve(cluster, topic, group, lambda letters: letters.drop())
+    return _report(output, "dropped", dropped, "dropped")
 
-    async def work() -> int:
+
+def _resolve(
+    cluster: str | None, topic: str, group: str, operation: Callable[[Redrive], Awaitable[Outcome]]
+) -> tuple[int, int]:
+    async def work() -> Outcome:
         async with connected(cluster) as mq:
-            begin, ends = await _left(mq, topic, group)
-            return await _done_with(mq, _dead(topic, group), group, begin, ends, lambda _: None)
+            return await operation(mq.open_dead_letters(topic, group))
 
-    count = run(work(), until_terminated=True) or 0
+    return cast("Outcome | None", run(work(), until_terminated=True)) or (0, 0)  # None after SIGTERM
+
+
+def _report(output: str, field: str, count: int, text: str) -> int:
     if output == "json":
-        print_json({"dropped": count})
+        print_json({field: count})
     else:
-        say(f"{plural(count, 'message')} dropped")
+        say(f"{plural(count, 'message')} {text}")
     return Exit.OK
 
 
-async def _between(mq: Corgi, name: str, begin: dict[int, int], ends: dict[int, int]) -> AsyncIterator[Message[bytes]]:
-    """The messages of a topic from the one place to the other, in each partition that has some."""
-    numbers = [number for number, end in ends.items() if begin[number] < end]
-    if numbers:
-        first, last = ({number: places[number] for number in numbers} for places in (begin, ends))
-        async for message in mq.replay(name, first, last):
-            yield message
-
-
-async def _done_with(
-    mq: Corgi,
-    name: str,
-    group: str,
-    begin: dict[int, int],
-    ends: dict[int, int],
-    result: Callable[[Message[bytes]], Message[bytes] | None],
-) -> int:
-    """Have the dead count as put back, and store their results, if there are any, as one act with that; how many."""
-    import asyncio
-
-    wanted = {partition: end for partition, end in ends.items() if begin[partition] < end}
-    stop = asyncio.Event()
-    count = 0
-
-    async def one(dead: Message[bytes]) -> Message[bytes] | None:
-        nonlocal count
-        if dead.offset >= ends.get(dead.partition, 0):
-            return None
-        count += 1
-        if dead.offset + 1 >= wanted.get(dead.partition, 0):
-            wanted.pop(dead.partition, None)
-            if not wanted:
-                stop.set()
-        return result(dead)
-
-    if wanted:
-        replayer = _replayer(group)
-        await mq.run(
-            one, name, group=replayer, semantics="exactly_once", order="partition", start="earliest", stop=stop
-        )
-    return count
-
-
-def _dead(topic: str, group: str) -> str:
-    from corgi.base.dead_letters import dead_topic
-
-    return dead_topic(topic, group)
-
-
-def _replayer(group: str) -> str:
-    return f"{group}.{REPLAY}"
-
-
-async def _left(mq: Corgi, topic: str, group: str) -> tuple[dict[int, int], dict[int, int]]:
-    """Where the dead that were not put back begin, and where they end. Raises "unknown-topic", "unknown-group"."""
-    name = _dead(topic, group)
-    try:
-        begin = await mq.topics.offsets(name, "earliest")
-    except CorgiError as error:
-        if error.code != "unknown-topic":
-            raise
-        await mq.topics.offsets(topic)
-        await mq.groups.describe(group)
-        return {}, {}  # both are there, and none has died yet
-    try:
-        units = (await mq.groups.describe(_replayer(group))).units
-    except CorgiError as error:
-        if error.code != "unknown-group":
-            raise
-        units = ()
-    done = {unit.partition: unit.checkpoint for unit in units if unit.topic == name}
-    ends = await mq.topics.offsets(name, "latest")
-    return {number: max(first, done.get(number, 0)) for number, first in begin.items()}, ends
-
-
-def _story(message: Message[bytes]) -> dict[str, Any]:
-    """What its headers tell."""
-
-    def told(name: str) -> str:
-        return (message.header(f"corgi-{name}") or b"").decode(errors="replace")
-
-    def number(name: str) -> int:
-        text = told(name)
-        return int(text[:18]) if text.isascii() and text.isdigit() else -1
+def _summary(letter: Message[bytes]) -> dict[str, Any]:
+    from corgi.base import dead_letters as headers
+    from corgi.client.consume.redrive import header_number
 
     return {
-        "partition": message.partition,
-        "offset": message.offset,
-        "attempts": number("attempt"),
-        "error": told("error"),
-        "from_topic": told("topic"),
-        "from_partition": number("partition"),
-        "from_offset": number("offset"),
+        "partition": letter.partition,
+        "offset": letter.offset,
+        "attempts": header_number(letter, headers.ATTEMPT),
+        "error": (letter.header(headers.ERROR) or b"").decode(errors="replace"),
+        "from_topic": (letter.header(headers.TOPIC) or b"").decode(errors="replace"),
+        "from_partition": header_number(letter, headers.PARTITION),
+        "from_offset": header_number(letter, headers.OFFSET),
     }

@@ -1,175 +1,63 @@
-"""``corgi.connect()`` and the one object that it gives: topics, publishing, consuming."""
+"""``corgi.connect()`` and the client that it returns."""
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import AsyncIterator, Callable, Collection, Generator, Iterable, Sequence
-from contextlib import AbstractAsyncContextManager
+from collections.abc import AsyncIterator, Collection, Generator, Sequence
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar, Unpack, cast, overload
-from urllib.parse import urlsplit
+from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
 from corgi.base.errors import CorgiError
-from corgi.base.ids import NodeId, TopicId
+from corgi.base.ids import NodeId
+from corgi.client.addresses import DEFAULT_SERVERS as DEFAULT_SERVERS  # noqa: PLC0414 - re-exported
+from corgi.client.addresses import SERVERS_NOT_GIVEN
+from corgi.client.addresses import addresses_of as addresses_of  # noqa: PLC0414 - re-exported
 from corgi.client.arguments import (
     Compression,
     Duration,
-    Headers,
-    Read,
-    StartAt,
-    Time,
-    committed,
-    partition_numbers,
     seconds,
-    start_at,
 )
 from corgi.client.codecs import Codec, Format, codec_for
-from corgi.client.consume.consuming import (
-    GroupWords,
-    HandlerWords,
-    Mode,
-    Order,
-    QueueWords,
-    Retry,
-    Semantics,
-    Sharing,
-    prefetch,
-    read_queue,
-    run_handler,
-    run_in_store,
-)
-from corgi.client.consume.database_run import LocalStatistics, Store
-from corgi.client.consume.group_subscription import GroupSubscription, group_subscription
-from corgi.client.consume.handling import Handler
-from corgi.client.consume.queue_reader import QueueReader
-from corgi.client.consume.replaying import ReplayFrom, ReplayTo, replay, replay_pieces
-from corgi.client.consume.run import RunStatistics
-from corgi.client.consume.subscription import Subscription
+from corgi.client.consume.api import ConsumerApi
 from corgi.client.core.links import Address
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES, ClientOptions
-from corgi.client.core.subscriber import Start
 from corgi.client.groups import GroupDescription, Groups
 from corgi.client.lateness import Lateness, lateness
-from corgi.client.messages import Message
 from corgi.client.nodes import Nodes
-from corgi.client.prepared import Check, Decide, OpenTransaction, Prepared, PreparedMessages
-from corgi.client.publish.atomic import Atomic, AtomicBlocks
-from corgi.client.publish.publishing import Key, Publisher, Value
 from corgi.client.queues import Queues
 from corgi.client.shell import Shell
-from corgi.client.topics import Topics, ask_each_node, ask_for
+from corgi.client.topics import ask_each_node, ask_for
 from corgi.client.trace.events import EventKind, EventStart, events
 from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
 from corgi.client.trace.search import Traces
+from corgi.client.transaction_api import TransactionApi
 from corgi.client.typed import Topic
 from corgi.wire.messages import RaiseLevel, RaiseLevelReply, Status, StatusReply
 
 V = TypeVar("V")
-DEFAULT_PORT = 7450
-DEFAULT_SERVERS = ",".join(f"127.0.0.1:{DEFAULT_PORT + node}" for node in range(3))  # those of `corgi dev`
-SCHEME = "corgi"
-VIEWS = ("topics", "groups", "queues", "timers", "nodes")  # what a connected client has besides methods
+VIEWS = ("topics", "groups", "queues", "timers", "nodes")  # attributes that only a connected client has
 
 
-class Corgi(Publisher):
-    """A connected client. One object, one event loop, any number of topics; it reconnects by itself.
+class Corgi(ConsumerApi, TransactionApi):
+    """A connected client. It belongs to one event loop, serves any number of topics, and reconnects automatically.
 
-    Everything raises CorgiError only, with a stable ``code``, ``retryable`` and a ``hint``. Retries happen inside,
-    within the time-outs; what is raised is what they did not help against.
+    Methods raise `CorgiError`, which has a stable `code`, a `retryable` flag and a `hint`. The client has already
+    retried transient errors within its timeouts when it raises one.
+
+    Attributes:
+        topics: Topic administration.
+        groups: Consumer group administration.
+        queues: Inspection and purging of queues.
+        timers: Listing and cancelling of delayed messages.
+        nodes: Cluster membership.
     """
 
     def __init__(self, shell: Shell, seeds: Sequence[Address] = ()) -> None:
         super().__init__(shell)
         self._seeds = seeds
-        self.topics = Topics(shell)
         self.groups = Groups(shell, self.topics)
         self.queues = Queues(shell)
         self.nodes = Nodes(shell)
-        self._blocks = AtomicBlocks(shell, self)
-        self._prepared = PreparedMessages(shell)
-
-    # Consuming
-
-    @overload
-    def subscribe(
-        self,
-        topic: str,
-        *,
-        start: StartAt = "latest",
-        partitions: Iterable[int] | None = None,
-        prefetch_bytes: int = 0,
-        read: Read = "committed",
-    ) -> Subscription[bytes]: ...
-    @overload
-    def subscribe(
-        self,
-        topic: str | Sequence[str],
-        *,
-        group: str,
-        **options: Unpack[GroupWords],
-    ) -> GroupSubscription[bytes]: ...
-    def subscribe(
-        self,
-        topic: str | Sequence[str],
-        *,
-        group: str | None = None,
-        start: StartAt = "latest",
-        partitions: Iterable[int] | None = None,
-        prefetch_bytes: int = 0,
-        read: Read = "committed",
-        **options: Any,
-    ) -> Subscription[bytes] | GroupSubscription[bytes]:
-        """Consume a topic: iterate over the result, or over its ``batches()``.
-
-        ``start``: "earliest", "latest", an offset, an aware datetime, or {partition: offset}. ``partitions``: all by
-        default, also those added later. Messages of a partition come in order and once; the subscription moves to
-        another node by itself. Errors are raised while iterating. ``read="uncommitted"``: also what transactions that
-        have not ended wrote, or that were aborted.
-
-        With ``group`` the topics' partitions are shared with the other consumers of that group, and messages are
-        settled: ``async with m:``, or ``m.ack()``, ``m.retry()``, ``m.reject()``; ``start`` is for partitions where
-        the group has no checkpoint yet. The other options are those of ``run``.
-        """
-        if group is not None:
-            if partitions is not None:
-                raise CorgiError("invalid-argument", "a consumer group shares out the partitions by itself")
-            words = GroupWords(start=start, prefetch_bytes=prefetch_bytes, read=read)
-            words.update(cast("GroupWords", options))
-            return self.open_group_subscription(topic, group, None, words)
-        if options:
-            raise CorgiError("invalid-argument", f"{', '.join(options)}: only for a consumer group", hint='group="..."')
-        name: Any = topic  # more than one are refused as no name
-        return self.open_subscription(name, start_at(start), partitions, prefetch_bytes, None, read)
-
-    def queue(self, topic: str, key: str | bytes, *, group: str, **options: Unpack[QueueWords]) -> QueueReader[bytes]:
-        """One queue of a topic that was created with ``queues=True``: its backlog in order, and then live.
-
-        The queue is what was published with this key. Each message is settled before the next one comes:
-        ``async with message:`` does that when its block ends, and has the message come again when it raises, as ``run``
-        does with ``attempts`` (5), ``backoff`` ("100ms") and ``backoff_max`` ("30s"). ``group``: whose progress it is.
-
-        While this reader has the queue, nobody else of the group gets anything of it. A newer reader takes it over, and
-        this one ends with "consumer-fenced"; one that is silent for ``session_timeout`` ("10s") loses it.
-        """
-        return self.open_queue(topic, key, group, None, options)
-
-    def replay(
-        self,
-        topic: str,
-        start: ReplayFrom = "earliest",
-        end: ReplayTo = "latest",
-        *,
-        partitions: Iterable[int] | None = None,
-        read: Read = "committed",
-    ) -> AsyncIterator[Message[bytes]]:
-        """Read what is stored from ``start`` up to, and without, ``end``, and stop: for a look back, outside any group.
-
-        Each is a place in all partitions ("earliest", "latest": what is stored now, or an offset), a place in each
-        ({partition: offset}), or an aware datetime, which is compared with each message's time. Partitions come one
-        after the other.
-        """
-        return replay(self._shell, self.topics, topic, start, end, partitions, committed(read))
 
     async def trace(
         self,
@@ -241,143 +129,16 @@ class Corgi(Publisher):
         return events(self._shell, self.topics, topic, kinds, start, follow=follow)
 
     async def lateness(self, group: str | GroupDescription) -> Lateness:
-        """How late a consumer group is in time, and when it will have caught up. Raises "unknown-group"."""
+        """Estimate a consumer group's lag in time, and when it will have caught up.
+
+        Args:
+            group: The group's name, or its description from `groups.describe`.
+
+        Raises:
+            CorgiError: `unknown-group`.
+        """
         described = await self.groups.describe(group) if isinstance(group, str) else group
         return await lateness(self._shell, self.topics, described.name, described.units)
-
-    def replay_batches(
-        self,
-        topic: str,
-        start: ReplayFrom = "earliest",
-        end: ReplayTo = "latest",
-        *,
-        partitions: Iterable[int] | None = None,
-        read: Read = "committed",
-    ) -> AsyncIterator[list[Message[bytes]]]:
-        """As ``replay``, for volume: lists of messages, each of one partition and in order."""
-        return replay_pieces(self._shell, self.topics, topic, start, end, partitions, committed(read))
-
-    @overload
-    async def run(
-        self,
-        handler: Handler[bytes],
-        topic: str | Sequence[str],
-        *,
-        group: str,
-        concurrency: int = 64,
-        stop: asyncio.Event | None = None,
-        decode: None = None,
-        **options: Unpack[HandlerWords],
-    ) -> RunStatistics: ...
-    @overload
-    async def run(
-        self,
-        handler: Handler[V],
-        topic: str | Sequence[str],
-        *,
-        group: str,
-        concurrency: int = 64,
-        stop: asyncio.Event | None = None,
-        decode: Callable[[Message[bytes]], Message[V]],
-        **options: Unpack[HandlerWords],
-    ) -> RunStatistics: ...
-    async def run(
-        self,
-        handler: Handler[Any],
-        topic: str | Sequence[str],
-        *,
-        group: str,
-        concurrency: int = 64,
-        order: Order = "key",
-        semantics: Semantics = "at_least_once",
-        sharing: Sharing = "partition",
-        slices: int = 0,
-        start: StartAt = "latest",
-        instance: str = "",
-        mode: Mode = "cluster",
-        attempts: int = 5,
-        backoff: Duration = "100ms",
-        backoff_max: Duration = "30s",
-        retry: Retry | None = None,
-        handler_timeout: Duration | None = None,
-        session_timeout: Duration = "10s",
-        rebalance_timeout: Duration = "30s",
-        commit_interval: Duration = "100ms",
-        prefetch_bytes: int = 0,
-        read: Read = "committed",
-        stop: asyncio.Event | None = None,
-        decode: Callable[[Message[bytes]], Message[Any]] | None = None,
-    ) -> RunStatistics:
-        """Call ``handler(message)`` for each message of the topics, as a member of a consumer group, until cancelled.
-
-        ``concurrency``: so many at a time. ``order``: "key" (one at a time of each key, in order), "partition", "none".
-        ``semantics``: "at_least_once"; "at_most_once", where the checkpoint is stored before the handler is called;
-        "exactly_once", where the handler returns results (corgi.Message, or (topic, value[, key])), or takes ``tx`` as
-        its second argument, and results and checkpoint are stored as one act: in one round where all of it lies in one
-        Paxos group (topics made with ``colocate_with``), otherwise in two phases. ``sharing``: "key" lets several
-        consumers work on one partition, by ranges of keys, ``slices`` of them. ``mode``: "broadcast" gives everything
-        to each instance. ``instance``: a name that outlives the process, whose partitions a new one takes over at once.
-
-        A handler that raises is tried again, ``attempts`` times in all, after ``backoff``, which doubles up to
-        ``backoff_max``; then the message goes to the topic "TOPIC.dead.GROUP". ``retry``: "place" keeps what follows of
-        the same key back meanwhile; "topic", the default of order="none", goes through "TOPIC.retry.GROUP".
-        ``handler_timeout`` bounds each try, ``message.extend()`` renews it. ``stop``: an event that ends the run in
-        order; then the sums of the run are returned. ``read``: see ``subscribe``. ``decode`` makes the value that the
-        handler gets, as ``mq.topic(name, type).run`` has it. Raises CorgiError when it cannot go on.
-        """
-        return await run_handler(
-            self._shell,
-            handler,
-            topic,
-            group=group,
-            concurrency=concurrency,
-            order=order,
-            semantics=semantics,
-            sharing=sharing,
-            slices=slices,
-            start=start,
-            instance=instance,
-            mode=mode,
-            attempts=attempts,
-            backoff=backoff,
-            backoff_max=backoff_max,
-            retry=retry,
-            handler_timeout=handler_timeout,
-            session_timeout=session_timeout,
-            rebalance_timeout=rebalance_timeout,
-            commit_interval=commit_interval,
-            prefetch_bytes=prefetch_bytes,
-            read=read,
-            stop=stop,
-            decode=decode,
-        )
-
-    async def run_in(
-        self,
-        store: Store,
-        topic: str | Sequence[str],
-        *,
-        group: str,
-        batch: int = 500,
-        start: StartAt = "latest",
-        instance: str = "",
-        attempts: int = 5,
-        backoff: Duration = "100ms",
-        backoff_max: Duration = "30s",
-        session_timeout: Duration = "10s",
-        rebalance_timeout: Duration = "30s",
-        commit_interval: Duration = "100ms",
-        prefetch_bytes: int = 0,
-        stop: asyncio.Event | None = None,
-    ) -> LocalStatistics:
-        """Handle messages inside transactions of a database of yours, which also keeps the checkpoints: what
-        ``corgi.contrib.sqlalchemy.Database.run`` does, for another kind of ``store``."""
-        return await run_in_store(
-            self._shell, self, store, topic, group=group, batch=batch, start=start, instance=instance,
-            attempts=attempts, backoff=backoff, backoff_max=backoff_max, session_timeout=session_timeout,
-            rebalance_timeout=rebalance_timeout, commit_interval=commit_interval, prefetch_bytes=prefetch_bytes,
-            stop=stop,
-        )  # fmt: skip
 
     @overload
     def topic(self, name: str) -> Topic[bytes]: ...
@@ -393,100 +154,62 @@ class Corgi(Publisher):
         format: Format = "json",
         codec: Codec[V] | None = None,
     ) -> Topic[V] | Topic[bytes]:
-        """A topic with typed values: bytes, str, or whatever msgspec handles, as "json" or "msgpack"."""
+        """Return a view of a topic that encodes and decodes its values.
+
+        Args:
+            name: The topic.
+            type_: `bytes` (the default), `str`, or any type that msgspec or pydantic supports.
+            format: `"json"` or `"msgpack"`.
+            codec: A custom codec, in place of `type_` and `format`.
+
+        Raises:
+            CorgiError: `invalid-argument` or `invalid-topic-name`.
+        """
         if codec is not None:
             if type(codec) is not Codec and not isinstance(codec, Codec):
-                raise CorgiError("invalid-argument", f"codec is a corgi.Codec, not {type(codec).__name__}")
+                raise CorgiError("invalid-argument", f"codec must be a corgi.Codec, not {type(codec).__name__}")
             return Topic(self, name, codec)
         if type_ is None:
             return Topic(self, name, codec_for(bytes, format))
         return Topic(self, name, codec_for(type_, format))
 
-    def atomic(self, name: str = "", *, timeout: Duration = "60s") -> Atomic:
-        """``async with mq.atomic() as tx``: what ``tx`` publishes and checkpoints happens together at the block's end,
-        or not at all; readers see all of it or nothing.
-
-        What lies in one Paxos group is one command; otherwise it takes two phases: ``tx.receipt.two_phase`` says so.
-        ``name``: of all clients that use it only the newest goes on, the others are "transaction-fenced"; its blocks
-        run one after another. ``timeout``: afterwards the cluster aborts what was not decided, at most 15 minutes.
-        """
-        return self._blocks.block(name, timeout)
-
-    async def prepare(
-        self,
-        topic: str,
-        value: Value,
-        *,
-        producer: str,
-        key: Key = None,
-        headers: Headers | None = None,
-        timestamp: Time | None = None,
-        partition: int | None = None,
-        id: str = "",
-        check_after: Duration = "60s",
-        checks: int = 15,
-    ) -> Prepared:
-        """Store a message that nobody sees until ``commit()``; ``rollback()`` drops it. For a local transaction and a
-        message that belong together: prepare, do the local act, then settle by what became of it.
-
-        ``producer``: who is asked, after ``check_after`` and as often, at most ``checks`` times, if nobody settles it;
-        see ``answer``. ``id``: chosen for you if empty; the same message under the same id is stored once.
-        """
-        return await self._prepared.prepare(
-            topic, value, producer=producer, key=key, headers=headers, timestamp=timestamp, partition=partition,
-            id=id, check_after=check_after, checks=checks,
-        )  # fmt: skip
-
-    def answer(self, producer: str, decide: Decide) -> AbstractAsyncContextManager[None]:
-        """``async with mq.answer("shop", decide)``: while the block runs, ``await decide(check)`` is asked what became
-        of prepared messages of this producer: True commits, False rolls back, None (or raising): not known yet."""
-        return self._prepared.answer(producer, decide)
-
-    async def transactions(self) -> list[OpenTransaction]:
-        """Transactions and prepared messages that have not ended, of everybody."""
-        return await self._prepared.transactions()
-
-    async def settle(self, prepared: OpenTransaction | Check, *, commit: bool) -> None:
-        """Commit or roll back a prepared message in its producer's place."""
-        said: object = prepared
-        if isinstance(prepared, Check):
-            topic, partition = prepared.topic, prepared.partition
-        elif isinstance(said, OpenTransaction) and prepared.id:
-            topic, partition = prepared.partitions[0]
-        else:
-            raise CorgiError("invalid-argument", "only prepared messages are settled; a transaction is its producer's")
-        await self._prepared.settle(prepared.id, TopicId(topic), partition, commit=commit)
-
     # The cluster
 
     @property
     def cluster(self) -> str:
-        """The cluster's id, 32 hex digits."""
+        """The cluster's id, as 32 hexadecimal digits."""
         return self._shell.core.routing.cluster
 
     @property
     def servers(self) -> str:
-        """The addresses that this client was given, as ``connect`` takes them."""
+        """The addresses that this client was given, in the form that `connect` accepts."""
         return ",".join(str(address) for address in self._seeds)
 
     async def status(self) -> list[StatusReply]:
-        """What each connected node says of itself, by number; nodes that do not answer in time are left out."""
-        told = await ask_each_node(self._shell, Status(), StatusReply)
-        return sorted(told, key=lambda reply: reply.node)
+        """Return the status of each connected node, ordered by node id. Nodes that time out are omitted."""
+        replies = await ask_each_node(self._shell, Status(), StatusReply)
+        return sorted(replies, key=lambda reply: reply.node)
 
     async def raise_level(self, gone: Sequence[int] = ()) -> int:
-        """Have the cluster use the newest feature level that all its members know, and return it.
+        """Raise the cluster to the newest feature level that all its nodes support.
 
-        ``gone`` are nodes that never come back. Raises "unsupported-version" while another one runs an older release or
-        cannot be reached.
+        Args:
+            gone: Ids of nodes that will never return, and so need not support it.
+
+        Returns:
+            The feature level.
+
+        Raises:
+            CorgiError: `unsupported-version` if another node runs an older release or is unreachable.
         """
         reply = await ask_for(self._shell, RaiseLevel(tuple(map(NodeId, gone))), RaiseLevelReply)
         return reply.level
 
     async def close(self) -> None:
-        """Wait for what is on its way, each message for its own time at most, and close all connections.
+        """Close the client gracefully.
 
-        Consumers of groups store what is done and leave. Every later call raises "closed".
+        This waits for the outcome of each published message, up to its timeout. Members of consumer groups commit
+        their offsets and leave. Every later call raises `closed`.
         """
         try:
             await self._shell.finish()
@@ -499,55 +222,18 @@ class Corgi(Publisher):
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """As ``close``, unless the block failed: then nothing is waited for, and the log says what was lost."""
+        """Close the client. If the block raised, do not wait, and log the messages that were dropped."""
         if error is None:
             await self.close()
         else:
             await self._shell.close()
-
-    def open_queue(
-        self,
-        topic: str,
-        key: Key,
-        group: str,
-        decode: Callable[[Message[bytes]], Message[V]] | None,
-        options: QueueWords,
-    ) -> QueueReader[V]:
-        """One queue whose values ``decode`` makes, if they are to be decoded."""
-        return read_queue(self._shell, topic, key, group, decode, **options)
-
-    def open_subscription(
-        self,
-        topic: str,
-        start: Start | dict[int, Start],
-        partitions: Iterable[int] | None,
-        prefetch_bytes: int,
-        decode: Callable[[Message[bytes]], Message[V]] | None,
-        read: Read,
-    ) -> Subscription[V]:
-        """What ``subscribe`` does, for typed topics."""
-        numbers = None if partitions is None else partition_numbers(partitions)
-        if isinstance(start, dict) and numbers is not None and set(start) != set(numbers):
-            raise CorgiError("invalid-argument", "start names other partitions than partitions")
-        whole = committed(read)
-        return Subscription(self._shell, topic, start, numbers, prefetch(prefetch_bytes), decode, committed=whole)
-
-    def open_group_subscription(
-        self,
-        topic: str | Sequence[str],
-        group: str,
-        decode: Callable[[Message[bytes]], Message[V]] | None,
-        words: GroupWords,
-    ) -> GroupSubscription[V]:
-        """Likewise, in a group."""
-        return group_subscription(self._shell, topic, group, decode, **words)
 
 
 CLIENT_NAME_MAX = 100
 
 
 class Connecting:
-    """What ``connect`` returns: use it as ``async with ... as mq`` or ``mq = await ...``."""
+    """The result of `connect`. Use it as `async with ... as mq` or `mq = await ...`."""
 
     def __init__(self, options: ClientOptions, seeds: Sequence[Address], name: str = "") -> None:
         self._options = options
@@ -555,15 +241,15 @@ class Connecting:
         self._name = name
         self._mq: Corgi | None = None
 
-    if not TYPE_CHECKING:  # a type checker tells it as it is
+    if not TYPE_CHECKING:  # a type checker reports the mistake itself
 
         def __getattr__(self, name):
-            """Tell who uses it as if it were connected."""
+            """Explain the mistake of using this object as if it were connected."""
             if name.startswith("_") or not (hasattr(Corgi, name) or name in VIEWS):
                 raise AttributeError(f"'Connecting' object has no attribute {name!r}")
             raise CorgiError(
                 "invalid-argument",
-                f"there is no {name!r} before the client is connected",
+                f"{name!r} is not available before the client is connected",
                 hint="async with corgi.connect(...) as mq: ..., or mq = await corgi.connect(...)",
             )
 
@@ -592,7 +278,7 @@ class Connecting:
 
 
 def connect(
-    servers: str | Sequence[str] = DEFAULT_SERVERS,
+    servers: str | Sequence[str] = SERVERS_NOT_GIVEN,
     *,
     compression: Compression = "none",
     publish_timeout: Duration = "30s",
@@ -604,13 +290,27 @@ def connect(
     cluster: str = "",
     name: str = "",
 ) -> Connecting:
-    """Connect to a cluster by some of its nodes: "host:port,host:port", "corgi://host:port", or a list of them;
-    by default those of `corgi dev`.
+    """Connect to a cluster: `async with corgi.connect() as mq`, or `mq = await corgi.connect()`.
 
-    ``batch_bytes``: at most so much in one batch. ``buffer_bytes``: published and not yet acknowledged.
-    ``prefetch_bytes``: delivered ahead of each subscription. ``cluster``: the id that must be found there.
-    ``name``: under which groups and traces show this client; by default its computer and process.
-    Raises "invalid-argument"; when entered or awaited "unreachable" or what the nodes said.
+    Args:
+        servers: Some of the cluster's nodes, as `"host:port,host:port"`, `"corgi://host:port"` or a list. If
+            omitted, the environment variable `CORGI_CLUSTER` is used, which holds addresses or a name from
+            `clusters.toml`. Without it, the client connects to the cluster of `corgi dev`.
+        compression: The codec for published batches: `"none"`, `"lz4"`, `"zstd"`, `"gzip"` or `"snappy"`.
+        publish_timeout: The time limit of a publish, including retries.
+        request_timeout: The time limit of every other request.
+        connect_timeout: How long to wait for the first node.
+        batch_bytes: The maximum size of a published batch.
+        buffer_bytes: The maximum size of all published messages that are not yet acknowledged.
+        prefetch_bytes: How much each subscription receives ahead of the application.
+        cluster: The expected cluster id. Any other cluster is refused.
+        name: The client's name in consumer groups and traces. By default, the host name and process id.
+
+    Returns:
+        An awaitable and asynchronous context manager that yields the `Corgi` client.
+
+    Raises:
+        CorgiError: `invalid-argument`. When awaited or entered, `unreachable` or `wrong-cluster`.
     """
     options = ClientOptions(
         compression=compression,
@@ -627,35 +327,8 @@ def connect(
 
 
 def check_client_name(name: object) -> None:
-    """Raises "invalid-argument"."""
+    """Raise "invalid-argument" unless ``name`` is a valid client name."""
     if not isinstance(name, str) or len(name) > CLIENT_NAME_MAX:
-        raise CorgiError("invalid-argument", f"a client's name has at most {CLIENT_NAME_MAX} characters, not {name!r}")
-
-
-def addresses_of(servers: str | Sequence[str]) -> list[Address]:
-    """The addresses that ``connect`` was given. Raises "invalid-argument"."""
-    texts: object = servers.split(",") if isinstance(servers, str) else servers
-    if not isinstance(texts, Sequence) or not all(isinstance(text, str) for text in texts):
         raise CorgiError(
-            "invalid-argument",
-            f"the servers are text or a list of texts, not {servers!r}",
-            hint='connect("host:port,host:port"), or connect() for the cluster of `corgi dev`',
+            "invalid-argument", f"the client's name must be at most {CLIENT_NAME_MAX} characters, not {name!r}"
         )
-    found = [_address(text.strip()) for text in texts if text.strip()]
-    if not found:
-        raise CorgiError("invalid-argument", "no address of a node was given", hint='connect("host:port,host:port")')
-    return found
-
-
-def _address(text: str) -> Address:
-    try:
-        parts = urlsplit(text if "//" in text else f"//{text}")
-        host, port = parts.hostname, parts.port
-        if host:
-            host.encode("idna")
-    except ValueError as error:
-        raise CorgiError("invalid-argument", f"{text!r} is not an address: {error}") from None
-    strays = parts.username or parts.path.strip("/") or parts.query or parts.fragment
-    if not host or strays or parts.scheme not in ("", SCHEME):
-        raise CorgiError("invalid-argument", f"an address is host:port or {SCHEME}://host:port, not {text!r}")
-    return Address(host, DEFAULT_PORT if port is None else port)

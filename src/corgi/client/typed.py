@@ -1,36 +1,40 @@
-"""``mq.topic(name, type)``: a topic whose values have a type, checked when they are read."""
+"""Typed topics (``mq.topic(name, type)``), which encode published values and validate those that are read."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterable, AsyncIterator, Iterable, Iterator
-from typing import TYPE_CHECKING, Any, Generic, TypeVar, Unpack, cast, overload
+from typing import Any, Generic, TypeVar, Unpack, cast, overload
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Acks, Duration, Headers, Read, StartAt, Time, header_list, start_at, topic_name
 from corgi.client.codecs import Codec
-from corgi.client.consume.consuming import GroupWords, HandlerWords, QueueWords
+from corgi.client.consume.api import ConsumerApi
+from corgi.client.consume.delivered import location
 from corgi.client.consume.group_subscription import GroupSubscription
-from corgi.client.consume.handling import Handler
+from corgi.client.consume.options import GroupOptions, HandlerOptions, QueueOptions
 from corgi.client.consume.queue_reader import QueueReader
 from corgi.client.consume.replaying import ReplayFrom, ReplayTo
-from corgi.client.consume.run import RunStatistics
+from corgi.client.consume.runner import BlockingHandler, Handler, RunStatistics
 from corgi.client.consume.subscription import Subscription
 from corgi.client.messages import Message, Receipt
 from corgi.client.publish.publishing import Item, Key, LaterWords, PublishWords, as_bytes, check_items, pair_of
 from corgi.client.publish.receipts import Outcomes, PendingReceipt
 from corgi.client.timers import Timer
 
-if TYPE_CHECKING:
-    from corgi.client.corgi import Corgi
-
 V = TypeVar("V")
 
 
 class Topic(Generic[V]):
-    """Publishes and yields values of one type; ``name`` is the topic's. A value of None deletes a key."""
+    """A topic whose values have one type. A value of None is a tombstone, which deletes its key.
 
-    def __init__(self, mq: Corgi, name: str, codec: Codec[V]) -> None:
+    The methods take the same arguments as those of `Corgi`, without the topic.
+
+    Attributes:
+        name: The topic's name.
+    """
+
+    def __init__(self, mq: ConsumerApi, name: str, codec: Codec[V]) -> None:
         self.name = topic_name(name)
         self._mq = mq
         self._codec = codec
@@ -42,9 +46,9 @@ class Topic(Generic[V]):
     @overload
     async def publish(self, value: V | None, *, deliver_at: Time, **options: Unpack[LaterWords]) -> Timer: ...
     async def publish(self, value: V | None, **options: Any) -> Receipt | Timer:
-        """As ``Corgi.publish``; raises "codec" too."""
-        told: Receipt | Timer = await self._mq.publish(self.name, self._encode(value), **options)
-        return told
+        """Like `Corgi.publish`. Also raises `codec` if the value cannot be encoded."""
+        outcome: Receipt | Timer = await self._mq.publish(self.name, self._encode(value), **options)
+        return outcome
 
     def publish_nowait(
         self,
@@ -56,7 +60,7 @@ class Topic(Generic[V]):
         partition: int | None = None,
         acks: Acks = "quorum",
     ) -> PendingReceipt:
-        """As ``Corgi.publish_nowait``; raises "codec" too."""
+        """Like `Corgi.publish_nowait`. Also raises `codec` if the value cannot be encoded."""
         return self._mq.publish_nowait(
             self.name,
             self._encode(value),
@@ -73,10 +77,10 @@ class Topic(Generic[V]):
         *,
         acks: Acks = "quorum",
     ) -> Outcomes:
-        """As ``Corgi.publish_many``. A value that cannot be encoded raises "codec"; those before it are published."""
+        """Like `Corgi.publish_many`. An invalid value raises `codec`, after the values before it were published."""
         check_items(items)
         if isinstance(items, AsyncIterable):
-            return await self._mq.publish_many(self.name, self._encode_each_later(items), acks=acks)
+            return await self._mq.publish_many(self.name, self._encode_each_async(items), acks=acks)
         return await self._mq.publish_many(self.name, self._encode_each(items), acks=acks)
 
     @overload
@@ -89,7 +93,7 @@ class Topic(Generic[V]):
         read: Read = "committed",
     ) -> Subscription[V]: ...
     @overload
-    def subscribe(self, *, group: str, **options: Unpack[GroupWords]) -> GroupSubscription[V]: ...
+    def subscribe(self, *, group: str, **options: Unpack[GroupOptions]) -> GroupSubscription[V]: ...
     def subscribe(
         self,
         *,
@@ -100,23 +104,22 @@ class Topic(Generic[V]):
         read: Read = "committed",
         **options: Any,
     ) -> Subscription[V] | GroupSubscription[V]:
-        """As ``Corgi.subscribe``. A value that cannot be decoded raises "codec" where it is met; in a group its message
-        goes to the dead letters instead."""
+        """Like `Corgi.subscribe`. An invalid value raises `codec`, or in a consumer group is dead-lettered."""
         if group is None:
             if options:
-                text = f"{', '.join(options)}: only for a consumer group"
+                text = f"{', '.join(options)}: valid only for a consumer group"
                 raise CorgiError("invalid-argument", text, hint='group="..."')
             return self._mq.open_subscription(
                 self.name, start_at(start), partitions, prefetch_bytes, self.decoded, read
             )
         if partitions is not None:
-            raise CorgiError("invalid-argument", "a consumer group shares out the partitions by itself")
-        words = GroupWords(start=start, prefetch_bytes=prefetch_bytes, read=read)
-        words.update(cast("GroupWords", options))
-        return self._mq.open_group_subscription(self.name, group, self.decoded, words)
+            raise CorgiError("invalid-argument", "partitions cannot be chosen in a consumer group, which assigns them")
+        merged = GroupOptions(start=start, prefetch_bytes=prefetch_bytes, read=read)
+        merged.update(cast("GroupOptions", options))
+        return self._mq.open_group_subscription(self.name, group, self.decoded, merged)
 
-    def queue(self, key: Key, *, group: str, **options: Unpack[QueueWords]) -> QueueReader[V]:
-        """As ``Corgi.queue``. A message whose value cannot be decoded goes to the dead letters."""
+    def queue(self, key: Key, *, group: str, **options: Unpack[QueueOptions]) -> QueueReader[V]:
+        """Like `Corgi.queue`. A message with an invalid value is dead-lettered."""
         return self._mq.open_queue(self.name, key, group, self.decoded, options)
 
     async def replay(
@@ -127,43 +130,51 @@ class Topic(Generic[V]):
         partitions: Iterable[int] | None = None,
         read: Read = "committed",
     ) -> AsyncIterator[Message[V]]:
-        """As ``Corgi.replay``. A value that cannot be decoded raises "codec" where it is met."""
+        """Like `Corgi.replay`. An invalid value raises `codec` during iteration."""
         async for message in self._mq.replay(self.name, start, end, partitions=partitions, read=read):
             yield self.decoded(message)
 
     async def run(
         self,
-        handler: Handler[V],
+        handler: Handler[V] | BlockingHandler[V],
         *,
         group: str,
         concurrency: int = 64,
+        threads: bool = False,
         stop: asyncio.Event | None = None,
-        **options: Unpack[HandlerWords],
+        **options: Unpack[HandlerOptions],
     ) -> RunStatistics:
-        """As ``Corgi.run``: the handler gets messages whose values are decoded, ``Delivered[V]``. A message whose value
-        cannot be decoded goes to the dead letters."""
+        """Like `Corgi.run`, with decoded values. A message with an invalid value is dead-lettered without retries."""
         return await self._mq.run(
             handler,
             self.name,
             group=group,
             concurrency=concurrency,
+            threads=threads,
             stop=stop,
             decode=self.decoded,
             **options,
         )
 
     def result(self, value: V | None, *, key: Key = None, headers: Headers | None = None) -> Message[bytes]:
-        """A result of an exactly-once handler, for this topic. Raises "codec"."""
+        """Build a message for this topic that an exactly-once handler can return.
+
+        Raises:
+            CorgiError: `codec` if the value cannot be encoded.
+        """
         fields = () if headers is None else tuple(header_list(headers))
         return Message(topic=self.name, key=as_bytes(key, "key"), value=self._encode(value), headers=fields)
 
     def decoded(self, message: Message[bytes]) -> Message[V]:
-        """A message of the topic that was read without its type. Raises "codec", with its place."""
+        """Decode a message that was read from this topic as bytes.
+
+        Raises:
+            CorgiError: `codec`, with the message's partition and offset.
+        """
         try:
             value = None if message.value is None else self._codec.decode(message.value)
         except CorgiError as error:
-            place = f"{message.topic}/{message.partition} at offset {message.offset}"
-            raise CorgiError("codec", f"{place}: {error.message}") from error
+            raise CorgiError("codec", f"{location(message)}: {error.message}") from error
         return Message(
             message.topic,
             message.partition,
@@ -190,6 +201,6 @@ class Topic(Generic[V]):
         for item in items:
             yield self._encode_item(item)
 
-    async def _encode_each_later(self, items: AsyncIterable[V | tuple[Key, V] | Message[V]]) -> AsyncIterator[Item]:
+    async def _encode_each_async(self, items: AsyncIterable[V | tuple[Key, V] | Message[V]]) -> AsyncIterator[Item]:
         async for item in items:
             yield self._encode_item(item)

@@ -1,19 +1,23 @@
-"""Consume into your own database: results and checkpoint are one transaction of it.
+"""Exactly-once consumption into an SQL database: the handler's writes and the offset share one transaction.
 
     database = Database(create_engine("postgresql+psycopg://..."))
     await database.run(mq, book, "orders", group="billing")
 
-A table of its own (``corgi_checkpoints``) holds a row for each partition of each group: owner epoch and next offset.
-Each transaction first moves its partition's row, which has to name the owner epoch of this consumer: so it locks out
-all others, and one that lost its partition writes nothing any more. Works with every database of SQLAlchemy that has
-transactions; tested with SQLite and PostgreSQL.
+The table `corgi_checkpoints` has one row per consumer group and partition, with the owner epoch and the next offset.
+Each transaction first updates that row, on the condition that the owner epoch is its own. This locks out other
+consumers, and stops a consumer that has lost the partition from writing. Any transactional database that SQLAlchemy
+supports should work; SQLite and PostgreSQL are tested.
 """
 
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
+from functools import partial
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeVar, cast
 
 import msgspec
@@ -23,21 +27,22 @@ from sqlalchemy.exc import TimeoutError as PoolTimeoutError
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import NAME_MAX, Duration, StartAt, between
-from corgi.client.consume.database_run import (
+from corgi.client.consume.delivered import Delivered
+from corgi.client.consume.retry_policy import Rejected
+from corgi.client.consume.store import (
     NOT_BEGUN,
     HandlerFailedError,
     LocalStatistics,
     LocalUnit,
     StoreTroubleError,
 )
-from corgi.client.consume.dead_letters import Rejected
-from corgi.client.consume.delivered import Delivered
+from corgi.client.consume.threads import future_safe
 from corgi.client.typed import Topic
 
 if TYPE_CHECKING:
     from corgi.client.corgi import Corgi
 
-# "Billing" and "billing" are two groups, also where a database takes them for one unless it is told.
+# Names are case-sensitive, which MySQL and SQL Server need a binary collation for.
 NAME = (
     sa.String(NAME_MAX)
     .with_variant(sa.String(NAME_MAX, collation="utf8mb4_bin"), "mysql", "mariadb")
@@ -51,7 +56,7 @@ Handler = Callable[[sa.Connection, Sequence[Delivered[V]]], object]
 
 
 class StoredCheckpoint(NamedTuple):
-    """A row of the table. ``next_offset``: of the next message to be done, -1 before the first."""
+    """A row of the checkpoint table. `next_offset` is the next message to handle, or -1 before the first."""
 
     cluster: str
     topic: str
@@ -62,18 +67,24 @@ class StoredCheckpoint(NamedTuple):
 
 
 class Database:
-    """Where the checkpoints are. One object serves any number of runs.
+    """A database that stores offsets. One object can serve any number of runs.
 
-    ``engine``: a synchronous one; handlers run in threads, ``concurrency`` transactions at a time (4; with SQLite,
-    which has one writer, 1), each of another partition.
+    Args:
+        engine: A synchronous SQLAlchemy engine.
+        table: The name of the checkpoint table.
+        concurrency: The number of transactions that run at once, each for a different partition. 0 means 4, or 1
+            for SQLite, which has a single writer.
+
+    Raises:
+        CorgiError: `invalid-argument`.
     """
 
     def __init__(self, engine: sa.Engine, *, table: str = "corgi_checkpoints", concurrency: int = 0) -> None:
         if not isinstance(engine, sa.Engine):
             raise CorgiError(
                 "invalid-argument",
-                f"the engine is one of sqlalchemy.create_engine, not {type(engine).__name__}",
-                hint="handlers run in threads: an asynchronous engine is not needed",
+                f"engine must come from sqlalchemy.create_engine, not {type(engine).__name__}",
+                hint="handlers run in threads, so use a synchronous engine",
             )
         self.engine = engine
         between(concurrency, "concurrency", 0, CONCURRENCY_MAX)
@@ -91,15 +102,15 @@ class Database:
         )
 
     def create_table(self) -> None:
-        """Make the table if it is not there; ``run`` does so."""
+        """Create the checkpoint table if it does not exist. `run` calls this."""
         try:
             self.table.metadata.create_all(self.engine)
         except DBAPIError:
             if not sa.inspect(self.engine).has_table(self.table.name):
-                raise  # otherwise another consumer has just made it
+                raise  # otherwise another consumer has just created it
 
     def checkpoints(self, group: str) -> list[StoredCheckpoint]:
-        """How far a consumer group is, as this database knows it."""
+        """Return the offsets that this database stores for a consumer group."""
         t = self.table.c
         wanted = sa.select(t.cluster, t.topic, t.topic_id, t.partition_number, t.owner_epoch, t.next_offset)
         with self.engine.connect() as connection:
@@ -107,14 +118,14 @@ class Database:
             return [StoredCheckpoint(*row) for row in rows]
 
     def set_offset(self, group: str, topic: str, partition: int, offset: int) -> int:
-        """Have a group go on elsewhere when it runs next; returns how many rows were changed. Nobody may run it now."""
+        """Set the offset at which a stopped consumer group resumes. Return the number of rows changed."""
         t = self.table.c
         where = (t.consumer_group == group) & (t.topic == topic) & (t.partition_number == partition)
         with self.engine.begin() as connection:
             return connection.execute(sa.update(self.table).where(where).values(next_offset=offset)).rowcount
 
     def forget(self, group: str) -> int:
-        """Delete what is known of a group; returns how many rows. For one that was deleted in the cluster, too."""
+        """Delete the offsets of a consumer group that was deleted in the cluster. Return the number of rows."""
         with self.engine.begin() as connection:
             return connection.execute(sa.delete(self.table).where(self.table.c.consumer_group == group)).rowcount
 
@@ -131,30 +142,42 @@ class Database:
         attempts: int = 5,
         backoff: Duration = "100ms",
         backoff_max: Duration = "30s",
+        handler_timeout: Duration | None = None,
         session_timeout: Duration = "10s",
         rebalance_timeout: Duration = "30s",
         commit_interval: Duration = "100ms",
         prefetch_bytes: int = 0,
         stop: asyncio.Event | None = None,
     ) -> LocalStatistics:
-        """Call ``handler(connection, messages)`` in a thread, within a transaction, for up to ``batch`` messages of one
-        partition in order, as a member of a consumer group, until cancelled or ``stop`` is set.
+        """Call `handler(connection, messages)` in a thread and a transaction, as a member of a consumer group.
 
-        What it writes with the connection is committed together with the checkpoint; it must not commit by itself. If
-        it raises, all is rolled back and each of the messages is tried alone, ``attempts`` times, after ``backoff``,
-        which doubles up to ``backoff_max``; then it goes to the topic "TOPIC.dead.GROUP". Trouble with the database
-        itself (sqlalchemy's OperationalError, InterfaceError) is waited out, and counts as no attempt.
+        The handler's writes are committed together with the offset, so the handler must not commit. If it raises, the
+        transaction is rolled back and its messages are tried one by one. A message that fails `attempts` times is
+        dead-lettered. Transient database errors (`OperationalError`, `InterfaceError`) are retried without limit and
+        do not count as attempts.
 
-        A typed ``topic`` (``mq.topic(name, type)``) has the values decoded; a message whose value cannot be goes to the
-        dead letters at once.
+        The arguments that are not listed here are those of `Corgi.run`.
 
-        ``start`` is for partitions that the database does not know; the group's checkpoints in the cluster follow those
-        in the database, and say nothing. Raises CorgiError, and what the database raises when it cannot go on.
+        Args:
+            mq: A connected client.
+            handler: A plain function that takes a connection and messages of one partition, in order.
+            topic: A topic, a list of topics, or a typed topic. With a typed topic, values are decoded, and a message
+                with an invalid value is dead-lettered without retries.
+            batch: The maximum number of messages in one transaction.
+            start: Where to start in partitions for which the database has no offset.
+            handler_timeout: The time limit of a transaction. A late one is rolled back when its handler returns.
+
+        Returns:
+            The totals of the run, after a graceful shutdown.
+
+        Raises:
+            CorgiError: As for `Corgi.run`. Permanent database errors are raised unchanged.
         """
-        said: object = handler
-        if not callable(said) or asyncio.iscoroutinefunction(handler):
+        given: object = handler
+        if not callable(given) or asyncio.iscoroutinefunction(handler):
             raise CorgiError(
-                "invalid-argument", f"the handler is a plain function of a connection and messages, not {handler!r}"
+                "invalid-argument",
+                f"the handler must be a plain function that takes a connection and messages, not {handler!r}",
             )
         typed = topic if isinstance(topic, Topic) else None
         store = _Store(self, handler, typed)
@@ -170,6 +193,7 @@ class Database:
                 attempts=attempts,
                 backoff=backoff,
                 backoff_max=backoff_max,
+                handler_timeout=handler_timeout,
                 session_timeout=session_timeout,
                 rebalance_timeout=rebalance_timeout,
                 commit_interval=commit_interval,
@@ -181,18 +205,18 @@ class Database:
 
 
 class _Store:
-    """A run's view of the database."""
+    """The ``Store`` of one run."""
 
     def __init__(self, database: Database, handler: Handler[Any], topic: Topic[Any] | None = None) -> None:
         self.concurrency = database.concurrency
         self._engine = database.engine
         self._table = database.table
-        self._handler = handler
+        self._handler = future_safe(handler)
         self._topic = topic
         self._pool = ThreadPoolExecutor(database.concurrency, thread_name_prefix="corgi-database")
 
     def close(self) -> None:
-        """A transaction that still runs goes on to its end; nothing more begins."""
+        """Start no more transactions. Those that are running continue to their end."""
         self._pool.shutdown(wait=False, cancel_futures=True)
 
     async def in_thread(self, work: Callable[[], T]) -> T:
@@ -204,10 +228,22 @@ class _Store:
     async def act(
         self, unit: LocalUnit, owner_epoch: int, messages: Sequence[Delivered[bytes]], next_offset: int
     ) -> None:
-        await self.in_thread(lambda: self._act(unit, owner_epoch, messages, next_offset))
+        """Run one transaction. If cancelled, wait until its handler returns, and roll back unless it is too late."""
+        cancelled = threading.Event()
+        work = partial(copy_context().run, self._act, unit, owner_epoch, messages, next_offset, cancelled)
+        future = asyncio.get_running_loop().run_in_executor(self._pool, work)
+        future.add_done_callback(lambda done: done.cancelled() or done.exception())  # it may be abandoned at shutdown
+        try:
+            await asyncio.shield(future)
+        except asyncio.CancelledError:
+            cancelled.set()
+            with suppress(HandlerFailedError):
+                await asyncio.shield(future)
+                return
+            raise
 
     def _claim(self, unit: LocalUnit, owner_epoch: int) -> int:
-        """The UPDATE waits for a transaction of the last owner that is not over, and sees what it did."""
+        """Write the owner epoch. The UPDATE waits for an open transaction of the previous owner."""
         mine, t = self._row(unit), self._table.c
         claim = sa.update(self._table).where(mine, t.owner_epoch <= owner_epoch).values(owner_epoch=owner_epoch)
         try:
@@ -228,13 +264,20 @@ class _Store:
                 )
                 return NOT_BEGUN
         except IntegrityError as error:
-            raise StoreTroubleError("another consumer has just made the row of this partition") from error
+            raise StoreTroubleError("another consumer has just inserted the row of this partition") from error
         except Exception as error:
-            if _troubled(error):
+            if _is_transient(error):
                 raise StoreTroubleError(str(error)) from error
             raise
 
-    def _act(self, unit: LocalUnit, owner_epoch: int, messages: Sequence[Delivered[bytes]], next_offset: int) -> None:
+    def _act(
+        self,
+        unit: LocalUnit,
+        owner_epoch: int,
+        messages: Sequence[Delivered[bytes]],
+        next_offset: int,
+        cancelled: threading.Event,
+    ) -> None:
         first = messages[0].offset if messages else next_offset
         mine, t = self._row(unit), self._table.c
         move = (
@@ -247,22 +290,25 @@ class _Store:
                 if not connection.execute(move).rowcount:
                     self._check_epoch(connection, unit, owner_epoch)
                     raise CorgiError(
-                        "checkpoint-moved", f"the database is beyond offset {first} of {unit.topic}/{unit.partition}"
+                        "checkpoint-moved",
+                        f"the database is already past offset {first} of {unit.topic}/{unit.partition}",
                     )
                 if messages:
                     self._handle(connection, messages)
+                    if cancelled.is_set():
+                        raise HandlerFailedError(TimeoutError())
         except (CorgiError, HandlerFailedError):
             raise
         except Exception as error:
-            if _troubled(error):
+            if _is_transient(error):
                 raise StoreTroubleError(str(error)) from error
-            raise HandlerFailedError(error) from error  # its COMMIT was refused for what it wrote
+            raise HandlerFailedError(error) from error  # COMMIT failed, for example on a deferred constraint
 
     def _handle(self, connection: sa.Connection, messages: Sequence[Delivered[bytes]]) -> None:
         try:
             self._handler(connection, messages if self._topic is None else _decoded(self._topic, messages))
         except Exception as error:
-            if _troubled(error):
+            if _is_transient(error):
                 raise StoreTroubleError(str(error)) from error
             raise HandlerFailedError(error) from error
 
@@ -276,7 +322,7 @@ class _Store:
         )
 
     def _check_epoch(self, connection: sa.Connection, unit: LocalUnit, owner_epoch: int) -> None:
-        """Raises "consumer-fenced"."""
+        """Raise "consumer-fenced" if the row has a higher owner epoch."""
         wanted = sa.select(self._table.c.owner_epoch).where(self._row(unit))
         found = connection.execute(wanted).scalar_one_or_none()
         if found is not None and found > owner_epoch:
@@ -285,7 +331,7 @@ class _Store:
 
 
 def _decoded(topic: Topic[V], messages: Sequence[Delivered[bytes]]) -> Sequence[Delivered[V]]:
-    """Copies: those that fail are tried again, or moved, as they came. Raises Rejected: no other try would help."""
+    """Return copies with decoded values. Raises Rejected for an invalid value."""
     try:
         return [
             msgspec.structs.replace(cast("Delivered[V]", message), value=topic.decoded(message).value)
@@ -295,8 +341,8 @@ def _decoded(topic: Topic[V], messages: Sequence[Delivered[bytes]]) -> Sequence[
         raise Rejected(str(error)) from error
 
 
-def _troubled(error: Exception) -> bool:
-    """Is it the database's own trouble?"""
+def _is_transient(error: Exception) -> bool:
+    """Return whether the database itself has failed, and not the handler."""
     if isinstance(error, (OperationalError, InterfaceError, PoolTimeoutError, StoreTroubleError)):
         return True
     return isinstance(error, DBAPIError) and error.connection_invalidated

@@ -39,7 +39,7 @@ def _work(message: q.Work) -> None:
     _group(message.worker)
     _group(message.session or message.worker)
     _key(message.queue)
-    check_range("room", message.room, 1, ROOM_MAX)
+    check_range("room", message.room, 0, ROOM_MAX)
     check_range("messages held", len(message.held), 0, ROOM_MAX)
     check_range("session_ms", message.session_ms, SESSION_MS_MIN, SESSION_MS_MAX)
     check_range("start", message.start, -1, I64)

@@ -12,7 +12,7 @@ import pytest
 
 import corgi
 from corgi import CorgiError
-from corgi.client.blocking.consuming import Delivered
+from corgi.client.blocking.corgi import Delivered
 
 
 @pytest.fixture

@@ -516,14 +516,17 @@ async def test_who_settles_nothing_is_told(
 
     reading = asyncio.ensure_future(only_read())
     async with asyncio.timeout(20):
-        while "none settled, so it gets no more: a message is done when its ack() is called" not in caplog.text:
+        while "none acknowledged, so it receives no more; acknowledge each message with ack()" not in caplog.text:
             await mq.topics.offsets(name)  # time passes
         await subscription.close()
         await reading
     assert len(caplog.messages) == 1
     async with mq.subscribe(name, group=name) as again:
         await anext(again)
-    assert f"consumer group {name!r}: 1 handed out and none settled, so they come again: " in caplog.text
+    assert (
+        f"consumer group {name!r}: 1 messages delivered and none acknowledged, so they will be redelivered"
+        in caplog.text
+    )
     async with mq.subscribe(name, group=name) as again:
         (await anext(again)).ack()
         await anext(again)
@@ -624,7 +627,8 @@ async def test_a_new_process_of_an_instance_takes_over_and_the_old_one_is_told(
         ({"concurrency": 2**63}, "invalid-argument"),
         ({"attempts": 0}, "invalid-argument"),
         ({"group": ""}, "invalid-argument"),
-        ({"group": "no topic's name"}, "invalid-argument"),
+        ({"threads": 4}, "invalid-argument"),
+        ({"threads": True, "handler": asyncio.sleep}, "invalid-argument"),
         ({"sharing": "key", "order": "partition"}, "invalid-argument"),
         ({"slices": 4}, "invalid-argument"),
         ({"retry": "topic", "order": "key"}, "invalid-argument"),

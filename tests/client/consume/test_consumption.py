@@ -18,7 +18,7 @@ from corgi.client.consume.delivered import AssignedUnit, Delivered, UnitState
 from corgi.client.consume.start_offsets import StartOffset
 from corgi.wire.group_messages import Assigned, Unit
 
-SETTLER = cast(Any, SimpleNamespace(settled_before=False))
+SETTLER = cast(Any, SimpleNamespace(at_most_once=False))
 
 
 def test_a_unit_that_a_refused_checkpoint_took_is_given_back_when_it_is_revoked() -> None:
@@ -98,7 +98,7 @@ def test_who_keeps_a_message_of_a_unit_that_is_gone_does_not_keep_its_consumer()
     """The garbage collector does not look into messages: a circle through one would be kept for ever."""
 
     class Settler:
-        settled_before = False
+        at_most_once = False
 
     settler = Settler()
     still_there = weakref.ref(settler)
@@ -115,7 +115,7 @@ def test_who_keeps_a_message_of_a_unit_that_is_gone_does_not_keep_its_consumer()
 
 
 def test_at_most_once_an_acknowledgement_is_for_nothing_also_when_the_unit_is_gone() -> None:
-    unit = AssignedUnit(cast(Any, SimpleNamespace(settled_before=True)), "t", (TopicId(1), 0, 0), 1, 0, "")
+    unit = AssignedUnit(cast(Any, SimpleNamespace(at_most_once=True)), "t", (TopicId(1), 0, 0), 1, 0, "")
     message: Delivered[bytes] = Delivered("t", 0, 7, 0, None, b"v", (), 1, unit)
     unit.end()
     message.ack()

@@ -12,7 +12,7 @@ import pytest
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.records import encode_batch
-from corgi.client.consume.queue_consumer import QueueConsumer
+from corgi.client.consume.queue_source import QueueSource
 from corgi.client.core.options import ClientOptions
 from corgi.client.core.works import Wish, Works
 from corgi.wire.queue_messages import SettleMessagesReply, StillWorking, StopWork, Taken, Work, WorkReply
@@ -50,7 +50,7 @@ class Shell:
         self.begun_ones.append((offset, then))
 
     def begin(self, wish: Wish, _listener: object) -> Any:
-        return SimpleNamespace(wish=wish, number=1)
+        return SimpleNamespace(wish=wish, number=1, node=NodeId(1), term=1, ended=False)
 
     def before_end(self, call: Any) -> None:
         self.at_end.append(call)
@@ -70,31 +70,31 @@ def taken(first: int, *keys: bytes) -> tuple[Taken, memoryview]:
     return Taken(1, (len(batch),), ()), memoryview(batch)
 
 
-def begin(shell: Any) -> QueueConsumer:
+def begin(shell: Any) -> QueueSource:
     route: Any = SimpleNamespace(name="inbox", topic=INBOX, partitions=1, groups=(0,))
-    owner: Any = SimpleNamespace(notify=lambda: None, dropped=lambda _: None)
-    failures: Any = SimpleNamespace(attempts=5, pause_s=lambda _: 0.1, retried=0)
-    return QueueConsumer(shell, route, "app", owner, failures, room=9, session_ms=1000)
+    runner: Any = SimpleNamespace(notify=lambda _=1: None, revoked=lambda _: None, idle=False)
+    failures: Any = SimpleNamespace(policy=SimpleNamespace(attempts=5))
+    return QueueSource(shell, [route], "app", 1000, failures, runner, prefetch_bytes=1 << 20)
 
 
 async def test_what_was_on_its_way_behind_a_failed_message_waits_for_it() -> None:
     shell: Any = Shell()
     consumer = begin(shell)
-    [place] = consumer.places
+    [place] = consumer.partitions
     place.taken(*taken(0, b"anna"))
-    first = consumer.next()
+    first = consumer.take()
     assert first is not None
-    first.retry()
+    consumer.requeue(first, 0.1, "failed")
     place.taken(*taken(1, b"anna", b"ben"))  # sent before the cluster heard of it
-    ben = consumer.next()
+    ben = consumer.take()
     assert ben is not None
     assert ben.key == b"ben"
-    assert consumer.next() is None
+    assert consumer.take() is None
     shell.turn()
     [(_, told)] = shell.asked
     told(None, SettleMessagesReply(0, "", (), 1), memoryview(b""))
     place.taken(*taken(0, b"anna", b"anna"))
-    again = consumer.next()
+    again = consumer.take()
     assert again is not None
     assert again.offset == 0
 
@@ -102,47 +102,96 @@ async def test_what_was_on_its_way_behind_a_failed_message_waits_for_it() -> Non
 async def test_a_consumer_that_stood_still_begins_nothing_that_others_have() -> None:
     shell: Any = Shell()
     consumer = begin(shell)
-    consumer.places[0].taken(*taken(0, b"anna"))
+    consumer.partitions[0].taken(*taken(0, b"anna"))
     shell.stood_still = True
-    assert consumer.next() is None
+    assert consumer.take() is None
 
 
 async def test_a_message_that_was_lost_and_came_anew_is_handled_once() -> None:
     shell: Any = Shell()
     consumer = begin(shell)
-    [place] = consumer.places
+    [place] = consumer.partitions
     place.taken(*taken(0, b"anna"))
     place.lost()
     place.taken(*taken(0, b"anna"))
-    message = consumer.next()
+    message = consumer.take()
     assert message is not None
-    assert consumer.next() is None
+    assert consumer.take() is None
     place.lost()
     place.taken(*taken(0, b"anna"))
-    with pytest.raises(CorgiError, match="was taken from this consumer"):
-        message.ack()
-
-
-async def test_a_leader_to_which_it_was_attached_meanwhile_is_told_anew_what_is_in_hand() -> None:
-    """Another node may have taken the settlement."""
-    shell: Any = Shell()
-    place = begin(shell).places[0]
-    place.taken(*taken(0, b"anna"))
-    message = place.keeper.next()
-    assert message is not None
-    message.ack()
+    assert not consumer.holds(message)
+    consumer.ack(message)
     shell.turn()
-    assert place.work is not None
-    place.work.number = 2
-    shell.asked[0][1](None, SettleMessagesReply(0, "", (), 1), memoryview(b""))
-    assert shell.renewed == [place.work]
+    assert shell.asked == []
+
+
+@pytest.mark.parametrize(("term", "renewals"), [(1, 0), (2, 1)])
+@pytest.mark.parametrize("attached_first", [True, False])
+async def test_only_a_new_leader_is_corrected_after_an_acknowledgement(
+    term: int, renewals: int, attached_first: bool
+) -> None:
+    """The attach request listed the message as held, and another node may have processed its acknowledgement."""
+    shell: Any = Shell()
+    source = begin(shell)
+    [partition] = source.partitions
+    partition.taken(*taken(0, b"anna"))
+    source.ack(partition.open[0])
+    shell.turn()
+    partition.work.number, partition.work.node = 2, NodeId(0)
+
+    def attach() -> None:
+        partition.work.node, partition.work.term = NodeId(1), term
+        partition.attached()
+
+    steps = [attach, lambda: shell.asked[0][1](None, SettleMessagesReply(0), memoryview(b""))]
+    for step in steps if attached_first else reversed(steps):
+        step()
+    assert len(shell.renewed) == renewals
+
+
+async def test_a_refused_entry_does_not_affect_the_rest_of_its_settlement() -> None:
+    shell: Any = Shell()
+    source = begin(shell)
+    source.partitions[0].taken(*taken(0, *[b"key-%d" % number for number in range(16)]))
+    for message in list(iter(source.take, None)):
+        if message.offset in (5, 11):
+            source.requeue(message, 1.0, "failed")
+        else:
+            source.ack(message)
+    stored: list[int] = []
+    for _ in range(32):
+        shell.turn()
+        while shell.asked:
+            request, answer = shell.asked.pop()
+            retries = [offset for offset, _ in request.again]
+            stored += [] if 5 in retries else [*request.done, *retries]
+            error = CorgiError("invalid-argument").kind.number if 5 in retries else 0
+            answer(None, SettleMessagesReply(error), memoryview(b""))
+    assert sorted(stored) == [offset for offset in range(16) if offset != 5]
+    assert source.partitions[0].held() == [5], "it is given back only after a pause"
+    assert shell.renewed == []
+
+
+async def test_unstarted_messages_are_returned_and_started_ones_are_kept() -> None:
+    shell: Any = Shell()
+    source = begin(shell)
+    [partition] = source.partitions
+    partition.taken(*taken(0, b"anna", b"anna", b"ben", b"ben"))
+    started = source.take()
+    assert started is not None
+    partition.set_credit(0, return_unstarted=True)
+    assert (partition.held(), partition.work.wish.room, shell.renewed) == ([0], 0, [partition.work])
+    source.ack(started)
+    assert source.take() is None
+    partition.taken(*taken(1, b"anna", b"ben"))
+    assert [message.offset for message in iter(source.take, None)] == [1, 2]
 
 
 async def test_what_may_have_killed_a_consumer_is_tried_alone_the_last_time() -> None:
     """And the cluster hears of it, as well as the next leader."""
     shell: Any = Shell()
     consumer = begin(shell)
-    [place] = consumer.places
+    [place] = consumer.partitions
     message, payload = taken(0, b"anna", b"ben", b"carl")
     tries = ((Offset(0), 4), (Offset(1), 4), (Offset(2), 1))
     place.taken(msgspec.structs.replace(message, tries=tries, orphans=(0, 1, 2)), payload)
@@ -151,7 +200,7 @@ async def test_what_may_have_killed_a_consumer_is_tried_alone_the_last_time() ->
         """Those that may be handled when everything has had its turn."""
         for _ in range(5):
             await asyncio.sleep(0)
-        return [one.offset for one in iter(consumer.next, None)]
+        return [one.offset for one in iter(consumer.take, None)]
 
     assert await next_ones() == []
     (anna, to_anna), (carl, to_carl) = shell.begun_ones
@@ -292,3 +341,13 @@ def test_who_ends_while_he_is_attached_says_so() -> None:
     core.attach()
     [(message, _)] = core.beats
     assert message == StopWork((1,))
+
+
+def test_a_node_that_refuses_a_credit_of_zero_is_asked_for_one() -> None:
+    """Release 0.2.0 does."""
+    core = Core()
+    core.work.wish = core.work.wish._replace(room=0)
+    core.go(0.0)
+    core.asked[0][1](SimpleNamespace(node=NodeId(1)), CorgiError("invalid-argument"), memoryview(b""))
+    core.go(0.5)
+    assert [request.room for request, _ in core.asked] == [0, 1]

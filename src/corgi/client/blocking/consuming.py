@@ -1,17 +1,17 @@
-"""Consuming without asyncio: iterators whose messages arrive, and are settled, in the loop's thread.
+"""Synchronous iterators over subscriptions, queues and replays.
 
-Each call that settles a message costs a switch to that thread; a batch is settled with one.
+Each call that settles a message costs a switch to the event loop's thread. A batch is settled with one switch.
 """
 
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable, Iterator
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar
+from typing import Generic, Self, TypeVar
 
-from corgi.client.arguments import Duration, Time
-from corgi.client.blocking.loop_thread import LoopThread, later
-from corgi.client.consume.delivered import Delivered as AsyncDelivered
+from corgi.client.arguments import Time
+from corgi.client.blocking.loop_thread import LoopThread
+from corgi.client.consume.delivered import BlockingDelivered, blocking_copy
 from corgi.client.consume.group_subscription import Batch as AsyncBatch
 from corgi.client.consume.group_subscription import GroupStatistics
 from corgi.client.consume.group_subscription import GroupSubscription as AsyncGroupSubscription
@@ -24,7 +24,7 @@ V = TypeVar("V")
 
 
 class Subscription(Generic[V]):
-    """``for message in subscription``; ``batches()`` for lists; ``with`` or ``close()`` to end it."""
+    """The synchronous form of `corgi.Subscription`. Use it with `with`, or call `close()`."""
 
     def __init__(self, thread: LoopThread, subscription: AsyncSubscription[V]) -> None:
         self._thread = thread
@@ -45,7 +45,7 @@ class Subscription(Generic[V]):
             self._messages = iter(batch)
 
     def batches(self) -> Iterator[list[Message[V]]]:
-        """Lists of messages as they were stored together, each of one partition and in order."""
+        """Yield lists of messages as they were stored, each from one partition and in order."""
         rest = list(self._messages)
         if rest:
             yield rest
@@ -58,11 +58,11 @@ class Subscription(Generic[V]):
         self._thread.call(self._subscription.ready)
 
     def statistics(self) -> SubscriptionStatistics:
-        return self._thread.call(lambda: later(self._subscription.statistics))
+        return self._thread.call_sync(self._subscription.statistics)
 
     def close(self) -> None:
-        """End it; an iteration under way stops."""
-        self._thread.call(lambda: later(self._subscription.close))
+        """End the subscription and any iteration over it."""
+        self._thread.call_sync(self._subscription.close)
 
     def __enter__(self) -> Self:
         return self
@@ -77,27 +77,27 @@ class Subscription(Generic[V]):
 
 
 class QueueReader(Generic[V]):
-    """``for message in mq.queue(...)``; ``with`` or ``close()`` to leave the queue."""
+    """The synchronous form of `corgi.QueueReader`. Use it with `with`, or call `close()`."""
 
     def __init__(self, thread: LoopThread, reader: AsyncQueueReader[V]) -> None:
         self._thread = thread
         self._reader = reader
 
-    def __iter__(self) -> Iterator[Delivered[V]]:
+    def __iter__(self) -> Iterator[BlockingDelivered[V]]:
         return self
 
-    def __next__(self) -> Delivered[V]:
+    def __next__(self) -> BlockingDelivered[V]:
         try:
-            return delivered(self._thread, self._thread.call(self._reader.__anext__))
+            return blocking_copy(self._thread.call(self._reader.__anext__), self._thread.call_sync)
         except StopAsyncIteration:
             raise StopIteration from None
 
     def ready(self) -> None:
-        """Wait until the queue is this reader's."""
+        """Wait until the cluster has registered this reader as the owner of the queue."""
         self._thread.call(self._reader.ready)
 
     def close(self) -> None:
-        """Tell what is done, and leave the queue to others."""
+        """Flush the acknowledgements and release the queue to other consumers."""
         self._thread.call(self._reader.close)
 
     def __enter__(self) -> Self:
@@ -109,64 +109,17 @@ class QueueReader(Generic[V]):
         self.close()
 
 
-class Delivered(Message[V], Generic[V]):
-    """A message of a consumer group: ``with m:`` acknowledges it, and has it delivered again, later, if it raises."""
-
-    attempt: int = 1
-    inner: Any = None  # the message in the loop's thread
-    thread: Any = None
-
-    def ack(self) -> None:
-        """It is done. Raises "not-delivered" if this consumer does not hold it (any more)."""
-        self.thread.call(lambda: later(self.inner.ack))
-
-    def retry(self, after: Duration | None = None) -> None:
-        """Deliver it again after a while. Raises "not-delivered"."""
-        self.thread.call(lambda: later(lambda: self.inner.retry(after)))
-
-    def reject(self, reason: str = "") -> None:
-        """Put it into the dead-letter topic. Raises "not-delivered"."""
-        self.thread.call(lambda: later(lambda: self.inner.reject(reason)))
-
-    def extend(self, by: Duration | None = None) -> None:
-        """Give its handler more time. Raises "not-delivered"."""
-        self.thread.call(lambda: later(lambda: self.inner.extend(by)))
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> bool:
-        return bool(self.thread.call(lambda: self.inner.__aexit__(kind, error, trace)))
-
-
-def delivered(thread: LoopThread, message: AsyncDelivered[V]) -> Delivered[V]:
-    return Delivered(
-        message.topic,
-        message.partition,
-        message.offset,
-        message.timestamp,
-        message.key,
-        message.value,
-        message.headers,
-        message.attempt,
-        message,
-        thread,
-    )
-
-
-class Batch(list[Delivered[V]], Generic[V]):
-    """Messages of one unit, in order. ``ack()`` or ``with batch:`` settles them all."""
+class Batch(list[BlockingDelivered[V]], Generic[V]):
+    """Messages of one partition, in order. `ack()` or `with batch:` settles all of them."""
 
     def __init__(self, thread: LoopThread, batch: AsyncBatch[V]) -> None:
-        super().__init__([delivered(thread, message) for message in batch])
+        super().__init__([blocking_copy(message, thread.call_sync) for message in batch])
         self._thread = thread
         self._batch = batch
 
     def ack(self) -> None:
-        """All of them are done. Raises "not-delivered" if some are not held any more; the others are acknowledged."""
-        self._thread.call(lambda: later(self._batch.ack))
+        """Acknowledge all messages. Raises `not-delivered` if some were lost, after acknowledging the others."""
+        self._thread.call_sync(self._batch.ack)
 
     def __enter__(self) -> Self:
         return self
@@ -178,8 +131,7 @@ class Batch(list[Delivered[V]], Generic[V]):
 
 
 class GroupSubscription(Generic[V]):
-    """``for m in subscription: with m: ...``; use ``with``, or ``close()``: it stores what is done and gives back the
-    rest. ``corgi.GroupSubscription`` tells what each method does."""
+    """The synchronous form of `corgi.GroupSubscription`. Use it with `with`, or call `close()`."""
 
     def __init__(self, thread: LoopThread, subscription: AsyncGroupSubscription[V]) -> None:
         self._thread = thread
@@ -187,18 +139,18 @@ class GroupSubscription(Generic[V]):
         self._batches = subscription.batches()
         self.topics = subscription.topics
 
-    def __iter__(self) -> Iterator[Delivered[V]]:
+    def __iter__(self) -> Iterator[BlockingDelivered[V]]:
         return self
 
-    def __next__(self) -> Delivered[V]:
+    def __next__(self) -> BlockingDelivered[V]:
         try:
             message = self._thread.call(self._subscription.__anext__)
         except StopAsyncIteration:
             raise StopIteration from None
-        return delivered(self._thread, message)
+        return blocking_copy(message, self._thread.call_sync)
 
     def batches(self) -> Iterator[Batch[V]]:
-        """Batches of messages, each of one partition and in order."""
+        """Yield batches of messages, each from one partition and in order."""
         while (batch := self._thread.call(self._next_batch)) is not None:
             yield Batch(self._thread, batch)
 
@@ -209,16 +161,16 @@ class GroupSubscription(Generic[V]):
         self._thread.call(lambda: self._subscription.seek(at, partition=partition, topic=topic))
 
     def pause(self, partitions: Iterable[int] | None = None) -> None:
-        self._thread.call(lambda: later(lambda: self._subscription.pause(partitions)))
+        self._thread.call_sync(lambda: self._subscription.pause(partitions))
 
     def resume(self, partitions: Iterable[int] | None = None) -> None:
-        self._thread.call(lambda: later(lambda: self._subscription.resume(partitions)))
+        self._thread.call_sync(lambda: self._subscription.resume(partitions))
 
     def statistics(self) -> GroupStatistics:
-        return self._thread.call(lambda: later(self._subscription.statistics))
+        return self._thread.call_sync(self._subscription.statistics)
 
     def close(self) -> None:
-        """Store the checkpoints and leave the group; an iteration under way stops."""
+        """Commit the offsets, leave the group and end the iteration."""
         self._thread.call(self._subscription.close)
 
     def __enter__(self) -> Self:
@@ -233,14 +185,14 @@ class GroupSubscription(Generic[V]):
         return await anext(self._batches, None)
 
 
-def replayed(thread: LoopThread, messages: AsyncIterator[V], at_once: int = 500) -> Iterator[V]:
-    """The messages of a replay, some at a time."""
+def replayed(thread: LoopThread, messages: AsyncIterator[V], chunk_size: int = 500) -> Iterator[V]:
+    """Iterate over an asynchronous iterator, with one thread switch per chunk."""
 
     async def some() -> list[V]:
         found: list[V] = []
         async for message in messages:
             found.append(message)
-            if len(found) == at_once:
+            if len(found) == chunk_size:
                 break
         return found
 

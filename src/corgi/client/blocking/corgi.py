@@ -1,12 +1,12 @@
-"""The synchronous face: the same names and arguments, over an event loop in a thread of its own.
+"""The synchronous API: the same names and arguments as the asynchronous one, over an event loop in a thread.
 
     with corgi.connect_sync("host:port") as mq:
         receipt = mq.publish("orders", b"...", key="o-1")
         for message in mq.subscribe("orders", start="earliest"):
             ...
 
-Methods may be called from any thread. After ``os.fork()`` the child must connect anew: the loop's thread is not there,
-and every method of an inherited client raises "closed". In a prefork server, connect in the worker.
+Any thread may call the methods. After `os.fork()` the child must connect again, because it does not inherit the
+loop's thread: every method of an inherited client raises `closed`. In a prefork server, connect in the worker.
 """
 
 from __future__ import annotations
@@ -18,19 +18,21 @@ from contextlib import contextmanager
 from datetime import datetime
 from functools import partial
 from types import TracebackType
-from typing import Any, Generic, Self, TypeVar, Unpack, cast, overload
+from typing import Any, Generic, Self, TypeVar, Unpack, overload
 
 from corgi.client import corgi as asynchronous
+from corgi.client.addresses import SERVERS_NOT_GIVEN
 from corgi.client.arguments import Acks, Compression, Duration, Headers, Read, StartAt, Time
-from corgi.client.blocking.consuming import Delivered as Delivered  # noqa: PLC0414 - handlers name it
 from corgi.client.blocking.consuming import GroupSubscription, QueueReader, Subscription, replayed
-from corgi.client.blocking.loop_thread import Exiting, LoopThread, called_in_thread, later
-from corgi.client.blocking.run import Handler, run_in_threads
+from corgi.client.blocking.loop_thread import LoopThread
+from corgi.client.blocking.run import run_in_threads
 from corgi.client.blocking.views import Groups, Nodes, Queues, Timer, Timers, Topics
 from corgi.client.codecs import Codec, Format
-from corgi.client.consume.consuming import GroupWords, HandlerWords, QueueWords
+from corgi.client.consume.delivered import BlockingDelivered
+from corgi.client.consume.options import GroupOptions, HandlerOptions, QueueOptions
 from corgi.client.consume.replaying import ReplayFrom, ReplayTo
-from corgi.client.consume.run import RunStatistics
+from corgi.client.consume.runner import BlockingHandler, RunStatistics
+from corgi.client.consume.threads import ExitRequest, future_safe
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES
 from corgi.client.groups import GroupDescription
 from corgi.client.lateness import Lateness
@@ -49,10 +51,11 @@ from corgi.wire.messages import StatusReply
 
 T = TypeVar("T")
 V = TypeVar("V")
+Delivered = BlockingDelivered  # the type of the messages that handlers receive
 
 
 class Pending:
-    """A message on its way; ``result()`` waits for its Receipt."""
+    """A published message whose receipt may not have arrived yet."""
 
     __slots__ = ("_pending", "_thread")
 
@@ -65,7 +68,7 @@ class Pending:
         return self._pending.done
 
     def result(self) -> Receipt:
-        """Wait for the receipt; raises CorgiError."""
+        """Wait for the receipt. Raises `CorgiError` if the publish failed."""
         if self._pending.done:
             return self._pending.result()
         return self._thread.call(self._wait)
@@ -75,7 +78,7 @@ class Pending:
 
 
 class Atomic:
-    """``with mq.atomic() as tx``: the asynchronous one of the same name tells what it does."""
+    """The synchronous form of `corgi.Atomic`, used as `with mq.atomic() as tx`."""
 
     def __init__(self, thread: LoopThread, block: AsyncAtomic) -> None:
         self._thread = thread
@@ -98,7 +101,7 @@ class Atomic:
 
 
 class Prepared:
-    """A message that waits. ``id`` is what ``answer`` is asked about."""
+    """The synchronous form of `corgi.Prepared`."""
 
     def __init__(self, thread: LoopThread, prepared: AsyncPrepared) -> None:
         self._thread = thread
@@ -114,7 +117,7 @@ class Prepared:
 
 
 class Topic(Generic[V]):
-    """A topic whose values have a type."""
+    """The synchronous form of `corgi.Topic`."""
 
     def __init__(self, thread: LoopThread, topic: AsyncTopic[V]) -> None:
         self._thread = thread
@@ -128,8 +131,29 @@ class Topic(Generic[V]):
     @overload
     def publish(self, value: V | None, *, deliver_at: Time, **options: Unpack[LaterWords]) -> Timer: ...
     def publish(self, value: V | None, **options: Any) -> Receipt | Timer:
-        told: Receipt | AsyncTimer = self._thread.call(lambda: self._topic.publish(value, **options))
-        return Timer(self._thread, told) if isinstance(told, AsyncTimer) else told
+        outcome: Receipt | AsyncTimer = self._thread.call(lambda: self._topic.publish(value, **options))
+        return Timer(self._thread, outcome) if isinstance(outcome, AsyncTimer) else outcome
+
+    def publish_nowait(
+        self,
+        value: V | None,
+        *,
+        key: Key = None,
+        headers: Headers | None = None,
+        timestamp: Time | None = None,
+        partition: int | None = None,
+        acks: Acks = "quorum",
+    ) -> Pending:
+        publish = partial(
+            self._topic.publish_nowait,
+            value,
+            key=key,
+            headers=headers,
+            timestamp=timestamp,
+            partition=partition,
+            acks=acks,
+        )
+        return Pending(self._thread, self._thread.call_sync(publish))
 
     def publish_many(self, items: Iterable[V | tuple[Key, V] | Message[V]], *, acks: Acks = "quorum") -> Outcomes:
         return self._thread.call(lambda: self._topic.publish_many(items, acks=acks))
@@ -144,17 +168,15 @@ class Topic(Generic[V]):
         read: Read = "committed",
     ) -> Subscription[V]: ...
     @overload
-    def subscribe(self, *, group: str, **options: Unpack[GroupWords]) -> GroupSubscription[V]: ...
+    def subscribe(self, *, group: str, **options: Unpack[GroupOptions]) -> GroupSubscription[V]: ...
     def subscribe(self, *, group: str | None = None, **options: Any) -> Subscription[V] | GroupSubscription[V]:
         if group is None:
-            return Subscription(
-                self._thread, self._thread.call(lambda: later(lambda: self._topic.subscribe(**options)))
-            )
-        members = self._thread.call(lambda: later(lambda: self._topic.subscribe(group=group, **options)))
+            return Subscription(self._thread, self._thread.call_sync(lambda: self._topic.subscribe(**options)))
+        members = self._thread.call_sync(lambda: self._topic.subscribe(group=group, **options))
         return GroupSubscription(self._thread, members)
 
-    def queue(self, key: Key, *, group: str, **options: Unpack[QueueWords]) -> QueueReader[V]:
-        reader = self._thread.call(lambda: later(lambda: self._topic.queue(key, group=group, **options)))
+    def queue(self, key: Key, *, group: str, **options: Unpack[QueueOptions]) -> QueueReader[V]:
+        reader = self._thread.call_sync(lambda: self._topic.queue(key, group=group, **options))
         return QueueReader(self._thread, reader)
 
     def replay(
@@ -169,24 +191,26 @@ class Topic(Generic[V]):
 
     def run(
         self,
-        handler: Handler[V],
+        handler: BlockingHandler[V],
         *,
         group: str,
         concurrency: int = 16,
         stop: threading.Event | None = None,
-        **options: Unpack[HandlerWords],
+        **options: Unpack[HandlerOptions],
     ) -> RunStatistics:
-        """Call a plain function, in threads, for each message; see ``Corgi.run``."""
-        run = self._topic.run
-        words = cast("dict[str, Any]", {**options, "group": group})
-        return self._thread.call(lambda: run_in_threads(run, self._thread, handler, stop, concurrency, words))
+        """Like `Corgi.run` of this module, with decoded values."""
+        merged = {**options, "group": group, "concurrency": concurrency}
+        return self._thread.call(lambda: run_in_threads(self._topic.run, handler, stop, merged))
 
     def result(self, value: V | None, *, key: Key = None, headers: Headers | None = None) -> Message[bytes]:
         return self._topic.result(value, key=key, headers=headers)
 
+    def decoded(self, message: Message[bytes]) -> Message[V]:
+        return self._topic.decoded(message)
+
 
 class Corgi:
-    """A connected client for synchronous programs; see ``corgi.Corgi`` for what each method does."""
+    """The synchronous form of `corgi.Corgi`, which documents the methods."""
 
     def __init__(self, thread: LoopThread, mq: asynchronous.Corgi) -> None:
         self._thread = thread
@@ -204,8 +228,8 @@ class Corgi:
     @overload
     def publish(self, topic: str, value: Value, *, deliver_at: Time, **options: Unpack[LaterWords]) -> Timer: ...
     def publish(self, topic: str, value: Value, **options: Any) -> Receipt | Timer:
-        told: Receipt | AsyncTimer = self._thread.call(lambda: self._mq.publish(topic, value, **options))
-        return Timer(self._thread, told) if isinstance(told, AsyncTimer) else told
+        outcome: Receipt | AsyncTimer = self._thread.call(lambda: self._mq.publish(topic, value, **options))
+        return Timer(self._thread, outcome) if isinstance(outcome, AsyncTimer) else outcome
 
     def publish_nowait(
         self,
@@ -218,28 +242,26 @@ class Corgi:
         partition: int | None = None,
         acks: Acks = "quorum",
     ) -> Pending:
-        """Hands the message to the loop's thread, which costs a switch: for volume use ``publish_many``."""
-        pending = self._thread.call(
-            lambda: later(
-                lambda: self._mq.publish_nowait(
-                    topic,
-                    value,
-                    key=key,
-                    headers=headers,
-                    timestamp=timestamp,
-                    partition=partition,
-                    acks=acks,
-                )
+        """Publish without waiting. Each call costs a thread switch, so use `publish_many` for high volume."""
+        pending = self._thread.call_sync(
+            lambda: self._mq.publish_nowait(
+                topic,
+                value,
+                key=key,
+                headers=headers,
+                timestamp=timestamp,
+                partition=partition,
+                acks=acks,
             )
         )
         return Pending(self._thread, pending)
 
     def publish_many(self, topic: str, items: Iterable[Item], *, acks: Acks = "quorum") -> Outcomes:
-        """``items`` are taken from in the loop's thread."""
+        """Publish many messages. `items` is iterated in the event loop's thread."""
         return self._thread.call(lambda: self._mq.publish_many(topic, items, acks=acks))
 
     def atomic(self, name: str = "", *, timeout: Duration = "60s") -> Atomic:
-        """As the asynchronous one, with ``with``."""
+        """Start a transaction: `with mq.atomic() as tx`."""
         return Atomic(self._thread, self._mq.atomic(name, timeout=timeout))
 
     def flush(self) -> None:
@@ -260,37 +282,50 @@ class Corgi:
     ) -> Subscription[bytes]: ...
     @overload
     def subscribe(
-        self, topic: str | Sequence[str], *, group: str, **options: Unpack[GroupWords]
+        self, topic: str | Sequence[str], *, group: str, **options: Unpack[GroupOptions]
     ) -> GroupSubscription[bytes]: ...
     def subscribe(
         self, topic: str | Sequence[str], *, group: str | None = None, **options: Any
     ) -> Subscription[bytes] | GroupSubscription[bytes]:
-        name: Any = topic  # more than one are refused as no name
+        name: Any = topic  # a list is refused as an invalid name
         if group is None:
-            return Subscription(
-                self._thread, self._thread.call(lambda: later(lambda: self._mq.subscribe(name, **options)))
-            )
-        members = self._thread.call(lambda: later(lambda: self._mq.subscribe(topic, group=group, **options)))
+            return Subscription(self._thread, self._thread.call_sync(lambda: self._mq.subscribe(name, **options)))
+        members = self._thread.call_sync(lambda: self._mq.subscribe(topic, group=group, **options))
         return GroupSubscription(self._thread, members)
 
-    def queue(self, topic: str, key: str | bytes, *, group: str, **options: Unpack[QueueWords]) -> QueueReader[bytes]:
-        reader = self._thread.call(lambda: later(lambda: self._mq.queue(topic, key, group=group, **options)))
+    def queue(self, topic: str, key: str | bytes, *, group: str, **options: Unpack[QueueOptions]) -> QueueReader[bytes]:
+        reader = self._thread.call_sync(lambda: self._mq.queue(topic, key, group=group, **options))
         return QueueReader(self._thread, reader)
 
     def run(
         self,
-        handler: Handler[bytes],
+        handler: BlockingHandler[bytes],
         topic: str | Sequence[str],
         *,
         group: str,
         concurrency: int = 16,
         stop: threading.Event | None = None,
-        **options: Unpack[HandlerWords],
+        **options: Unpack[HandlerOptions],
     ) -> RunStatistics:
-        """Call a plain function, in threads, for each message; options as in ``corgi.Corgi.run``. Ctrl-C ends it."""
-        run = self._mq.run
-        words = cast("dict[str, Any]", {**options, "group": group, "topic": topic})
-        return self._thread.call(lambda: run_in_threads(run, self._thread, handler, stop, concurrency, words))
+        """Call a plain function for each message, in a pool of threads, until `stop` is set or Ctrl-C is pressed.
+
+        Args:
+            handler: A plain function that takes a message.
+            topic: A topic or a list of topics.
+            group: The consumer group.
+            concurrency: The number of threads, at most 512.
+            stop: An event that starts a graceful shutdown.
+            **options: The options of `corgi.Corgi.run`.
+
+        Returns:
+            The totals of the run.
+
+        Raises:
+            CorgiError: As for `corgi.Corgi.run`.
+            SystemExit: If a handler calls `sys.exit()`. Its message is redelivered.
+        """
+        merged = {**options, "topic": topic, "group": group, "concurrency": concurrency}
+        return self._thread.call(lambda: run_in_threads(self._mq.run, handler, stop, merged))
 
     def replay(
         self,
@@ -302,6 +337,17 @@ class Corgi:
         read: Read = "committed",
     ) -> Iterator[Message[bytes]]:
         return replayed(self._thread, self._mq.replay(topic, start, end, partitions=partitions, read=read))
+
+    def replay_batches(
+        self,
+        topic: str,
+        start: ReplayFrom = "earliest",
+        end: ReplayTo = "latest",
+        *,
+        partitions: Iterable[int] | None = None,
+        read: Read = "committed",
+    ) -> Iterator[list[Message[bytes]]]:
+        return replayed(self._thread, self._mq.replay_batches(topic, start, end, partitions=partitions, read=read), 1)
 
     def events(
         self,
@@ -371,13 +417,13 @@ class Corgi:
 
     @contextmanager
     def answer(self, producer: str, decide: Callable[[Check], bool | None]) -> Iterator[None]:
-        """``with mq.answer("shop", decide)``: as the asynchronous one; ``decide`` is called in a thread."""
+        """Answer checks of prepared messages for the duration of a `with` block. `decide` runs in a thread."""
 
         async def ask(check: Check) -> bool | None:
             try:
-                return await asyncio.to_thread(called_in_thread(decide), check)
-            except Exiting as exiting:
-                raise RuntimeError("a thread does not end the program") from exiting.error
+                return await asyncio.to_thread(future_safe(decide), check)
+            except ExitRequest as request:
+                raise RuntimeError("decide() tried to exit the program") from request.error
 
         answering = self._mq.answer(producer, ask)
         self._thread.call(answering.__aenter__)
@@ -392,14 +438,30 @@ class Corgi:
     def settle(self, prepared: OpenTransaction | Check, *, commit: bool) -> None:
         self._thread.call(lambda: self._mq.settle(prepared, commit=commit))
 
-    def topic(self, name: str, type_: type[V], *, format: Format = "json", codec: Codec[V] | None = None) -> Topic[V]:
+    @overload
+    def topic(self, name: str) -> Topic[bytes]: ...
+    @overload
+    def topic(
+        self, name: str, type_: type[V], *, format: Format = "json", codec: Codec[V] | None = None
+    ) -> Topic[V]: ...
+    @overload
+    def topic(self, name: str, *, codec: Codec[V]) -> Topic[V]: ...
+    def topic(
+        self, name: str, type_: type[V] | None = None, *, format: Format = "json", codec: Codec[V] | None = None
+    ) -> Topic[V] | Topic[bytes]:
         if codec is not None:
             return Topic(self._thread, self._mq.topic(name, codec=codec))
+        if type_ is None:
+            return Topic(self._thread, self._mq.topic(name))
         return Topic(self._thread, self._mq.topic(name, type_, format=format))
 
     @property
     def cluster(self) -> str:
         return self._mq.cluster
+
+    @property
+    def servers(self) -> str:
+        return self._mq.servers
 
     def status(self) -> list[StatusReply]:
         return self._thread.call(self._mq.status)
@@ -408,7 +470,7 @@ class Corgi:
         return self._thread.call(partial(self._mq.raise_level, gone))
 
     def close(self) -> None:
-        """Wait for what is on its way, close all connections and end the thread."""
+        """Wait for pending messages, close all connections and stop the background thread."""
         self.__exit__(None, None, None)
 
     def __enter__(self) -> Self:
@@ -417,7 +479,7 @@ class Corgi:
     def __exit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
-        """As ``close``, unless the block failed: then nothing is waited for, and the log says what was lost."""
+        """Close the client. If the block raised, do not wait, and log the messages that were dropped."""
         if not self._thread.loop.is_closed():
             try:
                 self._thread.call(lambda: self._mq.__aexit__(kind, error, trace))
@@ -426,7 +488,7 @@ class Corgi:
 
 
 def connect(
-    servers: str | Sequence[str] = asynchronous.DEFAULT_SERVERS,
+    servers: str | Sequence[str] = SERVERS_NOT_GIVEN,
     *,
     compression: Compression = "none",
     publish_timeout: Duration = "30s",
@@ -438,7 +500,7 @@ def connect(
     cluster: str = "",
     name: str = "",
 ) -> Corgi:
-    """As ``corgi.connect``, but connected when it returns; use it as a context manager or ``close()`` it."""
+    """Like `corgi.connect`, but return a connected synchronous client. Use it with `with`, or call `close()`."""
     connecting = asynchronous.connect(
         servers,
         compression=compression,

@@ -1,6 +1,6 @@
-"""An event loop in a thread of its own, for programs without one.
+"""An event loop in a background thread, for the synchronous API.
 
-Invariant: whoever calls is answered, also when the loop ends meanwhile.
+Invariant: every call returns or raises, even if the loop ends during the call.
 """
 
 from __future__ import annotations
@@ -12,57 +12,52 @@ import os
 import threading
 import weakref
 from collections.abc import Callable, Coroutine
-from functools import wraps
-from typing import Any, ParamSpec, TypeVar
+from typing import Any, TypeVar
 
 from corgi.base.errors import CorgiError
+from corgi.client.consume.threads import ExitRequest
 
 T = TypeVar("T")
-P = ParamSpec("P")
-
-
-class Exiting(BaseException):
-    """SystemExit or KeyboardInterrupt on its way through an event loop, which itself would end with it."""
-
-    def __init__(self, error: BaseException) -> None:
-        super().__init__(error)
-        self.error = error
 
 
 class LoopThread:
-    """An event loop that runs in a daemon thread until it is closed, at the latest when the program ends."""
+    """An event loop that runs in a daemon thread until it is closed or the program exits."""
 
     def __init__(self) -> None:
         self.loop = asyncio.new_event_loop()
         self._process = os.getpid()
-        self._calls = threading.Lock()  # none is made once the loop ends
+        self._calls = threading.Lock()  # guards against new calls while the loop ends
         self._ended = False
         self._thread = threading.Thread(target=self._run, name="corgi-client", daemon=True)
         self._thread.start()
         _running.add(self)
 
     def call(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
-        """Run a coroutine in the loop and wait for it; an interrupt cancels it. Raises "closed" if the loop ends."""
+        """Run a coroutine on the loop and wait for it. An interrupt cancels it. Raises "closed" if the loop ends."""
         if self._process != os.getpid():
             raise CorgiError("closed", "this client belongs to the parent process", hint="connect after forking")
         if threading.current_thread() is self._thread:
-            raise CorgiError("closed", "the client is called from its own thread")
+            raise CorgiError("closed", "the client cannot be called from its own event loop thread")
         with self._calls:
             if self._ended:
                 raise CorgiError("closed", "the client is closed")
-            future = asyncio.run_coroutine_threadsafe(_carried(make), self.loop)
+            future = asyncio.run_coroutine_threadsafe(_carrying_exit(make), self.loop)
         try:
             return future.result()
         except concurrent.futures.CancelledError:
-            raise CorgiError("closed", "the client was closed meanwhile") from None
-        except Exiting as exiting:
-            raise exiting.error from None
+            raise CorgiError("closed", "the client was closed during the call") from None
+        except ExitRequest as request:
+            raise request.error from None
         except BaseException:
             future.cancel()
             raise
 
+    def call_sync(self, function: Callable[[], T]) -> T:
+        """Call a plain function in the loop's thread and return its result."""
+        return self.call(lambda: _called(function))
+
     def close(self) -> None:
-        """End the loop, and what still runs in it."""
+        """Stop the loop and cancel its tasks."""
         if self._process == os.getpid():
             with self._calls:
                 if not self._ended:
@@ -80,32 +75,15 @@ class LoopThread:
             self.loop.close()
 
 
-async def later(make: Callable[[], T]) -> T:
-    """Call something in the loop's thread."""
-    return make()
+async def _called(function: Callable[[], T]) -> T:
+    return function()
 
 
-def called_in_thread(function: Callable[P, T]) -> Callable[P, T]:
-    """A function of the user's whose errors get through an event loop: some of those that a thread may end with end the
-    loop, or are never told to who waits."""
-
-    @wraps(function)
-    def call(*args: P.args, **kwargs: P.kwargs) -> T:
-        try:
-            return function(*args, **kwargs)
-        except StopIteration as error:
-            raise RuntimeError("it raised StopIteration") from error
-        except (SystemExit, KeyboardInterrupt) as error:
-            raise Exiting(error) from None
-
-    return call
-
-
-async def _carried(make: Callable[[], Coroutine[Any, Any, T]]) -> T:
+async def _carrying_exit(make: Callable[[], Coroutine[Any, Any, T]]) -> T:
     try:
         return await make()
     except (SystemExit, KeyboardInterrupt) as error:
-        raise Exiting(error) from None
+        raise ExitRequest(error) from None
 
 
 async def _cancel_all() -> None:
@@ -120,6 +98,6 @@ _running: weakref.WeakSet[LoopThread] = weakref.WeakSet()
 
 @atexit.register
 def _end_all() -> None:
-    """The program ends: clients that it has not closed finish what is on its way."""
+    """At exit, let unclosed clients flush their pending messages."""
     for thread in list(_running):
         thread.close()

@@ -11,12 +11,21 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Iterable, Sequence
 from typing import Any, Protocol
 
 from corgi.base.errors import CorgiError
+from corgi.base.trace_records import FailedAttempt
 from corgi.client.consume.committer import Committer
-from corgi.client.consume.delivered import AssignedUnit, Delivered, InFlightCommit, Settler, UnitState
+from corgi.client.consume.delivered import (
+    AssignedUnit,
+    Delivered,
+    Finished,
+    InFlightCommit,
+    Result,
+    UnitSettler,
+    UnitState,
+)
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.start_offsets import Origin, StartOffset, StartOffsets
 from corgi.client.consume.streams import Streams
@@ -50,12 +59,21 @@ class Owner(Protocol):
         """A checkpoint is stored."""
         ...
 
+    def copy_refused(self) -> None:
+        """The cluster has refused a commit that contained a dead letter or a retry record."""
+        ...
+
 
 class Consumption:
     """``error``: why it ended. ``handovers`` counts units gained, ``lost_units`` those that were taken."""
 
     def __init__(
-        self, shell: Shell, options: ConsumeOptions, owner: Owner, settler: Settler, origin: Origin | None = None
+        self,
+        shell: Shell,
+        options: ConsumeOptions,
+        owner: Owner,
+        settler: UnitSettler | None,
+        origin: Origin | None = None,
     ) -> None:
         """``origin`` tells where a unit begins, instead of its cursor."""
         self.options = options
@@ -99,9 +117,9 @@ class Consumption:
 
     # Taking
 
-    def take(self) -> list[Delivered[Any]] | None:
+    def take(self, *, fair: bool = False) -> list[Delivered[Any]] | None:
         """Messages of one batch; empty if there are none, None if too many are open."""
-        return [] if self._parting else self.streams.take()
+        return [] if self._parting else self.streams.take(fair=fair)
 
     @property
     def closing(self) -> bool:
@@ -120,6 +138,32 @@ class Consumption:
             self._check_drained(unit)
         else:
             self.committer.touch(unit)
+
+    def commit_first(self, messages: Sequence[Delivered[Any]]) -> None:
+        """Commit the offsets of messages that are delivered at most once. ``Owner.stored`` then receives them."""
+        touched: dict[AssignedUnit, None] = {}
+        for message in messages:
+            unit: AssignedUnit = message.held
+            unit.progress.done(message.offset)
+            unit.handed.append(message)
+            touched[unit] = None
+        for unit in touched:
+            self.committer.touch(unit, now=True)
+
+    def can_commit(self, message: Delivered[Any], result: Result) -> bool:
+        """Return whether a result can be part of the message's commit. Two phases exclude topics in memory."""
+        routing = self._shell.core.routing
+        if result.group == routing.group_of(message.topic, message.partition):
+            return True
+        routes = [one for one in routing.topics.values() if one.name == message.topic or one.topic == result.topic]
+        return not any(route.info.config.get("durability") == "memory" for route in routes)
+
+    def commit(self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None) -> None:
+        """Acknowledge a message with the next commit of its unit, atomically with its results."""
+        unit: AssignedUnit = message.held
+        unit.finished.append(Finished(message.offset, tuple(results), failure))
+        unit.has_copies |= failure is not None and bool(results)
+        self.committer.touch(unit, now=True)
 
     def hand_back(self, messages: Iterable[Delivered[Any]]) -> None:
         """At most once: these count as done, but nobody has begun them. They are for whoever holds their unit next."""
@@ -213,6 +257,7 @@ class Consumption:
     # The committer's facts
 
     def stored(self, unit: AssignedUnit, commit: InFlightCommit) -> None:
+        unit.has_copies &= bool(unit.finished)
         self._owner.stored(unit, commit)
         self._check_drained(unit)
 
@@ -244,6 +289,12 @@ class Consumption:
         self._begin_later(fresh, self.start_offsets.read(fresh, self.membership.member))
 
     def refused(self, unit: AssignedUnit, error: CorgiError) -> None:
+        if unit.has_copies:
+            logger.warning("%s/%d: a commit with dead letters was refused, so its messages are redelivered: %s",
+                           unit.topic, unit.partition, error)  # fmt: skip
+            self._owner.copy_refused()
+            self.moved(unit)
+            return
         self._drop(unit)
         self.fail(error)
 

@@ -1,129 +1,149 @@
-"""What becomes of messages that were not handled: the topics for another try and for the dead, and their records.
+"""Writing failed messages to a consumer group's dead-letter topic or retry topic.
 
-Both topics lie where their input lies, so that moving a message there and checkpointing it is one command. They are
-made when the first message needs them. The record keeps key, value and headers of the message; headers that begin with
-"corgi-" tell where it came from and why it is here.
+Both topics are created on first use, colocated with their input, so that storing the copy and acknowledging the
+original is one atomic command. The topic may also exist already, with any settings. If the two writes cannot be atomic
+there, the copy is published first: a crash in between leaves two copies, never none.
+
+The record format is in ``corgi.base.dead_letters``.
 """
 
 from __future__ import annotations
 
-import re
+import asyncio
 from typing import Any
 
-from corgi.base.dead_letters import ATTEMPT, ERROR, NOT_BEFORE, OFFSET, OWN, PARTITION, TOPIC, dead_topic
-from corgi.base.errors import CorgiError
-from corgi.base.records import Header
-from corgi.client.consume.delivered import Delivered, Result, result_in
-from corgi.client.core.backoff import Backoff
+from corgi.base import dead_letters as letters
+from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.ids import Offset, TopicId
+from corgi.base.limits import BATCH_BYTES_MAX
+from corgi.base.records import RecordFields, iter_batch
+from corgi.client.consume.delivered import Delivered, Result, result_in, stored_value
+from corgi.client.core.asks import Ask
+from corgi.client.core.links import Answer
+from corgi.client.core.options import ACKS
 from corgi.client.core.routing import TopicRoute
 from corgi.client.shell import Shell
-from corgi.client.topics import Topics
+from corgi.client.topics import Topics, ask_for, route_of
+from corgi.wire.messages import Fetch, FetchReply, Produce, ProduceReply
 
-ERROR_CHARACTERS_MAX = 1_000
-_NAME = re.compile(r"[A-Za-z0-9._-]{1,249}", re.ASCII)
-
-
-class Rejected(Exception):
-    """A message that no further try will help."""
+PUBLISH_TIMEOUT_MS = 10_000
 
 
-def retry_topic(topic: str, group: str) -> str:
-    return f"{topic}.retry.{group}"
+class DeadLetterWriter:
+    """Builds and publishes the dead letters and retry records of one consumer group."""
 
-
-def check_names(topics: tuple[str, ...], group: str) -> None:
-    """Raises "invalid-argument" if a dead-letter topic could not be named."""
-    for topic in topics:
-        if not _NAME.fullmatch(retry_topic(topic, group)):
-            raise CorgiError(
-                "invalid-argument",
-                f"failed messages would go to {dead_topic(topic, group)!r}, which is no name of a topic",
-                hint="name the group with letters, digits, '.', '_' or '-', and not too long",
-            )
-
-
-class Failures:
-    """``attempts``: how often a message is tried. ``min_s``, ``max_s``: the pause after the first, and the longest."""
-
-    def __init__(self, shell: Shell, group: str, attempts: int, min_s: float, max_s: float) -> None:
-        self.attempts = attempts
-        self.retried = 0
-        self.dead = 0
+    def __init__(self, shell: Shell, group: str) -> None:
         self._shell = shell
         self._topics = Topics(shell)
         self._group = group
-        self._min_s = min_s
-        self._max_s = max_s
+        self._verified: set[str] = set()  # target topics whose metadata was read after the last error
+        self._administering = asyncio.Lock()
 
-    def pause_s(self, attempt: int) -> float:
-        """Before the next try, after this one failed."""
-        backoff = Backoff(self._min_s, self._max_s, self._shell.chance)
-        backoff.failures = attempt - 1
-        return backoff.next()
+    def dead_letter(self, message: Delivered[Any], reason: str) -> tuple[str, RecordFields]:
+        """Return the dead-letter topic and the record for it."""
+        origin = self._origin(message)
+        fields = letters.letter(_stored_fields(message), origin, message.attempt, reason)
+        return letters.dead_topic(origin.topic, self._group), fields
 
-    def restore(self, message: Delivered[Any]) -> float:
-        """Take in what its headers tell of earlier tries; returns how long it has to wait, in seconds."""
-        attempt = message.header(ATTEMPT)
-        not_before = message.header(NOT_BEFORE)
-        if attempt is not None and attempt.isdigit():
-            message.attempt = int(attempt[:9])
-        if not_before is not None and not_before.isdigit():
-            return int(not_before[:18]) / 1000 - self._shell.wall()
-        return 0.0
+    def retry_record(self, message: Delivered[Any], reason: str, delay_s: float) -> tuple[str, RecordFields]:
+        """Return the retry topic and the record that schedules the next attempt."""
+        origin = self._origin(message)
+        due = (letters.NOT_BEFORE, b"%d" % int((self._shell.wall() + delay_s) * 1000))
+        fields = letters.letter(_stored_fields(message), origin, message.attempt + 1, reason, (due,))
+        return letters.retry_topic(origin.topic, self._group), fields
 
-    async def again(self, message: Delivered[Any], error: BaseException, after_s: float) -> Result:
-        """The record that has the message tried again later. Raises what creating the topic does."""
-        self.retried += 1
-        more: list[Header] = [
-            (ATTEMPT, b"%d" % (message.attempt + 1)),
-            (NOT_BEFORE, b"%d" % int((self._shell.wall() + after_s) * 1000)),
-        ]
-        return await self._record(message, error, retry_topic(self._origin(message), self._group), more)
+    def invalidate(self) -> None:
+        """Read the topics' metadata again before the next write."""
+        self._verified.clear()
 
-    async def bury(self, message: Delivered[Any], error: BaseException) -> Result:
-        """The record in the dead-letter topic. Raises what creating the topic does."""
-        self.dead += 1
-        more: list[Header] = [(ATTEMPT, b"%d" % message.attempt)]
-        return await self._record(message, error, dead_topic(self._origin(message), self._group), more)
+    async def place(self, message: Delivered[Any], topic: str, fields: RecordFields) -> Result:
+        """Create or widen the topic as needed, and choose the record's partition. Raises CorgiError."""
+        async with self._administering:
+            route = self._shell.core.routing.topics.get(topic)
+            if route is None or topic not in self._verified:
+                route = await self._create(topic, message.topic)
+            if route.partitions <= message.partition and not route.queues:
+                source = await route_of(self._shell, message.topic)
+                await self._topics.alter(topic, partitions=source.partitions)
+            if route.batch_bytes_max < BATCH_BYTES_MAX and not letters.fits(fields, route.batch_bytes_max):
+                await self._topics.alter(topic, max_batch_bytes=BATCH_BYTES_MAX)
+            route = await route_of(self._shell, topic)
+        return result_in(route, *letters.route_letter(fields, message.partition, route.partitions, route.info.config))
 
-    def _origin(self, message: Delivered[Any]) -> str:
-        origin = message.header(TOPIC) if message.topic.endswith(f".retry.{self._group}") else None
-        return message.topic if origin is None else origin.decode(errors="replace")
+    async def publish(self, message: Delivered[Any], topic: str, result: Result) -> None:
+        """Store a placed record in a batch of its own. Raises CorgiError."""
+        stored = None if letters.fits(result.fields) else await self._stored_record(message)
+        batch = letters.encode_letter(result.fields, stored=stored)
+        if len(batch) > result.batch_bytes_max:
+            await self._topics.alter(topic, max_batch_bytes=letters.limit_for(len(batch)))
+        await publish_batch(self._shell, result.topic, result.partition, result.group, batch)
 
-    async def _record(self, message: Delivered[Any], error: BaseException, topic: str, more: list[Header]) -> Result:
-        kept = [header for header in message.headers if header[0] not in OWN]
-        if message.header(TOPIC) is not None and self._origin(message) != message.topic:
-            where = [header for header in message.headers if header[0] in (TOPIC, PARTITION, OFFSET)]
-        else:
-            where = [
-                (TOPIC, message.topic.encode()),
-                (PARTITION, b"%d" % message.partition),
-                (OFFSET, b"%d" % message.offset),
-            ]
-        reason = text_of(error)[:ERROR_CHARACTERS_MAX].encode(errors="replace")
-        route = await self._ready(topic, message)
-        headers = [*kept, *where, *more, (ERROR, reason)]
-        return result_in(route, message.partition, (message.key, message.value, headers, message.timestamp))
+    def _origin(self, message: Delivered[Any]) -> letters.Origin:
+        """Return where the message was first published. A record of the retry topic names that in its headers."""
+        topic = (message.header(letters.TOPIC) or b"").decode(errors="replace")
+        if topic and message.topic == letters.retry_topic(topic, self._group):
+            partition, offset = _number(message, letters.PARTITION), _number(message, letters.OFFSET)
+            if partition is not None and offset is not None:
+                return letters.Origin(topic, partition, offset)
+        return letters.Origin(message.topic, message.partition, message.offset)
 
-    async def _ready(self, name: str, message: Delivered[Any]) -> TopicRoute:
-        """The topic, made if it is missing, with the partition that is needed."""
-        routing = self._shell.core.routing
-        beside = routing.topics[message.topic]
-        wanted = len(beside.groups)
-        route = routing.topics.get(name)
-        if route is None:
-            try:
-                durability = beside.info.config.get("durability")
-                await self._topics.create(name, partitions=wanted, colocate_with=message.topic, durability=durability)
-            except CorgiError as error:
-                if error.code != "topic-exists":
-                    raise
-                await self._topics.describe(name)
-        if routing.topics[name].partitions <= message.partition:
-            await self._topics.alter(name, partitions=wanted)
-        return routing.topics[name]
+    async def _create(self, topic: str, source: str) -> TopicRoute:
+        described = await self._topics.describe(source)
+        await self._topics.create(
+            topic,
+            partitions=len(described.partitions),
+            colocate_with=source,
+            exist_ok=True,
+            durability=described.config.get("durability"),
+            max_batch_bytes=BATCH_BYTES_MAX,
+        )
+        self._verified.add(topic)
+        return await route_of(self._shell, topic)
+
+    async def _stored_record(self, message: Delivered[Any]) -> letters.StoredRecord | None:
+        """Fetch the producer's compressed batch, for a message that is too large uncompressed.
+
+        Returns None if retention has deleted it.
+        """
+        route = await route_of(self._shell, message.topic)
+        answered: asyncio.Future[tuple[Answer, bytes]] = self._shell.loop.create_future()
+
+        def done(_: Ask, answer: Answer, payload: memoryview) -> None:
+            if not answered.done():
+                answered.set_result((answer, bytes(payload)))
+
+        one_batch = Fetch(0, 1, 1, ((route.topic, message.partition, Offset(message.offset), 1),), False)
+        self._shell.core.ask(one_batch, done, group=int(route.groups[message.partition]))
+        answer, payload = await answered
+        if not isinstance(answer, FetchReply):
+            raise answer if isinstance(answer, CorgiError) else CorgiError("malformed-frame")
+        error, _, _, lengths = answer.partitions[0][:4]
+        if error and error_from_number(error).code != "offset-out-of-range":
+            raise error_from_number(error)
+        if not lengths:
+            return None
+        batch = payload[: lengths[0]]
+        positions = (at for at, record in enumerate(iter_batch(batch)) if record.offset == message.offset)
+        position = next(positions, None)
+        return None if position is None else letters.StoredRecord(batch, position)
 
 
-def text_of(error: BaseException) -> str:
-    """What a person reads about it."""
-    return f"{type(error).__name__}: {error}" if str(error) else type(error).__name__
+async def publish_batch(shell: Shell, topic: TopicId, partition: int, paxos_group: int, batch: bytes) -> None:
+    """Store an encoded batch on a majority, at least once. Raises CorgiError."""
+    request = Produce(ACKS["quorum"], PUBLISH_TIMEOUT_MS, ((topic, partition, len(batch)),))
+    await ask_for(shell, request, ProduceReply, group=paxos_group, payload=(batch,))
+
+
+def restore_retry(message: Delivered[Any], now_s: float) -> float:
+    """Set the attempt number of a record from the retry topic, and return the seconds until it is due."""
+    message.attempt = _number(message, letters.ATTEMPT) or 1
+    return (_number(message, letters.NOT_BEFORE) or 0) / 1000 - now_s
+
+
+def _number(message: Delivered[Any], header: str) -> int | None:
+    text = message.header(header)
+    return int(text[:18]) if text is not None and text.isdigit() else None
+
+
+def _stored_fields(message: Delivered[Any]) -> RecordFields:
+    return message.key, stored_value(message), list(message.headers), message.timestamp

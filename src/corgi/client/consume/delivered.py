@@ -1,8 +1,10 @@
-"""What a consumer of a group was given: units, and the messages of them that can be settled."""
+"""Messages delivered to a consumer group, and the state of the partitions that they come from."""
 
 from __future__ import annotations
 
 import logging
+from collections import deque
+from collections.abc import Callable
 from enum import Enum
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Generic, NamedTuple, Protocol, Self, TypeVar
@@ -26,8 +28,172 @@ logger = logging.getLogger("corgi.client")
 Checkpoint = tuple[int, tuple[Range, ...]]
 
 
+class Delivered(Message[V], Generic[V], gc=False):
+    """A message delivered to a member of a consumer group.
+
+    `async with message:` acknowledges the message when the block ends. If the block raises an exception, the exception
+    is suppressed and counts as a failed attempt. In a handler of `Corgi.run`, the calls below take effect when the
+    handler ends.
+
+    Attributes:
+        attempt: The number of this delivery attempt, starting at 1.
+    """
+
+    attempt: int = 1
+    held: Any = None  # the lease: an object whose ``keeper`` is the message's Settler
+    verdict: Any = None  # not None once the application has settled the message
+    _stored_value: bytes | None = None  # survives decoding, for the dead letter
+
+    def ack(self) -> None:
+        """Acknowledge the message.
+
+        Raises:
+            CorgiError: `not-delivered` if the message is already settled or its lease has ended.
+        """
+        self.held.keeper.ack(self)
+
+    def retry(self, after: Duration | None = None) -> None:
+        """Redeliver the message later.
+
+        Args:
+            after: The delay, at most 30 days on a topic with queues. By default, the consumer's backoff.
+
+        Raises:
+            CorgiError: `invalid-argument` for an invalid delay, in which case the message stays unsettled, or
+                `not-delivered`.
+        """
+        self.held.keeper.retry(self, after)
+
+    def reject(self, reason: str = "") -> None:
+        """Move the message to the dead-letter topic without further attempts.
+
+        Args:
+            reason: Text for the dead letter's `corgi-error` header.
+
+        Raises:
+            CorgiError: `not-delivered` if the message is already settled or its lease has ended.
+        """
+        self.held.keeper.reject(self, reason)
+
+    def extend(self, by: Duration | None = None) -> None:
+        """Restart the handler timeout. This has no effect without `handler_timeout`.
+
+        Args:
+            by: The time that the handler has from now. By default, `handler_timeout`.
+
+        Raises:
+            CorgiError: `not-delivered` if the attempt is over.
+        """
+        self.held.keeper.extend(self, by)
+
+    async def __aenter__(self) -> Self:
+        return self
+
+    async def __aexit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool:
+        return settle_block(self, error)
+
+
+class BlockingDelivered(Message[V], Generic[V]):
+    """A `Delivered` message for synchronous code. It has the same methods, and is used with `with message:`."""
+
+    attempt: int = 1
+    inner: Any = None  # the Delivered message
+    call: Any = None  # runs a function of ``inner`` in the thread where that is safe
+
+    def ack(self) -> None:
+        """Acknowledge the message."""
+        self.call(self.inner.ack)
+
+    def retry(self, after: Duration | None = None) -> None:
+        """Redeliver the message later."""
+        self.call(lambda: self.inner.retry(after))
+
+    def reject(self, reason: str = "") -> None:
+        """Move the message to the dead-letter topic without further attempts."""
+        self.call(lambda: self.inner.reject(reason))
+
+    def extend(self, by: Duration | None = None) -> None:
+        """Restart the handler timeout."""
+        self.call(lambda: self.inner.extend(by))
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> bool:
+        return bool(self.call(lambda: settle_block(self.inner, error)))
+
+
+def blocking_copy(
+    message: Delivered[V], call: Callable[[Callable[[], Any]], Any] = lambda function: function()
+) -> BlockingDelivered[V]:
+    """Wrap a message for use in another thread. The default ``call`` suits a settler that is thread-safe."""
+    return BlockingDelivered(
+        message.topic, message.partition, message.offset, message.timestamp, message.key, message.value,
+        message.headers, message.attempt, message, call,
+    )  # fmt: skip
+
+
+def settle_block(message: Delivered[Any], error: BaseException | None) -> bool:
+    """Settle a message at the end of its ``with`` block. Return whether to suppress the exception."""
+    if error is None:
+        if message.verdict is None:
+            message.ack()
+        return False
+    if isinstance(error, Exception):
+        message.held.keeper.failed(message, error)
+        return True
+    return False
+
+
+def stored_value(message: Delivered[Any]) -> bytes | None:
+    """Return the value as it was published, even if ``value`` has been decoded or replaced."""
+    return message._stored_value
+
+
+def location(message: Message[Any]) -> str:
+    """Identify a message in errors and log lines."""
+    return f"{message.topic}/{message.partition} at offset {message.offset}"
+
+
+def not_delivered(message: Message[Any]) -> CorgiError:
+    return CorgiError("not-delivered", f"{location(message)} is already settled, or was taken from this consumer")
+
+
+class Settler(Protocol):
+    """Receives the application's calls on a message. Every method raises "not-delivered" after the lease has ended."""
+
+    def ack(self, message: Delivered[Any]) -> None: ...
+
+    def retry(self, message: Delivered[Any], after: Duration | None) -> None: ...
+
+    def reject(self, message: Delivered[Any], reason: str) -> None: ...
+
+    def extend(self, message: Delivered[Any], by: Duration | None) -> None: ...
+
+    def failed(self, message: Delivered[Any], error: Exception) -> None:
+        """Handle an exception from the message's ``with`` block."""
+        ...
+
+
+class UnitSettler(Settler, Protocol):
+    """The settler of messages that an application iterates over in a consumer group."""
+
+    def finished(self, unit: AssignedUnit) -> None:
+        """Note that messages of the unit were acknowledged."""
+        ...
+
+    @property
+    def at_most_once(self) -> bool:
+        """Whether offsets are committed before their messages are delivered."""
+        ...
+
+
 class Result(NamedTuple):
-    """A record to be stored together with the checkpoint that covers its cause, and what is known of its place."""
+    """A record to store atomically with the acknowledgement of the message that caused it."""
 
     topic: TopicId
     partition: int
@@ -49,50 +215,42 @@ class Finished(NamedTuple):
 
 
 class InFlightCommit(NamedTuple):
-    """A commit that is on its way, and is sent again as it is until its outcome is known."""
+    """A commit that is resent unchanged until its outcome is known."""
 
     entry: CommitEntry
     parts: tuple[Part, ...]  # the results
-    two_phase: bool  # some of them lie in another Paxos group than the unit
-    handed: list[Any]  # messages that may be handed over once it is stored
+    two_phase: bool  # some results are in another Paxos group than the unit
+    handed: list[Any]  # at most once: the messages to deliver after this commit
 
 
 class UnitState(Enum):
-    STARTING = "starting"  # where it begins is not known yet
+    STARTING = "starting"  # the start offset is not known yet
     ACTIVE = "active"
-    DRAINING = "draining"  # it has to go: what runs is finished, nothing begins
+    DRAINING = "draining"  # being handed over: started messages finish, and no others start
     GONE = "gone"
 
 
 class AssignedUnit:
-    """A unit that this consumer holds. ``running``: messages that users have, not settled."""
+    """A partition, or a slice of one, that is assigned to this consumer.
+
+    Attributes:
+        running: Number of messages that the application has received and not settled.
+        ready: Messages that the runner may start, in order.
+        finished: Messages whose results wait for the next commit.
+        handed: At most once, the messages that wait for the next commit before they are delivered.
+    """
 
     __slots__ = (
-        "committed",
-        "finished",
-        "full",
-        "handed",
-        "in_flight",
-        "keeper",
-        "lanes",
-        "metadata",
-        "not_before_ms",
-        "owner_epoch",
-        "partition",
-        "progress",
-        "reset",
-        "retry_at",
-        "running",
-        "sending",
-        "slice",
-        "state",
-        "topic",
-        "topic_id",
-        "version",
-    )
+        "committed", "finished", "full", "handed", "has_copies", "in_flight", "keeper", "lanes", "metadata",
+        "not_before_ms", "owner_epoch", "partition", "progress", "ready", "reset", "retry_at", "running", "sending",
+        "slice", "state", "topic", "topic_id", "version",
+    )  # fmt: skip
 
-    def __init__(self, settler: Settler, topic: str, key: Unit, owner_epoch: int, version: int, metadata: str) -> None:
-        self.keeper = settler
+    def __init__(
+        self, settler: UnitSettler | None, topic: str, key: Unit, owner_epoch: int, version: int, metadata: str
+    ) -> None:
+        """``settler`` is None if the application never sees these messages, but only copies of them."""
+        self.keeper = settler or _Unassigned(at_most_once=False)
         self.topic = topic
         self.topic_id, self.partition, self.slice = key
         self.owner_epoch = owner_epoch
@@ -101,15 +259,17 @@ class AssignedUnit:
         self.state = UnitState.STARTING
         self.progress = Progress(0)
         self.committed: Checkpoint | None = None
-        self.reset = False  # the next checkpoint may go back
+        self.reset = False  # the next commit may move the offset back
         self.not_before_ms = -1
         self.running = 0
-        self.full = False  # nothing more of it is taken for now
+        self.full = False  # backpressure: do not read from this unit
         self.lanes: Lanes[Delivered[Any]] = Lanes()
+        self.ready: deque[Delivered[Any]] = deque()
         self.finished: list[Finished] = []
         self.handed: list[Any] = []
+        self.has_copies = False  # uncommitted results include a dead letter or a retry record
         self.in_flight: InFlightCommit | None = None
-        self.sending = False  # the commit in flight has no answer yet
+        self.sending = False  # the commit in flight has no response yet
         self.retry_at = 0.0
 
     @property
@@ -117,124 +277,63 @@ class AssignedUnit:
         return self.topic_id, self.partition, self.slice
 
     def may_begin(self) -> bool:
-        """May messages of it be begun?"""
+        """Return whether messages of this unit may be started."""
         return self.state is UnitState.ACTIVE
 
     def begin(self, offset: int, ranges: tuple[Range, ...] = ()) -> None:
-        """Consume from a checkpoint on."""
+        """Start consuming at a checkpoint."""
         self.progress = Progress(offset, ranges)
         self.state = UnitState.ACTIVE
 
     def end(self) -> None:
-        """It is not ours any more; what waits for it is dropped, and who keeps a message of it does not keep the
-        consumer: through messages, which it does not look into, the garbage collector would not find its way back."""
+        """Mark the unit as gone and drop its references to messages and to the consumer.
+
+        The garbage collector does not traverse messages, so it could not free a cycle that runs through one.
+        """
         self.state = UnitState.GONE
-        self.keeper = _Gone(self.keeper.settled_before)
+        self.keeper = _Unassigned(at_most_once=self.keeper.at_most_once)
         self.lanes = Lanes()
         self.finished.clear()
         self.handed.clear()
         self.progress.open.clear()
 
 
-class Delivered(Message[V], Generic[V], gc=False):
-    """A message of a consumer group. ``attempt``: 1 the first time.
+class _Unassigned:
+    """The settler of a unit that is gone."""
 
-    ``async with m:`` acknowledges it when the block ends well, and has it delivered again, later, when it raises.
-    """
-
-    attempt: int = 1
-    held: Any = None  # its AssignedUnit; None in no message that was delivered
-    verdict: Any = None
-
-    def ack(self) -> None:
-        """It is done. Raises "not-delivered" if this consumer does not hold it (any more)."""
-        self.held.keeper.ack(self)
-
-    def retry(self, after: Duration | None = None) -> None:
-        """Deliver it again after a while: by default growing from attempt to attempt. Raises "not-delivered"."""
-        self.held.keeper.retry(self, after)
-
-    def reject(self, reason: str = "") -> None:
-        """It cannot be done: put it into the dead-letter topic. Raises "not-delivered"."""
-        self.held.keeper.reject(self, reason)
-
-    def extend(self, by: Duration | None = None) -> None:
-        """Give its handler more time: ``by`` from now on, or handler_timeout once more."""
-        self.held.keeper.extend(self, by)
-
-    async def __aenter__(self) -> Self:
-        return self
-
-    async def __aexit__(
-        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
-    ) -> bool:
-        if error is None:
-            if self.verdict is None:
-                self.ack()
-            return False
-        if isinstance(error, Exception):
-            self.held.keeper.failed(self, error)
-            return True
-        return False
-
-
-class Settler(Protocol):
-    """Who gave a message out. All raise "not-delivered" for a message that this consumer does not hold."""
-
-    def ack(self, message: Delivered[Any]) -> None: ...
-
-    def retry(self, message: Delivered[Any], after: Duration | None) -> None: ...
-
-    def reject(self, message: Delivered[Any], reason: str) -> None: ...
-
-    def extend(self, message: Delivered[Any], by: Duration | None) -> None: ...
-
-    def failed(self, message: Delivered[Any], error: Exception) -> None: ...
-
-    def finished(self, unit: AssignedUnit) -> None:
-        """Its progress moved."""
-        ...
-
-    @property
-    def settled_before(self) -> bool:
-        """At most once: a message's checkpoint was stored before it was handed out."""
-        ...
-
-
-class _Gone:
-    """Settles messages of a unit that is gone: it refuses."""
-
-    def __init__(self, settled_before: bool) -> None:
-        self.settled_before = settled_before
+    def __init__(self, *, at_most_once: bool) -> None:
+        self.at_most_once = at_most_once
 
     def ack(self, message: Delivered[Any]) -> None:
-        if not self.settled_before:
-            check_held(message)
+        if not self.at_most_once:
+            raise not_delivered(message)
 
     def retry(self, message: Delivered[Any], after: Duration | None) -> None:
-        check_held(message)
+        raise not_delivered(message)
 
     def reject(self, message: Delivered[Any], reason: str) -> None:
-        check_held(message)
+        raise not_delivered(message)
 
     def extend(self, message: Delivered[Any], by: Duration | None) -> None:
-        if not self.settled_before:
-            check_held(message)
+        self.ack(message)
 
     def failed(self, message: Delivered[Any], error: Exception) -> None:
-        if not self.settled_before:
-            check_held(message)
-        place = f"{message.topic}/{message.partition} at offset {message.offset}"
-        logger.warning("%s was not handled, and is not this consumer's any more: %s", place, error)
+        if not self.at_most_once and message.verdict is None:
+            raise not_delivered(message)
+        logger.warning("%s failed after this consumer lost its partition: %s", location(message), error)
 
     def finished(self, unit: AssignedUnit) -> None:
-        """What ended is not told any more."""
+        """Do nothing: a unit that is gone commits no offsets."""
+
+
+def is_held(message: Delivered[Any]) -> bool:
+    """Return whether a message of a partition is unsettled and still belongs to this consumer."""
+    return message.offset in message.held.progress.open
 
 
 def check_held(message: Delivered[Any]) -> AssignedUnit:
-    """The unit of a message that is open. Raises "not-delivered"."""
-    unit: AssignedUnit | None = message.held
-    if unit is None or unit.state is UnitState.GONE or message.offset not in unit.progress.open:
-        place = f"{message.topic}/{message.partition} at offset {message.offset}"
-        raise CorgiError("not-delivered", f"{place} is settled already, or was taken from this consumer")
+    """Return the unit of an unsettled message. Raises "not-delivered"."""
+    if not is_held(message):
+        raise not_delivered(message)
+    unit: AssignedUnit = message.held
     return unit

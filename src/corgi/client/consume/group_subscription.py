@@ -9,26 +9,23 @@ async with mq.subscribe("orders", group="billing") as orders:
 from __future__ import annotations
 
 import asyncio
-import logging
 from collections.abc import AsyncIterator, Callable, Iterable
 from types import TracebackType
 from typing import Generic, NamedTuple, Self, TypeVar
 
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import Duration, StartAt, Time
-from corgi.client.consume.consuming import consume_options, failures_of
-from corgi.client.consume.dead_letters import Failures
 from corgi.client.consume.delivered import AssignedUnit, Delivered
-from corgi.client.consume.options import ConsumeOptions
-from corgi.client.consume.settling import Settling
+from corgi.client.consume.failures import FailureHandler
+from corgi.client.consume.iteration import GroupIteration
+from corgi.client.consume.options import ConsumeOptions, consume_options
+from corgi.client.consume.retry_policy import RetryPolicy
 from corgi.client.messages import Message
 from corgi.client.shell import Shell
 from corgi.client.topics import Topics, ask_for
 from corgi.wire.group_messages import DescribeGroup, DescribeGroupReply
 
-logger = logging.getLogger("corgi.client")
 V = TypeVar("V")
-TURN_S = 0.005
 LOOK_S = 0.02
 
 
@@ -53,8 +50,10 @@ class Batch(list[Delivered[V]], Generic[V]):
         missing = 0
         for message in self:
             unit: AssignedUnit = message.held
+            if message.verdict is not None:
+                continue
             if unit.progress.open.pop(message.offset, None) is None:
-                missing += not unit.keeper.settled_before
+                missing += not unit.keeper.at_most_once
             else:
                 unit.running -= 1
                 touched[unit] = None
@@ -77,7 +76,7 @@ class Batch(list[Delivered[V]], Generic[V]):
         if not isinstance(error, Exception):
             return False
         for message in self:
-            if message.offset in message.held.progress.open:
+            if message.verdict is None and message.offset in message.held.progress.open:
                 message.held.keeper.failed(message, error)
         return True
 
@@ -93,42 +92,42 @@ class GroupSubscription(Generic[V]):
         self,
         shell: Shell,
         options: ConsumeOptions,
-        failures: Failures,
+        failures: FailureHandler,
         decode: Callable[[Message[bytes]], Message[V]] | None,
     ) -> None:
         self.topics = options.member.topics
         self._shell = shell
         self._failures = failures
-        self._settling = Settling(shell, options, failures, decode)
-        self._consumption = self._settling.consumption
+        self._iteration = GroupIteration(shell, options, failures, decode)
+        self._consumption = self._iteration.consumption
 
     def __aiter__(self) -> Self:
         return self
 
     async def __anext__(self) -> Delivered[V]:
-        settling = self._settling
+        iteration = self._iteration
         while True:
-            while settling.waiting:
-                message: Delivered[V] = settling.waiting.popleft()
-                if settling.begin(message):
+            while iteration.waiting:
+                message: Delivered[V] = iteration.waiting.popleft()
+                if iteration.begin(message):
                     return message
-            if not await settling.more():
+            if not await iteration.more():
                 raise StopAsyncIteration
 
     async def batches(self) -> AsyncIterator[Batch[V]]:
         """Batches of messages, each of one partition and in order."""
-        settling = self._settling
+        iteration = self._iteration
         while True:
-            if settling.waiting:
-                unit: AssignedUnit = settling.waiting[0].held
+            if iteration.waiting:
+                unit: AssignedUnit = iteration.waiting[0].held
                 batch: Batch[V] = Batch()
-                while settling.waiting and settling.waiting[0].held is unit:
-                    message = settling.waiting.popleft()
-                    if settling.begin(message):
+                while iteration.waiting and iteration.waiting[0].held is unit:
+                    message = iteration.waiting.popleft()
+                    if iteration.begin(message):
                         batch.append(message)
                 if batch:
                     yield batch
-            elif not await settling.more():
+            elif not await iteration.more():
                 return
 
     async def ready(self) -> None:
@@ -138,7 +137,7 @@ class GroupSubscription(Generic[V]):
             if self._consumption.error is not None:
                 raise self._consumption.error
             if not self._consumption.streaming:
-                await self._settling.wait()
+                await self._iteration.wait()
             elif self._consumption.units or await self._shared_out():
                 return
 
@@ -189,12 +188,12 @@ class GroupSubscription(Generic[V]):
 
     async def close(self) -> None:
         """Store the checkpoints and leave the group; an iteration under way stops."""
-        await self._settling.close()
+        await self._iteration.close()
 
     def __del__(self) -> None:
-        settling: Settling | None = self.__dict__.get("_settling")  # not there if it was refused
-        if settling is not None and not self._shell.loop.is_closed():
-            self._shell.loop.call_soon_threadsafe(settling.abandon)
+        iteration: GroupIteration | None = self.__dict__.get("_iteration")  # not there if it was refused
+        if iteration is not None and not self._shell.loop.is_closed():
+            self._shell.loop.call_soon_threadsafe(iteration.abandon)
 
     async def __aenter__(self) -> Self:
         return self
@@ -257,5 +256,6 @@ def group_subscription(
         prefetch_bytes=prefetch_bytes,
         read=read,
     )
-    failures = failures_of(shell, options.member.group, attempts, backoff, backoff_max)
+    policy = RetryPolicy.from_arguments(attempts, backoff, backoff_max, shell.chance)
+    failures = FailureHandler(shell, options.member.group, policy)
     return GroupSubscription(shell, options, failures, decode)

@@ -1,22 +1,177 @@
-"""How a consumer of a group consumes, as its user's words became."""
+"""The options of consumers in a consumer group: their types and their validation."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, field
+from typing import Final, Literal, TypedDict, cast
 
+from corgi.base.dead_letters import retry_topic
+from corgi.base.errors import CorgiError
+from corgi.client.arguments import (
+    NAME_MAX,
+    Duration,
+    Read,
+    StartAt,
+    between,
+    committed,
+    group_name,
+    one_of,
+    seconds,
+    start_at,
+    topic_name,
+)
 from corgi.client.core.membership import MemberOptions
-from corgi.client.core.options import PREFETCH_BYTES
+from corgi.client.core.options import PREFETCH_BYTES, PREFETCH_BYTES_MAX
+from corgi.client.core.slices import SLICES_MAX, SLICES_SHARED
 from corgi.client.core.subscriber import Start
+from corgi.client.defaults import DefaultText
+from corgi.client.shell import Shell
+
+Order = Literal["key", "partition", "none"]
+Semantics = Literal["at_least_once", "at_most_once", "exactly_once"]
+Sharing = Literal["partition", "key"]
+Mode = Literal["cluster", "broadcast"]
+Retry = Literal["place", "topic"]
+
+SESSION_S = (0.5, 3_600.0)
+
+
+# A new consumer group starts at the end of a plain topic, but at the oldest message of a topic with queues.
+DEFAULT_START: Final = cast("StartAt", DefaultText("latest"))
+
+
+class QueueOptions(TypedDict, total=False):
+    """Keyword arguments of ``Corgi.queue``."""
+
+    attempts: int
+    backoff: Duration
+    backoff_max: Duration
+    session_timeout: Duration
+
+
+class GroupOptions(QueueOptions, total=False):
+    """Keyword arguments of ``Corgi.subscribe`` with a consumer group. ``Corgi.run`` documents them."""
+
+    start: StartAt
+    prefetch_bytes: int
+    semantics: Semantics
+    sharing: Sharing
+    slices: int
+    instance: str
+    mode: Mode
+    rebalance_timeout: Duration
+    commit_interval: Duration
+    read: Read
+
+
+class HandlerOptions(GroupOptions, total=False):
+    """Keyword arguments of ``run``, in both the synchronous and the asynchronous API."""
+
+    order: Order
+    retry: Retry | None
+    handler_timeout: Duration | None
 
 
 @dataclass(frozen=True, slots=True)
 class ConsumeOptions:
-    """Times in seconds."""
+    """Validated options of a member of a consumer group."""
 
     member: MemberOptions
     start: Start | dict[int, Start]
     semantics: str = "at_least_once"
     commit_interval_s: float = 0.1
     prefetch_bytes: int = PREFETCH_BYTES
-    optional: frozenset[str] = field(default_factory=frozenset)  # topics that need not exist
-    committed: bool = True  # read only what is decided and was not aborted
+    optional: frozenset[str] = field(default_factory=frozenset)  # retry topics, which need not exist
+    committed: bool = True  # skip open and aborted transactions
+
+
+def consume_options(
+    shell: Shell,
+    topics: str | Iterable[str],
+    group: str,
+    *,
+    start: StartAt = "latest",
+    semantics: str = "at_least_once",
+    sharing: str = "partition",
+    slices: int = 0,
+    instance: str = "",
+    mode: str = "cluster",
+    session_timeout: Duration = "10s",
+    rebalance_timeout: Duration = "30s",
+    commit_interval: Duration = "100ms",
+    prefetch_bytes: int = 0,
+    read: str = "committed",
+    retry: str = "place",
+) -> ConsumeOptions:
+    """Validate the user's arguments. Raises "invalid-argument" or "invalid-topic-name"."""
+    names = _topic_names(topics)
+    one_of(semantics, "semantics", ("at_least_once", "at_most_once", "exactly_once"))
+    group, instance = _member_names(group, instance, mode)
+    shared = one_of(sharing, "sharing", ("partition", "key")) == "key"
+    slices = between(slices, "slices", 0, SLICES_MAX) or (SLICES_SHARED if shared else 1)
+    if not shared and slices != 1:
+        raise CorgiError("invalid-argument", 'slices requires sharing="key"')
+    retry_topics = tuple([retry_topic(topic, group) for topic in names]) if retry == "topic" else ()
+    member = MemberOptions(
+        group,
+        names + retry_topics,
+        instance,
+        shell.process_name[:NAME_MAX],
+        slices,
+        session_milliseconds(session_timeout),
+        int(seconds(rebalance_timeout, "rebalance_timeout") * 1000),
+    )
+    return ConsumeOptions(
+        member,
+        start_at("latest" if start is DEFAULT_START else start),
+        semantics,
+        seconds(commit_interval, "commit_interval"),
+        check_prefetch_bytes(prefetch_bytes) or shell.options.prefetch_bytes,
+        frozenset(retry_topics),
+        committed(read),
+    )
+
+
+def session_milliseconds(session_timeout: Duration) -> int:
+    """Validate a session timeout. Raises "invalid-argument"."""
+    session_s = seconds(session_timeout, "session_timeout")
+    if not SESSION_S[0] <= session_s <= SESSION_S[1]:
+        raise CorgiError("invalid-argument", f"session_timeout must be 500 ms to 1 hour, not {session_timeout!r}")
+    return int(session_s * 1000)
+
+
+def check_prefetch_bytes(value: int) -> int:
+    """Return the value if it is valid. Raises "invalid-argument"."""
+    kind: object = type(value)
+    if kind is not int or not 0 <= value <= PREFETCH_BYTES_MAX:
+        text = f"prefetch_bytes must be between 1 and {PREFETCH_BYTES_MAX}, or 0 for the client's value, not {value!r}"
+        raise CorgiError("invalid-argument", text)
+    return value
+
+
+def _topic_names(topics: str | Iterable[str]) -> tuple[str, ...]:
+    given: object = (topics,) if isinstance(topics, str) else topics
+    if not isinstance(given, Iterable):
+        raise CorgiError("invalid-argument", f"topic must be a name or a list of names, not {topics!r}")
+    names = tuple(dict.fromkeys([topic_name(one) for one in given]))
+    if not names:
+        raise CorgiError("invalid-argument", "the list of topics is empty")
+    return names
+
+
+def _member_names(group: str, instance: str, mode: str) -> tuple[str, str]:
+    """Return the consumer group and the instance name. In broadcast mode, each instance is a group of its own."""
+    group_name(group)
+    given: object = instance
+    if not isinstance(given, str) or len(given) > NAME_MAX:
+        raise CorgiError("invalid-argument", f"instance must be at most {NAME_MAX} characters, not {instance!r}")
+    if one_of(mode, "mode", ("cluster", "broadcast")) == "cluster":
+        return group, instance
+    if not instance:
+        raise CorgiError(
+            "invalid-argument",
+            "broadcast mode requires an instance name, under which this consumer's offsets are committed",
+            hint='pass a stable instance="...", or use mq.subscribe(topic) to read without committed offsets',
+        )
+    return group_name(f"{group}.{instance}", "group and instance together"), ""

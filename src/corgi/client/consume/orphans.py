@@ -1,7 +1,8 @@
-"""Messages whose last consumer died: one of them may have killed it, and would kill this one, too.
+"""Isolation of messages whose previous consumer died, since one of them may have crashed it.
 
-The cluster counts as tried again only what it was told of. Before its last try each waits until it is the only one of
-them in users' hands, in the whole program: so none runs out of tries because of another one.
+The leader charges an attempt only for those orphans that a consumer has reported as started. On its last attempt, an
+orphan runs while no other last attempt runs in the same client. A poison message therefore cannot use up the attempts
+of innocent ones.
 """
 
 from __future__ import annotations
@@ -16,83 +17,86 @@ from corgi.base.ids import Offset
 from corgi.client.consume.delivered import Delivered
 from corgi.client.shell import Shell
 
-ALONE_S = 5.0  # what has killed nobody for so long holds up no other any more
+ISOLATION_S = 5.0  # a last attempt that has not crashed the process after this time stops delaying the others
 
 
 class Orphans:
-    """Those of one consumer. ``let_in`` is called when one may be handled."""
+    """The orphans of one consumer. ``release`` is called when one may start."""
 
-    def __init__(self, shell: Shell, attempts: int, let_in: Callable[[Delivered[Any]], None]) -> None:
+    def __init__(self, shell: Shell, attempts: int, release: Callable[[Delivered[Any]], None]) -> None:
         self._shell = shell
         self._attempts = attempts
-        self._let_in = let_in
+        self._release = release
         self._tasks: set[asyncio.Task[None]] = set()
-        self._begun: dict[int, tuple[Delivered[Any], asyncio.Future[None]]] = {}  # by the message's id()
-        self._changed = asyncio.Event()  # the next time that something is attached, or lost
+        self._started: dict[int, tuple[Delivered[Any], asyncio.Future[None]]] = {}  # by the message's id()
+        self._changed = asyncio.Event()  # set when a partition is next attached or lost
 
     def take(self, message: Delivered[Any]) -> None:
-        """The message is the first of its queue here."""
-        task = self._shell.loop.create_task(self._begin(message))
+        """Prepare an orphan that has reached the head of its queue."""
+        task = self._shell.loop.create_task(self._start(message))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    def told(self, place: object, offsets: Container[int]) -> None:
-        """The cluster knows what became of these. Until then the next one could take the news with it."""
-        if self._begun:
-            self._end([one for one, _ in self._begun.values() if one.held is place and one.offset in offsets])
+    def settled(self, partition: object, offsets: Container[int]) -> None:
+        """End the isolation of these messages.
 
-    def lost(self, place: object) -> None:
-        """Others have what was in hand of this partition."""
-        self._stir()
-        self._end([one for one, _ in self._begun.values() if one.held is place])
+        This waits for the leader's confirmation, because the next orphan could crash the process before it is sent.
+        """
+        if self._started:
+            self._end([one for one, _ in self._started.values() if one.held is partition and one.offset in offsets])
 
-    def _end(self, messages: list[Delivered[Any]]) -> None:
-        for message in messages:
-            _, over = self._begun.pop(id(message))
-            if not over.done():
-                over.set_result(None)
+    def lost(self, partition: object) -> None:
+        """Forget the orphans of a partition whose lease has expired."""
+        self._wake()
+        self._end([one for one, _ in self._started.values() if one.held is partition])
 
-    def attached(self, place: Any) -> None:
-        """Perhaps to another leader, who does not know what is begun of this partition."""
-        self._stir()
-        for message, _ in self._begun.values():
-            if message.held is place:
-                self._shell.core.works.begun(place.work, Offset(message.offset), lambda _: None)
+    def attached(self, partition: Any) -> None:
+        """Report the started orphans again, since the partition may have a new leader."""
+        self._wake()
+        for message, _ in self._started.values():
+            if message.held is partition:
+                self._shell.core.works.begun(partition.work, Offset(message.offset), lambda _: None)
 
     def close(self) -> None:
-        """Begin no others."""
+        """Start no more orphans."""
         for task in self._tasks:
             task.cancel()
 
-    def _stir(self) -> None:
+    def _end(self, messages: list[Delivered[Any]]) -> None:
+        for message in messages:
+            _, over = self._started.pop(id(message))
+            if not over.done():
+                over.set_result(None)
+
+    def _wake(self) -> None:
         self._changed.set()
         self._changed = asyncio.Event()
 
-    async def _begin(self, message: Delivered[Any]) -> None:
+    async def _start(self, message: Delivered[Any]) -> None:
         last = message.attempt >= self._attempts
         async with self._shell.last_try if last else nullcontext():
-            if not await self._tell(message):
+            if not await self._report(message):
                 return
             over = self._shell.loop.create_future()
-            self._begun[id(message)] = message, over
-            self._let_in(message)
+            self._started[id(message)] = message, over
+            self._release(message)
             if last:
                 with suppress(TimeoutError):
-                    async with asyncio.timeout(ALONE_S):
+                    async with asyncio.timeout(ISOLATION_S):
                         await over
 
-    async def _tell(self, message: Delivered[Any]) -> bool:
-        """Have the cluster know that it is begun; whether it still is in hand then."""
+    async def _report(self, message: Delivered[Any]) -> bool:
+        """Report the message to the leader as started. Return whether it is still leased afterwards."""
         while message.held.has(message):
             changed = self._changed
-            told: asyncio.Future[bool] = self._shell.loop.create_future()
-            self._shell.core.works.begun(message.held.work, Offset(message.offset), partial(_set, told))
-            if await told:
+            confirmed: asyncio.Future[bool] = self._shell.loop.create_future()
+            self._shell.core.works.begun(message.held.work, Offset(message.offset), partial(_resolve, confirmed))
+            if await confirmed:
                 return bool(message.held.has(message))
             await changed.wait()
         return False
 
 
-def _set(told: asyncio.Future[bool], known: bool) -> None:
-    if not told.done():
-        told.set_result(known)
+def _resolve(future: asyncio.Future[bool], value: bool) -> None:
+    if not future.done():
+        future.set_result(value)

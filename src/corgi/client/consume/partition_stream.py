@@ -145,6 +145,8 @@ class PartitionStream:
                 tuple(record.headers) if record.headers else (),
                 1,
                 unit,
+                None,
+                record.value,
             )
             for record in records
         ]

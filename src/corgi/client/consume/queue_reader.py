@@ -1,27 +1,34 @@
-"""``mq.queue``: one queue, its backlog in order and then live."""
+"""``mq.queue``: iteration over a single queue."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import logging
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar
 
 from corgi.base.errors import CorgiError
-from corgi.client.consume.dead_letters import Failures
-from corgi.client.consume.delivered import Delivered
-from corgi.client.consume.queue_consumer import QueueConsumer
-from corgi.client.messages import Message
+from corgi.client.arguments import Duration, group_name, topic_name
+from corgi.client.consume.delivered import Delivered, location, not_delivered
+from corgi.client.consume.failures import FailureHandler
+from corgi.client.consume.options import session_milliseconds
+from corgi.client.consume.queue_source import QueueSource
+from corgi.client.consume.retry_policy import Rejected, RetryPolicy, error_text, retry_request
+from corgi.client.consume.runner import Decode, decoded_value
+from corgi.client.publish.publishing import Key, as_bytes
 from corgi.client.shell import Shell
 from corgi.client.topics import route_of
 
+logger = logging.getLogger("corgi.client")
 V = TypeVar("V")
-ROOM = 2_000  # messages that are on their way or wait here
 
 
 class QueueReader(Generic[V]):
-    """``async for message in mq.queue(...)``: each message is settled before the next one comes, by ``async with
-    message:``, or ``ack()``, ``retry()``, ``reject()``. Use ``async with``, or await ``close()``."""
+    """An asynchronous iterator over one queue, returned by `Corgi.queue`.
+
+    Settle each message before you request the next one, with `async with message:` or with `ack()`, `retry()` or
+    `reject()`. Use the reader with `async with`, or await `close()`.
+    """
 
     def __init__(
         self,
@@ -29,9 +36,9 @@ class QueueReader(Generic[V]):
         topic: str,
         key: bytes,
         group: str,
-        failures: Failures,
+        failures: FailureHandler,
         session_ms: int,
-        decode: Callable[[Message[bytes]], Message[V]] | None = None,
+        decode: Decode | None = None,
     ) -> None:
         self.topic = topic
         self.key = key
@@ -40,8 +47,8 @@ class QueueReader(Generic[V]):
         self._failures = failures
         self._session_ms = session_ms
         self._decode = decode
-        self._consumer: QueueConsumer | None = None
-        self._changed = asyncio.Event()
+        self._settler = _ReaderSettler(failures)
+        self._source: QueueSource | None = None
         self._last: Delivered[Any] | None = None
         self._closed = False
 
@@ -50,62 +57,47 @@ class QueueReader(Generic[V]):
 
     async def __anext__(self) -> Delivered[V]:
         self._shell.check_loop()
-        consumer = self._consumer or await self._begin()
-        if self._last is not None and self._last.held.has(self._last) and self._last.verdict is None:
+        source = self._source or await self._attach()
+        if self._last is not None and self._last.verdict is None and source.holds(self._last):
             raise CorgiError(
                 "invalid-argument",
-                f"the next message of the queue comes when message {self._last.offset} is settled",
-                hint="async with message: ..., or message.ack()",
+                f"the next message of the queue is delivered only after message {self._last.offset} is settled",
+                hint="use `async with message:` or call message.ack()",
             )
         while not self._closed:
-            message = consumer.next()
+            message = source.take()
             if message is not None:
-                if self._decode is not None and type(message.value) is bytes:
-                    try:
-                        message.value = self._decode(message).value
-                    except CorgiError as error:
-                        consumer.reject(message, str(error))
-                        continue
+                try:
+                    if self._decode is not None:
+                        message.value = decoded_value(self._decode, message)
+                except Rejected as error:
+                    self._settler.failed(message, error)
+                    continue
                 self._last = message
                 return message
-            if consumer.error is not None:
-                raise consumer.error
-            self._changed.clear()
-            await self._changed.wait()
+            if source.error is not None:
+                raise source.error
+            await self._settler.wait()
         raise StopAsyncIteration
 
     async def ready(self) -> None:
-        """Wait until the cluster knows of this reader: then the queue is this one's."""
-        consumer = self._consumer or await self._begin()
-        while not all(place.attached_once for place in consumer.places):
-            if consumer.error is not None:
-                raise consumer.error
-            self._changed.clear()
-            await self._changed.wait()
+        """Wait until the cluster has registered this reader as the owner of the queue.
+
+        Raises:
+            CorgiError: `unknown-topic`, or `invalid-argument` if the topic has no queues.
+        """
+        source = self._source or await self._attach()
+        while not all(partition.attached_once for partition in source.partitions):
+            if source.error is not None:
+                raise source.error
+            await self._settler.wait()
 
     async def close(self) -> None:
-        """Tell what is done, and leave the queue to others."""
+        """Flush the acknowledgements and release the queue to other consumers."""
         self._closed = True
-        self._changed.set()
-        if self._consumer is not None:
-            await self._consumer.close()
-
-    async def _begin(self) -> QueueConsumer:
-        route = await route_of(self._shell, self.topic)
-        check_queues(route.info.config, self.topic)
-        self._consumer = QueueConsumer(
-            self._shell, route, self.group, self, self._failures,
-            queue=self.key, room=ROOM, session_ms=self._session_ms,
-        )  # fmt: skip
-        return self._consumer
-
-    # The consumer's facts
-
-    def notify(self) -> None:
-        self._changed.set()
-
-    def dropped(self, message: Delivered[Any]) -> None:
-        """Who settles it hears that it is not his any more."""
+        self._settler.notify()
+        if self._source is not None:
+            await self._source.close()
 
     async def __aenter__(self) -> Self:
         return self
@@ -115,14 +107,91 @@ class QueueReader(Generic[V]):
     ) -> None:
         await self.close()
 
+    async def _attach(self) -> QueueSource:
+        route = await route_of(self._shell, self.topic)
+        check_queues(route.info.config, self.topic)
+        if self._source is None:
+            self._source = self._settler.source = QueueSource(
+                self._shell, (route,), self.group, self._session_ms, self._failures, self._settler,
+                queue=self.key, settler=self._settler,
+            )  # fmt: skip
+        return self._source
 
-def has_queues(config: dict[str, str]) -> bool:
-    return config.get("queues") == "true"
+
+class _ReaderSettler:
+    """The ``Settler`` of a reader's messages and the ``SourceListener`` of its source."""
+
+    idle = False
+    source: QueueSource
+
+    def __init__(self, failures: FailureHandler) -> None:
+        self._failures = failures
+        self._changed = asyncio.Event()
+
+    async def wait(self) -> None:
+        self._changed.clear()
+        await self._changed.wait()
+
+    def notify(self, count: int = 1) -> None:
+        self._changed.set()
+
+    def revoked(self, holder: object) -> None:
+        """Do nothing: the application learns of it when it settles the message."""
+
+    def ack(self, message: Delivered[Any]) -> None:
+        self._check(message)
+        message.verdict = "acknowledged"
+        self.source.ack(message)
+        self._changed.set()
+
+    def retry(self, message: Delivered[Any], after: Duration | None) -> None:
+        self._check(message)
+        self.failed(message, retry_request(after, self.source.delay_max_s))
+
+    def reject(self, message: Delivered[Any], reason: str) -> None:
+        self._check(message)
+        self.failed(message, Rejected(reason or "rejected"))
+
+    def extend(self, message: Delivered[Any], by: Duration | None) -> None:
+        """Check the lease only: it lasts as long as the reader's session."""
+        self._check(message)
+
+    def failed(self, message: Delivered[Any], error: Exception) -> None:
+        if message.verdict is not None:
+            logger.warning("%s raised after it was settled: %s", location(message), error_text(error))
+            return
+        self._check(message)
+        message.verdict = "failed"
+        self._failures.fail(self.source, message, error)
+
+    def _check(self, message: Delivered[Any]) -> None:
+        if message.verdict is not None or not self.source.holds(message):
+            raise not_delivered(message)
+
+
+def read_queue(
+    shell: Shell,
+    topic: str,
+    key: Key,
+    group: str,
+    decode: Decode | None = None,
+    *,
+    attempts: int = 5,
+    backoff: Duration = "100ms",
+    backoff_max: Duration = "30s",
+    session_timeout: Duration = "10s",
+) -> QueueReader[Any]:
+    """Validate the arguments of ``Corgi.queue`` and return the reader."""
+    name = as_bytes(key, "key")
+    if name is None:
+        raise CorgiError("invalid-argument", "the key of a queue must not be None")
+    policy = RetryPolicy.from_arguments(attempts, backoff, backoff_max, shell.chance)
+    failures = FailureHandler(shell, group_name(group), policy, queues=True)
+    return QueueReader(shell, topic_name(topic), name, group, failures, session_milliseconds(session_timeout), decode)
 
 
 def check_queues(config: dict[str, str], topic: str) -> None:
-    """Raises "invalid-argument"."""
-    if not has_queues(config):
-        raise CorgiError(
-            "invalid-argument", f"the topic {topic!r} has no queues", hint="it is decided at its creation: queues=True"
-        )
+    """Raise "invalid-argument" unless the topic has queues."""
+    if config.get("queues") != "true":
+        hint = "queues can only be enabled when a topic is created: queues=True"
+        raise CorgiError("invalid-argument", f"the topic {topic!r} has no queues", hint=hint)

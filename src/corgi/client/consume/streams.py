@@ -48,21 +48,28 @@ class Streams:
         self._paused: set[int] = set()
         self._all_paused = False
 
-    def take(self) -> list[Delivered[Any]] | None:
-        """Messages of one batch; empty if there are none, None if too many are open."""
-        if sum([len(unit.progress.open) for unit in self._units.values()]) >= OPEN_MAX:
+    def take(self, *, fair: bool = False) -> list[Delivered[Any]] | None:
+        """Return the messages of one batch, an empty list if there are none, or None if too many are unsettled.
+
+        With ``fair``, a partition that holds less than its share of ``OPEN_MAX`` is read even beyond that limit, so
+        that a blocked partition cannot starve the others.
+        """
+        full = sum([len(unit.progress.open) for unit in self._units.values()]) >= OPEN_MAX
+        if full and not fair:
             return None
         for _ in range(len(self._order)):
             stream = self._order.pop(0)
             self._order.append(stream)
             if self._all_paused or stream.key[1] in self._paused or any(unit.full for unit in stream.units.values()):
                 continue
+            if full and sum([len(unit.progress.open) for unit in stream.units.values()]) * len(self._order) >= OPEN_MAX:
+                continue
             messages = stream.take(self._open_max(stream))
             if messages:
                 return messages
             if stream.error is not None:
                 self._failed(stream, stream.error)
-        return []
+        return None if full else []
 
     def _open_max(self, stream: PartitionStream) -> int:
         """How many messages of a unit may be open; 0: any number. Those that wait for another try leave room for the

@@ -58,6 +58,7 @@ class Wish(NamedTuple):
     room: int
     queue: bytes | None
     session_ms: int
+    start: Offset = Offset(-1)  # of a consumer group that is new in this partition
 
     @property
     def where(self) -> Where:
@@ -156,6 +157,7 @@ class Works:
         self._beat_at: dict[NodeId, float] = {}
         self._due: dict[Attachment, None] = {}  # workers waiting to attach
         self._look_at = 0.0
+        self._room_min = 0  # 1 after a node of release 0.2.0 has refused a credit of 0
         self._session = ""  # this client's session name, taken from its first worker
 
     def begin(self, wish: Wish, listener: Listener) -> Attachment:
@@ -270,8 +272,8 @@ class Works:
         self._by_number[number] = work
         wish = work.wish
         message = Work(
-            number, wish.topic, wish.partition, wish.group, wish.worker, wish.room, wish.queue,
-            tuple(work.listener.held()), wish.session_ms, session=f"{self._session}-{wish.session_ms}",
+            number, wish.topic, wish.partition, wish.group, wish.worker, max(wish.room, self._room_min), wish.queue,
+            tuple(work.listener.held()), wish.session_ms, wish.start, f"{self._session}-{wish.session_ms}",
         )  # fmt: skip
 
         def told(ask: Ask, answer: Answer, _: memoryview) -> None:
@@ -284,7 +286,9 @@ class Works:
                 error = CorgiError("not-leader")  # a newer leader exists
             if error is not None:
                 self._by_number.pop(number, None)
-                if error.retryable or error.code == "outcome-unknown":
+                zero_refused = error.code == "invalid-argument" and not message.room
+                self._room_min |= zero_refused
+                if error.retryable or error.code == "outcome-unknown" or zero_refused:
                     work.retry_at = self._clock.now() + work.backoff.next()
                     self._due[work] = None
                     self._wake()

@@ -12,7 +12,7 @@ from typing import cast
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
-from corgi.client.consume.queue_consumer import Place
+from corgi.client.consume.queue_partition import QueuePartition
 from corgi.client.core.works import Attachment, Listener, Wish
 from corgi.history.model import NEVER
 from corgi.sim.clients.machines import Machine
@@ -31,7 +31,7 @@ class Watch:
         self.handled: set[int] = set()
         self.taken_at: dict[int, float] = {}
         self._hands = hands
-        self._place = cast("Place", listener)
+        self._place = cast("QueuePartition", listener)
 
     def believes(self, now: float) -> bool:
         """Whether it holds to what it has."""

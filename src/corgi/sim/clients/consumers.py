@@ -18,7 +18,8 @@ from corgi.base import errors
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.murmur2 import slice_of
-from corgi.client.consume.consuming import Semantics, run_handler
+from corgi.client.consume.options import Semantics
+from corgi.client.consume.run import run_handler
 from corgi.client.core.links import Answer
 from corgi.client.core.slices import SLICES_SHARED
 from corgi.client.messages import Message

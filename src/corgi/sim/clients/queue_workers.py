@@ -14,8 +14,9 @@ from random import Random
 from typing import Any
 
 from corgi.base.errors import CorgiError
-from corgi.client.consume.consuming import Semantics, read_queue, run_handler
-from corgi.client.consume.queue_reader import QueueReader
+from corgi.client.consume.options import Semantics
+from corgi.client.consume.queue_reader import QueueReader, read_queue
+from corgi.client.consume.run import run_handler
 from corgi.client.core.links import Answer
 from corgi.client.messages import Message
 from corgi.history.model import AT_LEAST_ONCE, AT_MOST_ONCE, EXACTLY_ONCE, HANDLING_DONE, HANDLING_FAILED

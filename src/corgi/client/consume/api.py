@@ -1,0 +1,419 @@
+"""The consuming methods of ``Corgi``."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
+from typing import Any, Literal, TypeVar, Unpack, cast, overload
+
+from corgi.base.errors import CorgiError
+from corgi.client.arguments import (
+    Duration,
+    Read,
+    StartAt,
+    committed,
+    partition_numbers,
+    start_at,
+)
+from corgi.client.consume.group_subscription import GroupSubscription, group_subscription
+from corgi.client.consume.options import (
+    DEFAULT_START,
+    GroupOptions,
+    HandlerOptions,
+    Mode,
+    Order,
+    QueueOptions,
+    Retry,
+    Semantics,
+    Sharing,
+    check_prefetch_bytes,
+)
+from corgi.client.consume.queue_reader import QueueReader, read_queue
+from corgi.client.consume.redrive import Redrive
+from corgi.client.consume.replaying import ReplayFrom, ReplayTo, replay, replay_pieces
+from corgi.client.consume.run import run_handler, run_in_store
+from corgi.client.consume.runner import BlockingHandler, Handler, RunStatistics
+from corgi.client.consume.store import LocalStatistics, Store
+from corgi.client.consume.subscription import Subscription
+from corgi.client.core.subscriber import Start
+from corgi.client.messages import Message
+from corgi.client.publish.publishing import Key, Publisher
+from corgi.client.shell import Shell
+from corgi.client.topics import Topics
+
+V = TypeVar("V")
+
+
+class ConsumerApi(Publisher):
+    """The base class that gives `Corgi` its subscriptions, queue readers, replays and handler runs."""
+
+    def __init__(self, shell: Shell) -> None:
+        super().__init__(shell)
+        self.topics = Topics(shell)
+
+    @overload
+    def subscribe(
+        self,
+        topic: str,
+        *,
+        start: StartAt = "latest",
+        partitions: Iterable[int] | None = None,
+        prefetch_bytes: int = 0,
+        read: Read = "committed",
+    ) -> Subscription[bytes]: ...
+    @overload
+    def subscribe(
+        self,
+        topic: str | Sequence[str],
+        *,
+        group: str,
+        **options: Unpack[GroupOptions],
+    ) -> GroupSubscription[bytes]: ...
+    def subscribe(
+        self,
+        topic: str | Sequence[str],
+        *,
+        group: str | None = None,
+        start: StartAt = "latest",
+        partitions: Iterable[int] | None = None,
+        prefetch_bytes: int = 0,
+        read: Read = "committed",
+        **options: Any,
+    ) -> Subscription[bytes] | GroupSubscription[bytes]:
+        """Subscribe to a topic. Iterate over the result, or over its `batches()`.
+
+        The messages of a partition arrive in order. The subscription survives the loss of a node, and raises errors
+        during iteration.
+
+        With `group`, the topic's partitions are divided among the members of that consumer group, and you settle each
+        message with `async with message:`, `ack()`, `retry()` or `reject()`.
+
+        Args:
+            topic: The topic. In a consumer group, this can also be a list of topics.
+            group: The consumer group, if any.
+            start: `"earliest"`, `"latest"`, an offset, an aware datetime or `{partition: offset}`. In a consumer
+                group, this applies only to partitions without a committed offset.
+            partitions: The partitions to read, without a consumer group. By default all, including those added later.
+            prefetch_bytes: How much to receive ahead of the application. 0 uses the client's setting.
+            read: `"uncommitted"` also delivers messages of open and aborted transactions.
+            **options: For a consumer group, these options of `run`: `semantics`, `sharing`, `slices`, `instance`,
+                `mode`, `attempts`, `backoff`, `backoff_max`, `session_timeout`, `rebalance_timeout` and
+                `commit_interval`.
+
+        Returns:
+            A `Subscription`, or a `GroupSubscription` if `group` is given.
+
+        Raises:
+            CorgiError: `invalid-argument` or `invalid-topic-name`.
+        """
+        if group is not None:
+            if partitions is not None:
+                raise CorgiError(
+                    "invalid-argument", "partitions cannot be chosen in a consumer group, which assigns them"
+                )
+            merged = GroupOptions(start=start, prefetch_bytes=prefetch_bytes, read=read)
+            merged.update(cast("GroupOptions", options))
+            return self.open_group_subscription(topic, group, None, merged)
+        if options:
+            raise CorgiError(
+                "invalid-argument", f"{', '.join(options)}: valid only for a consumer group", hint='group="..."'
+            )
+        name: Any = topic  # a list is refused as an invalid name
+        return self.open_subscription(name, start_at(start), partitions, prefetch_bytes, None, read)
+
+    def queue(self, topic: str, key: str | bytes, *, group: str, **options: Unpack[QueueOptions]) -> QueueReader[bytes]:
+        """Read one queue of a topic that was created with `queues=True`: first its backlog, then new messages.
+
+        While the reader is open, no other member of the consumer group receives messages of this queue. A newer
+        reader takes the queue over, and this one then raises `consumer-fenced`.
+
+        Args:
+            topic: The topic.
+            key: The key that identifies the queue.
+            group: The consumer group whose progress is used and updated.
+            **options: `attempts`, `backoff`, `backoff_max` and `session_timeout`, as for `run`.
+
+        Returns:
+            An asynchronous iterator. Settle each message before you request the next one.
+
+        Raises:
+            CorgiError: `invalid-argument` or `invalid-topic-name`.
+        """
+        return self.open_queue(topic, key, group, None, options)
+
+    def replay(
+        self,
+        topic: str,
+        start: ReplayFrom = "earliest",
+        end: ReplayTo = "latest",
+        *,
+        partitions: Iterable[int] | None = None,
+        read: Read = "committed",
+    ) -> AsyncIterator[Message[bytes]]:
+        """Read a range of stored messages once, without a consumer group, one partition after another.
+
+        Args:
+            topic: The topic.
+            start: The first position: `"earliest"`, `"latest"`, an offset, `{partition: offset}`, or an aware datetime
+                that is compared with each message's timestamp.
+            end: The position to stop before, in the same forms. `"latest"` is the end of the topic at the start.
+            partitions: The partitions to read. By default all.
+            read: `"uncommitted"` also delivers messages of open and aborted transactions.
+
+        Returns:
+            An asynchronous iterator of messages.
+
+        Raises:
+            CorgiError: `unknown-topic` or `offset-out-of-range`, during iteration.
+        """
+        return replay(self._shell, self.topics, topic, start, end, partitions, committed(read))
+
+    def replay_batches(
+        self,
+        topic: str,
+        start: ReplayFrom = "earliest",
+        end: ReplayTo = "latest",
+        *,
+        partitions: Iterable[int] | None = None,
+        read: Read = "committed",
+    ) -> AsyncIterator[list[Message[bytes]]]:
+        """Like `replay`, but faster: yield lists of messages, each from one partition and in order."""
+        return replay_pieces(self._shell, self.topics, topic, start, end, partitions, committed(read))
+
+    @overload
+    async def run(
+        self,
+        handler: Handler[bytes],
+        topic: str | Sequence[str],
+        *,
+        group: str,
+        concurrency: int = 64,
+        threads: Literal[False] = False,
+        stop: asyncio.Event | None = None,
+        decode: None = None,
+        **options: Unpack[HandlerOptions],
+    ) -> RunStatistics: ...
+    @overload
+    async def run(
+        self,
+        handler: Handler[V],
+        topic: str | Sequence[str],
+        *,
+        group: str,
+        concurrency: int = 64,
+        threads: Literal[False] = False,
+        stop: asyncio.Event | None = None,
+        decode: Callable[[Message[bytes]], Message[V]],
+        **options: Unpack[HandlerOptions],
+    ) -> RunStatistics: ...
+    @overload
+    async def run(
+        self,
+        handler: BlockingHandler[bytes],
+        topic: str | Sequence[str],
+        *,
+        group: str,
+        concurrency: int = 64,
+        threads: Literal[True],
+        stop: asyncio.Event | None = None,
+        decode: None = None,
+        **options: Unpack[HandlerOptions],
+    ) -> RunStatistics: ...
+    @overload
+    async def run(
+        self,
+        handler: Handler[V] | BlockingHandler[V],
+        topic: str | Sequence[str],
+        *,
+        group: str,
+        concurrency: int = 64,
+        threads: bool,
+        stop: asyncio.Event | None = None,
+        decode: Callable[[Message[bytes]], Message[V]],
+        **options: Unpack[HandlerOptions],
+    ) -> RunStatistics: ...
+    async def run(
+        self,
+        handler: Handler[Any] | BlockingHandler[Any],
+        topic: str | Sequence[str],
+        *,
+        group: str,
+        concurrency: int = 64,
+        threads: bool = False,
+        order: Order = "key",
+        semantics: Semantics = "at_least_once",
+        sharing: Sharing = "partition",
+        slices: int = 0,
+        start: StartAt = DEFAULT_START,
+        instance: str = "",
+        mode: Mode = "cluster",
+        attempts: int = 5,
+        backoff: Duration = "100ms",
+        backoff_max: Duration = "30s",
+        retry: Retry | None = None,
+        handler_timeout: Duration | None = None,
+        session_timeout: Duration = "10s",
+        rebalance_timeout: Duration = "30s",
+        commit_interval: Duration = "100ms",
+        prefetch_bytes: int = 0,
+        read: Read = "committed",
+        stop: asyncio.Event | None = None,
+        decode: Callable[[Message[bytes]], Message[Any]] | None = None,
+    ) -> RunStatistics:
+        """Call `handler(message)` for each message as a member of a consumer group, until stopped or cancelled.
+
+        A message is acknowledged when its handler returns. If the handler raises, the message is retried with
+        backoff, and after the last attempt it is moved to the dead-letter topic `TOPIC.dead.GROUP`.
+
+        Args:
+            handler: A coroutine function or a plain function. A plain function runs on the event loop and blocks it,
+                unless `threads` is set.
+            topic: A topic or a list of topics. Either all of them have queues, or none.
+            group: The consumer group.
+            concurrency: The maximum number of handlers that run at once.
+            threads: Call a plain function in a pool of `concurrency` threads, at most 512.
+            order: `"key"` handles one message per key at a time, in order. `"partition"` does so per partition, and
+                `"none"` keeps no order. Topics with queues support only `"key"`.
+            semantics: `"at_least_once"`; `"at_most_once"`, which acknowledges before the handler starts; or
+                `"exactly_once"`, which stores the handler's results atomically with the acknowledgement. The handler
+                returns results as `corgi.Message` or `(topic, value[, key])`, or takes a second argument `tx` and
+                calls `tx.publish`.
+            sharing: `"key"` lets several members work on one partition, each on some slices of its keys.
+            slices: The number of slices per partition with `sharing="key"`. 0 means 16.
+            start: Where a new consumer group starts, as for `subscribe`. If omitted, it starts at the end of a plain
+                topic and at the oldest message of a topic with queues.
+            instance: A name that outlives the process. A new member with the same name takes over its partitions at
+                once.
+            mode: `"broadcast"` delivers every message to each `instance`.
+            attempts: The total number of attempts per message.
+            backoff: The delay before the second attempt. It doubles for each further attempt.
+            backoff_max: The upper bound of that delay.
+            retry: `"place"` holds back later messages of the same key during the backoff. `"topic"`, the default with
+                `order="none"`, moves the message to `TOPIC.retry.GROUP`.
+            handler_timeout: The time limit of each attempt. `message.extend()` restarts it.
+            session_timeout: How long the cluster waits for a heartbeat before it reassigns this member's messages.
+            rebalance_timeout: How long running handlers may continue after `stop` is set or their partition moves.
+            commit_interval: The longest time between an acknowledgement and its commit.
+            prefetch_bytes: How much to receive ahead of the handlers. 0 uses the client's setting.
+            read: `"uncommitted"` also delivers messages of open and aborted transactions, on plain topics.
+            stop: An event that starts a graceful shutdown.
+            decode: A function that turns a stored message into the one that the handler receives.
+
+        Returns:
+            The totals of the run, after a graceful shutdown.
+
+        Raises:
+            CorgiError: `invalid-argument`, `unknown-topic`, `consumer-fenced` if another member has taken over the
+                `instance`, `closed`, or the reason why a handler's results cannot be stored.
+        """
+        return await run_handler(
+            self._shell,
+            handler,
+            topic,
+            group=group,
+            concurrency=concurrency,
+            threads=threads,
+            order=order,
+            semantics=semantics,
+            sharing=sharing,
+            slices=slices,
+            start=start,
+            instance=instance,
+            mode=mode,
+            attempts=attempts,
+            backoff=backoff,
+            backoff_max=backoff_max,
+            retry=retry,
+            handler_timeout=handler_timeout,
+            session_timeout=session_timeout,
+            rebalance_timeout=rebalance_timeout,
+            commit_interval=commit_interval,
+            prefetch_bytes=prefetch_bytes,
+            read=read,
+            stop=stop,
+            decode=decode,
+        )
+
+    async def run_in(
+        self,
+        store: Store,
+        topic: str | Sequence[str],
+        *,
+        group: str,
+        batch: int = 500,
+        start: StartAt = "latest",
+        instance: str = "",
+        attempts: int = 5,
+        backoff: Duration = "100ms",
+        backoff_max: Duration = "30s",
+        handler_timeout: Duration | None = None,
+        session_timeout: Duration = "10s",
+        rebalance_timeout: Duration = "30s",
+        commit_interval: Duration = "100ms",
+        prefetch_bytes: int = 0,
+        stop: asyncio.Event | None = None,
+    ) -> LocalStatistics:
+        """Handle batches of messages in transactions of your own database, which also stores the offsets.
+
+        With SQLAlchemy, use `corgi.contrib.sqlalchemy.Database.run` instead. The arguments that are not listed here
+        are those of `run`.
+
+        Args:
+            store: An implementation of `corgi.client.consume.store.Store`.
+            batch: The maximum number of messages in one transaction.
+
+        Returns:
+            The totals of the run, after a graceful shutdown.
+
+        Raises:
+            CorgiError: As for `run`. Permanent errors of the store are raised unchanged.
+        """
+        return await run_in_store(
+            self._shell, store, topic, group=group, batch=batch, start=start, instance=instance,
+            attempts=attempts, backoff=backoff, backoff_max=backoff_max, session_timeout=session_timeout,
+            rebalance_timeout=rebalance_timeout, commit_interval=commit_interval, prefetch_bytes=prefetch_bytes,
+            handler_timeout=handler_timeout, stop=stop,
+        )  # fmt: skip
+
+    def open_dead_letters(self, topic: str, group: str) -> Redrive:
+        """Return the operations on a consumer group's dead letters. Internal, for `corgi dlq`."""
+        return Redrive(self._shell, self, topic, group)
+
+    def open_queue(
+        self,
+        topic: str,
+        key: Key,
+        group: str,
+        decode: Callable[[Message[bytes]], Message[V]] | None,
+        options: QueueOptions,
+    ) -> QueueReader[V]:
+        """Implement `queue` with an optional decoder. Internal, for typed topics."""
+        return read_queue(self._shell, topic, key, group, decode, **options)
+
+    def open_subscription(
+        self,
+        topic: str,
+        start: Start | dict[int, Start],
+        partitions: Iterable[int] | None,
+        prefetch_bytes: int,
+        decode: Callable[[Message[bytes]], Message[V]] | None,
+        read: Read,
+    ) -> Subscription[V]:
+        """Implement `subscribe` with an optional decoder. Internal, for typed topics."""
+        numbers = None if partitions is None else partition_numbers(partitions)
+        if isinstance(start, dict) and numbers is not None and set(start) != set(numbers):
+            raise CorgiError("invalid-argument", "start and partitions must name the same partitions")
+        only_committed = committed(read)
+        return Subscription(
+            self._shell, topic, start, numbers, check_prefetch_bytes(prefetch_bytes), decode, committed=only_committed
+        )
+
+    def open_group_subscription(
+        self,
+        topic: str | Sequence[str],
+        group: str,
+        decode: Callable[[Message[bytes]], Message[V]] | None,
+        options: GroupOptions,
+    ) -> GroupSubscription[V]:
+        """Implement `subscribe` in a consumer group, with an optional decoder. Internal, for typed topics."""
+        return group_subscription(self._shell, topic, group, decode, **options)

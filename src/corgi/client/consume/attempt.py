@@ -1,0 +1,90 @@
+"""The attempt that one worker of the runner is executing, and the calls that its handler can make on the message.
+
+A handler receives a copy of the message that is valid for one attempt. It can therefore change neither the bytes of a
+dead letter nor, from an abandoned thread, the outcome of a later attempt.
+
+``ack``, ``retry`` and ``reject`` only record a verdict, which the runner applies when the handler ends. That keeps the
+next message of the key waiting until then, and makes the calls safe from any thread.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Any, Final
+
+from corgi.client.arguments import Duration, seconds
+from corgi.client.consume.delivered import Delivered, not_delivered
+from corgi.client.consume.retry_policy import Rejected, retry_request
+
+ACKNOWLEDGED: Final = "acknowledged"
+
+
+class Attempt:
+    """Reused by one worker for each of its attempts.
+
+    Attributes:
+        message: The source's message, or None between attempts.
+        copy: The handler's copy, or None once the handler has ended. Its ``verdict`` is None, ``ACKNOWLEDGED`` or the
+            exception that fails the attempt.
+        timeout: The running handler timeout, if there is one.
+        revoked: Whether the lease was lost during this attempt.
+        checked_at: When the worker last resumed or finished a handler.
+    """
+
+    __slots__ = (
+        "_at_most_once", "_delay_max_s", "_loop", "_timeout_s", "checked_at", "copy", "keeper", "message", "revoked",
+        "timeout",
+    )  # fmt: skip
+
+    def __init__(
+        self, loop: asyncio.AbstractEventLoop, timeout_s: float, delay_max_s: float, *, at_most_once: bool
+    ) -> None:
+        self.keeper = self
+        self.message: Delivered[Any] | None = None
+        self.copy: Delivered[Any] | None = None
+        self.timeout: asyncio.Timeout | None = None
+        self.revoked = False
+        self.checked_at = 0.0
+        self._loop = loop
+        self._timeout_s = timeout_s
+        self._delay_max_s = delay_max_s
+        self._at_most_once = at_most_once
+
+    def ack(self, message: Delivered[Any]) -> None:
+        if not self._at_most_once:
+            self._check(message)
+        if message.verdict is None:
+            message.verdict = ACKNOWLEDGED
+
+    def retry(self, message: Delivered[Any], after: Duration | None) -> None:
+        self._check_unsettled(message)
+        message.verdict = retry_request(after, self._delay_max_s)
+
+    def reject(self, message: Delivered[Any], reason: str) -> None:
+        self._check_unsettled(message)
+        message.verdict = Rejected(reason or "rejected")
+
+    def failed(self, message: Delivered[Any], error: Exception) -> None:
+        self._check(message)
+        if message.verdict is None:
+            message.verdict = error
+
+    def extend(self, message: Delivered[Any], by: Duration | None) -> None:
+        if not self._at_most_once:
+            self._check(message)
+        by_s = self._timeout_s if by is None else seconds(by, "by")
+        if self._timeout_s and message is self.copy:
+            self._loop.call_soon_threadsafe(self._reschedule, message, by_s)
+
+    def _reschedule(self, message: Delivered[Any], by_s: float) -> None:
+        if message is self.copy and self.timeout is not None and not self.timeout.expired():
+            self.timeout.reschedule(self._loop.time() + by_s)
+
+    def _check(self, message: Delivered[Any]) -> None:
+        if message is not self.copy or self.revoked:
+            raise not_delivered(message)
+
+    def _check_unsettled(self, message: Delivered[Any]) -> None:
+        self._check(message)
+        if self._at_most_once:
+            raise not_delivered(message)

@@ -1,0 +1,170 @@
+"""Handling of failed attempts for every kind of consumer: redeliver, move to the retry topic, or dead-letter.
+
+Invariant: a failed message stays leased until its copy is stored. If the copy cannot be written, the write is retried
+in the background without calling the handler again, and the consumer continues with other keys.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from math import inf
+from typing import Any
+
+from corgi.base.dead_letters import fits
+from corgi.base.errors import CorgiError
+from corgi.base.limits import BATCH_BYTES_MAX
+from corgi.base.records import RecordFields
+from corgi.client.consume.dead_letters import DeadLetterWriter
+from corgi.client.consume.delivered import Delivered, Result, location
+from corgi.client.consume.retry_policy import RetryPolicy, error_text
+from corgi.client.consume.source import Leases
+from corgi.client.core.backoff import Backoff
+from corgi.client.shell import Shell
+from corgi.client.trace.attempts import FailureReporter, final_failure
+
+logger = logging.getLogger("corgi.client")
+WRITE_BACKOFF_S = (0.05, 10.0)  # between attempts to write a copy
+WARNING_INTERVAL_S = 10.0
+SEPARATE_S = 60.0
+CLOSE_S = 5.0  # for copies that are being written at shutdown
+
+
+class FailureHandler:
+    """Applies a retry policy to the failed messages of one consumer.
+
+    Attributes:
+        retried: Number of failed attempts that were scheduled for another attempt.
+        dead: Number of messages that were dead-lettered.
+    """
+
+    def __init__(
+        self, shell: Shell, group: str, policy: RetryPolicy, *, queues: bool = False, retry_topic: bool = False
+    ) -> None:
+        self.policy = policy
+        self.retried = 0
+        self.dead = 0
+        self._shell = shell
+        self._writer = DeadLetterWriter(shell, group)
+        # On a topic with queues, the settlement itself records the failed attempt for traces.
+        self._reporter = None if queues else FailureReporter(shell, group)
+        self._retry_topic = retry_topic
+        self._separate_until = -inf
+        self._moves: dict[asyncio.Task[None], bool] = {}  # True while the task is backing off
+        self._warned_at = -inf
+        self._closing = False
+
+    def fail(self, leases: Leases, message: Delivered[Any], error: BaseException) -> None:
+        """Retry or dead-letter a message after a failed attempt."""
+        delay_s = self.policy.decide(message.attempt, error)
+        reason = error_text(error)
+        if delay_s is None:
+            self._start_move(leases, message, *self._writer.dead_letter(message, reason), reason, None)
+            return
+        if self._retry_topic:
+            topic, fields = self._writer.retry_record(message, reason, delay_s)
+            if fits(fields, BATCH_BYTES_MAX):  # a larger message is retried in place
+                self.retried += 1
+                self._start_move(leases, message, topic, fields, reason, delay_s)
+                return
+        self.redeliver(leases, message, delay_s, reason)
+
+    def redeliver(self, leases: Leases, message: Delivered[Any], delay_s: float, reason: str) -> None:
+        """Schedule another attempt in place, regardless of the number of attempts."""
+        delay_s = min(delay_s, leases.delay_max_s)
+        logger.info("%s, attempt %d of %d: %s", location(message), message.attempt, self.policy.attempts, reason)
+        self.retried += 1
+        if self._reporter is not None:
+            self._reporter.failed(message, message.attempt, reason, delay_s)
+        leases.requeue(message, delay_s, reason)
+
+    def discard(self, message: Delivered[Any], error: BaseException) -> None:
+        """Record the failure of a message that is delivered at most once."""
+        reason = error_text(error)
+        logger.warning("%s failed and will not be redelivered (at_most_once): %s", location(message), reason)
+        if self._reporter is not None:
+            self._reporter.failed(message, message.attempt, reason, None)
+
+    def commit_refused(self) -> None:
+        """Publish copies separately for a while, because the cluster has refused a commit that contained one."""
+        self._separate_until = self._shell.loop.time() + SEPARATE_S
+        self._writer.invalidate()
+
+    def refresh_topics(self) -> None:
+        """Check before the next write that the dead-letter topics still exist."""
+        self._writer.invalidate()
+
+    async def close(self) -> None:
+        """Finish the copies that are being written. The messages of all others are redelivered."""
+        self._closing = True
+        try:
+            if writing := [task for task, backing_off in self._moves.items() if not backing_off]:
+                await asyncio.wait(writing, timeout=CLOSE_S)
+        finally:
+            for task in self._moves:
+                task.cancel()
+        if self._reporter is not None:
+            await self._reporter.close()
+
+    def _start_move(
+        self,
+        leases: Leases,
+        message: Delivered[Any],
+        topic: str,
+        fields: RecordFields,
+        reason: str,
+        delay_s: float | None,
+    ) -> None:
+        task = self._shell.loop.create_task(self._move(leases, message, topic, fields, reason, delay_s))
+        self._moves[task] = False
+        task.add_done_callback(self._moves.pop)
+
+    async def _move(
+        self,
+        leases: Leases,
+        message: Delivered[Any],
+        topic: str,
+        fields: RecordFields,
+        reason: str,
+        delay_s: float | None,
+    ) -> None:
+        """Store the copy and acknowledge the message. ``delay_s`` is None for a dead letter."""
+        backoff = Backoff(*WRITE_BACKOFF_S, self._shell.chance)
+        published = False
+        while leases.holds(message):
+            try:
+                results = []
+                if not published:
+                    result = await self._writer.place(message, topic, fields)
+                    if not leases.holds(message):
+                        return
+                    if self._may_be_atomic(result) and leases.can_commit(message, result):
+                        results.append(result)
+                    else:
+                        await self._writer.publish(message, topic, result)
+                        published = True
+                await leases.commit(message, results, final_failure(message.offset, message.attempt, reason, delay_s))
+            except CorgiError as error:
+                if self._closing or error.code == "closed":
+                    return
+                await self._back_off(message, topic, error, backoff)
+            else:
+                self.dead += delay_s is None
+                logger.warning("%s, attempt %d: %s; moved to %s", location(message), message.attempt, reason, topic)
+                return
+
+    def _may_be_atomic(self, result: Result) -> bool:
+        bytes_max = min(result.batch_bytes_max, BATCH_BYTES_MAX)
+        return self._shell.loop.time() >= self._separate_until and fits(result.fields, bytes_max)
+
+    async def _back_off(self, message: Delivered[Any], topic: str, error: CorgiError, backoff: Backoff) -> None:
+        self._writer.invalidate()
+        now = self._shell.loop.time()
+        if now - self._warned_at >= WARNING_INTERVAL_S:
+            self._warned_at = now
+            logger.warning("%s cannot be moved to %s yet and blocks its key: %s", location(message), topic, error)
+        task = asyncio.current_task()
+        assert task is not None
+        self._moves[task] = True
+        await asyncio.sleep(backoff.next())
+        self._moves[task] = False

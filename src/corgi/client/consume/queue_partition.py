@@ -1,0 +1,362 @@
+"""The messages that a consumer has leased from one partition of a topic with queues, and their settlement.
+
+The leader can deliver several messages of a queue at once. Each of them waits here until its predecessor is settled.
+A failed message goes back to the leader together with the rest of its queue, and is redelivered after its backoff.
+
+Invariant: each queue has at most one message that is ready or started.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections import deque
+from collections.abc import Collection, Sequence
+from typing import Any, Protocol
+
+from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.ids import Offset, TopicId
+from corgi.base.records import encode_batch, read_batch
+from corgi.client.consume.delivered import Delivered, Result, Settler
+from corgi.client.core.asks import Ask
+from corgi.client.core.links import Answer
+from corgi.client.core.routing import NO_NODE
+from corgi.client.core.works import Wish
+from corgi.client.shell import Shell
+from corgi.client.topics import ask_for
+from corgi.wire.group_bounds import NAME_CHARS_MAX
+from corgi.wire.messages import WireMessage
+from corgi.wire.queue_bounds import REASON_MAX
+from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply, Taken
+
+logger = logging.getLogger("corgi.client")
+ENTRIES_MAX = 5_000  # acknowledgements, and as many retries, in one request
+SETTLE_TIMEOUT_S = 30.0
+REFUSED_DELAY_S = 1.0  # before a message whose settlement was refused is given back for redelivery
+
+
+class QueueMessage(Delivered[Any], gc=True):
+    """A message of a queue. The garbage collector tracks it, since it and its partition refer to each other."""
+
+    followers: Any = None  # the deque of messages that wait behind it in its queue
+    ready_since: int = 0
+
+
+class PartitionEvents(Protocol):
+    """The consumer, as its partitions see it."""
+
+    def reached_head(self, message: QueueMessage) -> None:
+        """The message is now the first unsettled one of its queue."""
+        ...
+
+    def delivered(self, partition: QueuePartition, count: int, size: int) -> None: ...
+
+    def attached(self, partition: QueuePartition) -> None: ...
+
+    def left(self, partition: QueuePartition, offsets: Collection[int]) -> None:
+        """These messages were returned, or their settlement was answered."""
+        ...
+
+    def lost(self, partition: QueuePartition, count: int) -> None:
+        """The lease on ``count`` messages has expired."""
+        ...
+
+    def fail(self, error: CorgiError) -> None: ...
+
+
+class QueuePartition:
+    """The ``Listener`` of one attachment, and the ``held`` of its messages.
+
+    Attributes:
+        open: The leased and unsettled messages, by offset.
+        ready: Messages that may start, in order.
+        orphans: Offsets of unstarted messages whose previous consumer died.
+    """
+
+    def __init__(self, shell: Shell, topic: str, wish: Wish, events: PartitionEvents, settler: Settler | None) -> None:
+        self.keeper = settler
+        self.topic = topic
+        self.credit = wish.room
+        self.commits = 0
+        self.attached_once = False
+        self.open: dict[int, QueueMessage] = {}
+        self.ready: deque[QueueMessage] = deque()
+        self.orphans: set[int] = set()
+        self._shell = shell
+        self._events = events
+        self._followers: dict[bytes, deque[QueueMessage]] = {}  # by key, for each queue that has a head here
+        self._acks: dict[int, None] = {}
+        self._retries: dict[int, tuple[int, str]] = {}  # delay in ms, and reason
+        self._failed_queues: dict[bytes, int] = {}  # the offset of a failure that the leader has not confirmed
+        self._in_flight: frozenset[int] = frozenset()
+        self._refused: set[int] = set()
+        self._entries_max = ENTRIES_MAX
+        self._flush_due = False
+        self._reattaching = False  # for a change of credit
+        self._renew_when_attached = False
+        self._settled_in_term: int | None = None  # the oldest term of acknowledgements confirmed while detached
+        self.work = shell.core.works.begin(wish, self)
+
+    def has(self, message: Delivered[Any]) -> bool:
+        """Return whether this very object is leased. After a lost lease, a new object can have the same offset."""
+        return self.open.get(message.offset) is message
+
+    @property
+    def flushed(self) -> bool:
+        """Whether the leader knows about every settlement and change of credit."""
+        return not (self._acks or self._retries or self._in_flight or self._reattaching)
+
+    # Listener
+
+    def held(self) -> Sequence[Offset]:
+        unconfirmed = (*self._acks, *self._retries, *self._in_flight, *self._refused)
+        return [Offset(offset) for offset in (*self.open, *unconfirmed)]
+
+    def taken(self, message: Taken, payload: memoryview) -> None:
+        tries = dict(message.tries)
+        self.orphans.update(message.orphans)
+        before, at = len(self.open), 0
+        for length in message.lengths:
+            for record in read_batch(payload[at : at + length], checked=True):
+                self._admit(record, 1 + tries.get(Offset(record.offset), 0))
+            at += length
+        self._events.delivered(self, len(self.open) - before, at)
+
+    def attached(self) -> None:
+        self.attached_once = True
+        term, self._settled_in_term = self._settled_in_term, None
+        if self._renew_when_attached or term not in (None, self.work.term):
+            self._renew_when_attached = False
+            self._shell.core.works.renew(self.work)
+        else:
+            self._reattaching = False
+        self._events.attached(self)
+
+    def lost(self) -> None:
+        count = len(self.open)
+        for state in (self.open, self.ready, self.orphans, self._followers, self._failed_queues):
+            state.clear()
+        for unsent in (self._acks, self._retries, self._refused):
+            unsent.clear()
+        self._events.lost(self, count)
+
+    def failed(self, error: CorgiError) -> None:
+        self._reattaching = False
+        self.lost()
+        self._events.fail(error)
+
+    # CreditedPartition
+
+    @property
+    def held_count(self) -> int:
+        return len(self.open) + len(self._acks) + len(self._retries) + len(self._in_flight)
+
+    @property
+    def ready_since(self) -> int | None:
+        return self.ready[0].ready_since if self.ready else None
+
+    @property
+    def has_unstarted(self) -> bool:
+        return bool(self.ready) or any(self._followers.values())
+
+    def set_credit(self, credit: int, *, return_unstarted: bool = False) -> None:
+        """Reattach with a new credit. The leader takes back what the request does not list, without an attempt."""
+        if return_unstarted:
+            self._drop_unstarted()
+        self.credit = credit
+        self.work.wish = self.work.wish._replace(room=credit)
+        self._reattaching = not self.work.ended
+        if self.work.node != NO_NODE:
+            self._shell.core.works.renew(self.work)
+        elif self.work.number != -1:  # a request with the old values is in flight
+            self._renew_when_attached = True
+
+    # Queues
+
+    def make_ready(self, message: QueueMessage, checks: int) -> None:
+        """Let the head of a queue start. ``checks`` is the prefetch policy's clock."""
+        message.ready_since = checks
+        self.ready.append(message)
+
+    def advance_queue(self, message: Any) -> None:
+        """Release the successor of a settled message."""
+        followers = message.followers
+        if self._followers.get(message.key) is not followers:
+            return  # the lease was lost
+        if followers:
+            self._events.reached_head(followers.popleft())
+        else:
+            del self._followers[message.key]
+
+    def _admit(self, record: Any, attempt: int) -> None:
+        key = record.key
+        if record.offset in self.open or key in self._failed_queues:
+            return  # sent before the leader learned of a failure in this queue; it will be redelivered in order
+        followers = self._followers.get(key)
+        first = followers is None
+        if followers is None:
+            followers = self._followers[key] = deque()
+        message = self.open[record.offset] = QueueMessage(
+            self.topic, self.work.wish.partition, record.offset, record.timestamp, key, record.value,
+            tuple(record.headers) if record.headers else (), attempt, self, None, record.value, followers,
+        )  # fmt: skip
+        if first:
+            self._events.reached_head(message)
+        else:
+            followers.append(message)
+
+    def _drop_unstarted(self) -> None:
+        dropped = {message.offset for message in self.ready}
+        for followers in self._followers.values():
+            dropped.update([message.offset for message in followers])
+            followers.clear()
+        for message in self.ready:
+            del self._followers[message.key or b""]
+        self.ready.clear()
+        for offset in dropped:
+            del self.open[offset]
+        self.orphans -= dropped
+        self._events.left(self, dropped)
+
+    # Settlement
+
+    def ack(self, message: Delivered[Any]) -> None:
+        """Acknowledge a leased message with the next request."""
+        del self.open[message.offset]
+        self._acks[message.offset] = None
+        if not self._flush_due:
+            self._flush_soon()
+
+    def retry(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
+        """Return a leased message, and the rest of its queue, with the next request."""
+        key = message.key or b""
+        for returned in (message, *self._followers.pop(key, ())):
+            del self.open[returned.offset]
+        self._retries[message.offset] = int(delay_s * 1000), reason[:REASON_MAX]
+        self._failed_queues[key] = message.offset
+        self._flush_soon()
+
+    async def commit(self, message: Delivered[Any], results: Sequence[Result], dead_reason: str | None) -> bool:
+        """Acknowledge one message atomically with its results. Return whether its lease lasted. Raises CorgiError."""
+        records: dict[tuple[TopicId, int], list[Any]] = {}
+        for result in results:
+            records.setdefault((result.topic, result.partition), []).append(result.fields)
+        batches = [encode_batch(fields) for fields in records.values()]
+        offset, wish, term = Offset(message.offset), self.work.wish, self.work.term
+        request = SettleMessages(
+            wish.topic, wish.partition, wish.group, (offset,), (),
+            tuple([(*target, len(batch)) for target, batch in zip(records, batches, strict=True)]),
+            worker=self._worker_name(),
+            reasons=() if dead_reason is None else ((offset, dead_reason[:REASON_MAX]),),
+        )  # fmt: skip
+        number = self.work.number
+        try:
+            await ask_for(
+                self._shell, request, SettleMessagesReply, group=wish.home, payload=batches, timeout_s=SETTLE_TIMEOUT_S
+            )
+        except CorgiError as error:
+            if error.code != "checkpoint-moved":  # that means it was acknowledged before, with its results
+                raise
+        leased = self.has(message)
+        if leased:
+            del self.open[offset]
+        self.commits += 1
+        self._acknowledged(number, term)
+        self._events.left(self, (offset,))
+        return leased
+
+    def _worker_name(self) -> str:
+        return self._shell.process_name[:NAME_CHARS_MAX]
+
+    def _flush_soon(self) -> None:
+        if not self._flush_due and (self._acks or self._retries):
+            self._flush_due = True
+            self._shell.before_end(self._flush)
+
+    def _flush(self) -> None:
+        """Send the pending settlements, unless a request is in flight."""
+        self._flush_due = False
+        if self._in_flight or not (self._acks or self._retries):
+            return
+        if self.work.number == -1 and not self.work.ended:
+            self._flush_soon()  # after the attach request of this iteration, which would otherwise have to be repeated
+            return
+        acks = tuple([Offset(offset) for offset in self._acks][: self._entries_max])
+        space = self._entries_max if self._entries_max == ENTRIES_MAX else self._entries_max - len(acks)
+        retries = {Offset(offset): self._retries.pop(offset) for offset in list(self._retries)[:space]}
+        for offset in acks:
+            del self._acks[offset]
+        self._in_flight = frozenset((*acks, *retries))
+        self.commits += 1
+        wish, number, term = self.work.wish, self.work.number, self.work.term
+        request = SettleMessages(
+            wish.topic, wish.partition, wish.group, acks,
+            tuple([(offset, delay_ms) for offset, (delay_ms, _) in retries.items()]),
+            worker=self._worker_name(),
+            reasons=tuple([(offset, reason) for offset, (_, reason) in retries.items()]),
+        )  # fmt: skip
+
+        def answered(_: Ask, answer: Answer, __: memoryview) -> None:
+            offsets, self._in_flight = self._in_flight, frozenset()
+            error = answer if isinstance(answer, CorgiError) else _error_in(answer)
+            if error is not None and error.code in _ENTRY_ERRORS and not self.work.ended:
+                self._isolate(acks, retries, error)
+            else:
+                self._entries_max = min(ENTRIES_MAX, 2 * self._entries_max)
+                self._forget(offsets)
+                if error is not None:
+                    self._warn(len(offsets), error)
+                if error is not None or (retries and self.work.number != number):
+                    self._shell.core.works.renew(self.work)
+                else:
+                    self._acknowledged(number, term)
+            self._flush_soon()
+            self._events.left(self, offsets)
+
+        self._shell.core.ask(request, answered, group=wish.home, judge=_error_in, timeout_s=SETTLE_TIMEOUT_S)
+
+    def _isolate(self, acks: Sequence[Offset], retries: dict[Offset, tuple[int, str]], error: CorgiError) -> None:
+        """Bisect a refused request, so that only the invalid entry fails."""
+        offsets = frozenset((*acks, *retries))
+        if len(offsets) > 1:
+            self._entries_max = len(offsets) // 2
+            self._acks = {**dict.fromkeys(acks), **self._acks}
+            self._retries = {**retries, **self._retries}  # type: ignore[dict-item]
+            return
+        self._warn(1, error)
+        self._refused |= offsets
+        self._shell.loop.call_later(REFUSED_DELAY_S, self._give_back_refused, offsets)
+
+    def _give_back_refused(self, offsets: frozenset[int]) -> None:
+        if self._refused & offsets:
+            self._refused -= offsets
+            self._forget(offsets)
+            self._shell.core.works.renew(self.work)
+
+    def _forget(self, offsets: frozenset[int]) -> None:
+        for key in [key for key, offset in self._failed_queues.items() if offset in offsets]:
+            del self._failed_queues[key]
+
+    def _warn(self, count: int, error: CorgiError) -> None:
+        logger.warning("%s/%d: %d messages may be redelivered because their settlement failed: %s",
+                       self.topic, self.work.wish.partition, count, error)  # fmt: skip
+
+    def _acknowledged(self, number: int, term: int) -> None:
+        """Correct a new leader that was told about a message whose acknowledgement another node has processed.
+
+        ``number`` and ``term`` are those of the attachment when the acknowledgement was sent.
+        """
+        if self.work.number == number != -1:
+            return
+        if self.work.node == NO_NODE:
+            self._settled_in_term = term if self._settled_in_term is None else min(term, self._settled_in_term)
+        elif self.work.term != term:
+            self._shell.core.works.renew(self.work)
+
+
+_ENTRY_ERRORS = frozenset(("invalid-argument", "offset-out-of-range"))  # a single entry can cause these
+
+
+def _error_in(answer: WireMessage) -> CorgiError | None:
+    if not isinstance(answer, SettleMessagesReply):
+        return CorgiError("malformed-frame", f"expected a SettleMessagesReply, got a {type(answer).__name__}")
+    return error_from_number(answer.error, answer.message) if answer.error else None

@@ -1,0 +1,253 @@
+"""Operations on a consumer group's dead letters: list, replay, retry and drop. ``corgi dlq`` uses them.
+
+Letters are never deleted. A bookkeeping consumer group, ``GROUP.replay``, commits the offsets of those that are
+resolved. An operation covers only the letters that exist when it starts, so a message that fails again during the
+operation is listed again afterwards.
+"""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from hashlib import sha256
+from typing import NamedTuple
+
+import msgspec
+
+from corgi.base import dead_letters as letters
+from corgi.base.batch import HEADER_BYTES
+from corgi.base.errors import CorgiError
+from corgi.base.records import RecordFields, encode_batch
+from corgi.client.arguments import NAME_MAX, group_name, topic_name
+from corgi.client.consume.dead_letters import publish_batch
+from corgi.client.consume.replaying import replay, replay_pieces
+from corgi.client.core.progress import RANGES_MAX, Progress
+from corgi.client.core.routing import TopicRoute
+from corgi.client.groups import Groups
+from corgi.client.messages import Message
+from corgi.client.publish.atomic import Atomic, AtomicBlocks
+from corgi.client.publish.publishing import Publisher
+from corgi.client.queues import Queues
+from corgi.client.shell import Shell
+from corgi.client.topics import Topics, ask_for, route_of
+from corgi.wire.group_messages import CursorInfo, Cursors, CursorsReply
+
+CHUNK_LETTERS = 500  # resolved by one commit
+CHUNK_BYTES = 512 * 1024
+
+Letter = Message[bytes]
+# Acts on a chunk, directly or in the transaction that resolves it, and returns the letters that it could not resolve.
+_Action = Callable[[Sequence[Letter], Atomic], Awaitable[list[Letter]]]
+
+
+class Outcome(NamedTuple):
+    """How many letters an operation resolved, and how many remain listed because it could not resolve them."""
+
+    resolved: int
+    remaining: int
+
+
+def header_number(letter: Letter, name: str) -> int:
+    """Return a numeric header of a dead letter, or -1 if it is missing or invalid."""
+    text = letter.header(name) or b""
+    return int(text[:18]) if text.isdigit() else -1
+
+
+class Redrive:
+    """The dead letters of one topic and consumer group. All methods raise "unknown-topic" and "unknown-group"."""
+
+    def __init__(self, shell: Shell, publisher: Publisher, topic: str, group: str) -> None:
+        self._shell = shell
+        self._topics = Topics(shell)
+        self._blocks = AtomicBlocks(shell, publisher)
+        self._topic = topic_name(topic)
+        self._group = group_name(group)
+        self._dead_topic = letters.dead_topic(topic, group)
+        self._bookkeeper = f"{group}.replay"
+        if len(self._bookkeeper) > NAME_MAX:
+            self._bookkeeper = f"{group[:200]}-{sha256(group.encode()).hexdigest()[:32]}.replay"
+
+    async def unresolved(self) -> AsyncIterator[Letter]:
+        """Yield the letters that have not been replayed, retried or dropped."""
+        for cursor in await self._cursors():
+            async for chunk in self._chunks(cursor, _progress(cursor), CHUNK_BYTES):
+                for letter in chunk:
+                    yield letter
+
+    async def drop(self) -> Outcome:
+        """Resolve all letters without handling them."""
+
+        async def nothing(_chunk: Sequence[Letter], _tx: Atomic) -> list[Letter]:
+            return []
+
+        return await self._resolve(nothing, CHUNK_BYTES)
+
+    async def replay(self) -> Outcome:
+        """Publish each letter to its topic again. Letters that the topic does not accept remain."""
+        route = await route_of(self._shell, self._topic)
+        return await self._resolve(self._republish, min(CHUNK_BYTES, route.batch_bytes_max - HEADER_BYTES))
+
+    async def retry(self) -> Outcome:
+        """Have only this group handle the original messages again. Letters whose original is gone remain."""
+        config = (await route_of(self._shell, self._topic)).info.config
+        if config.get("cleanup") == "settled" and config.get("cleanup_groups") == self._group:
+            return await self.replay()  # the originals are deleted, and no other group depends on the topic
+        return await self._resolve(self._reopen, CHUNK_BYTES)
+
+    # Progress
+
+    async def _cursors(self) -> Sequence[CursorInfo]:
+        try:
+            route = await route_of(self._shell, self._dead_topic)
+        except CorgiError as error:
+            if error.code != "unknown-topic":
+                raise
+            await self._topics.offsets(self._topic)
+            await Groups(self._shell, self._topics).describe(self._group)
+            return ()  # both exist, and no message has been dead-lettered yet
+        units = tuple([(route.topic, partition, 0) for partition in range(route.partitions)])
+        return (await ask_for(self._shell, Cursors(self._bookkeeper, units), CursorsReply)).cursors
+
+    async def _chunks(self, cursor: CursorInfo, progress: Progress, bytes_max: int) -> AsyncIterator[list[Letter]]:
+        """Yield the unresolved letters of a partition up to its end at the time of ``cursor``."""
+        if progress.position >= cursor.end:
+            return
+        start, end = {cursor.partition: progress.position}, {cursor.partition: int(cursor.end)}
+        chunk: list[Letter] = []
+        size = 0
+        async for piece in replay_pieces(self._shell, self._topics, self._dead_topic, start, end, None, True):
+            for letter in map(_unwrapped, piece):
+                letter_size = letters.size_of(_fields(letter))
+                if chunk and (len(chunk) >= CHUNK_LETTERS or size + letter_size > bytes_max):
+                    yield chunk
+                    chunk, size = [], 0
+                if progress.hand_out([letter.offset], letter.offset + 1):
+                    chunk.append(letter)
+                    size += letter_size
+        if chunk:
+            yield chunk
+
+    async def _resolve(self, action: _Action, bytes_max: int) -> Outcome:
+        resolved = remaining = 0
+        for cursor in await self._cursors():
+            progress, version = _progress(cursor), cursor.version
+            async for chunk in self._chunks(cursor, progress, bytes_max):
+                if len(progress.checkpoint()[1]) + len(chunk) >= RANGES_MAX:  # it might not be recorded
+                    remaining += len(chunk)
+                    continue
+                async with self._blocks.block("", "60s") as tx:
+                    failed = {letter.offset for letter in await action(chunk, tx)}
+                    for letter in chunk:
+                        if letter.offset not in failed:
+                            progress.done(letter.offset)
+                    offset, ranges = progress.checkpoint()
+                    # The version makes a concurrent operation fail instead of resolving a letter twice.
+                    tx.checkpoint(
+                        self._bookkeeper, self._dead_topic, cursor.partition, offset,
+                        version=version, owner_epoch=cursor.owner_epoch, member=cursor.member, ranges=ranges,
+                    )  # fmt: skip
+                version += 1
+                resolved += len(chunk) - len(failed)
+                remaining += len(failed)
+        return Outcome(resolved, remaining)
+
+    # Actions
+
+    async def _republish(self, chunk: Sequence[Letter], tx: Atomic) -> list[Letter]:
+        route, dead = await route_of(self._shell, self._topic), await route_of(self._shell, self._dead_topic)
+        in_memory = any(one.info.config.get("durability") == "memory" for one in (route, dead))
+        failed = []
+        for letter in chunk:
+            original = await self._original(letter) if letter.header(letters.OMITTED) is not None else letter
+            if original is None or (original.key is None and route.needs_key):
+                failed.append(letter)
+                continue
+            headers = [header for header in original.headers if header[0] not in letters.OWN]
+            fields = (original.key, original.value, headers, int(self._shell.wall() * 1000))
+            partition = _partition_for(route, letter, original.key)
+            atomic = not in_memory or route.groups[partition] == dead.groups[letter.partition]
+            if atomic and original is letter and letters.fits(fields, route.batch_bytes_max):
+                tx.publish(self._topic, original.value, key=original.key, headers=headers, partition=partition)
+            elif (batch := _smallest_batch(fields, route.batch_bytes_max)) is not None:
+                await publish_batch(self._shell, route.topic, partition, int(route.groups[partition]), batch)
+            else:
+                failed.append(letter)
+        return failed
+
+    async def _reopen(self, chunk: Sequence[Letter], _tx: Atomic) -> list[Letter]:
+        route, dead = await route_of(self._shell, self._topic), await route_of(self._shell, self._dead_topic)
+        recreated = dead.topic < route.topic  # then an offset in a letter may belong to an earlier topic of this name
+        starts = await self._topics.offsets(self._topic, "earliest")
+        failed: list[Letter] = []
+        by_partition: dict[int, list[Letter]] = {}
+        for letter in chunk:
+            partition, offset = header_number(letter, letters.PARTITION), header_number(letter, letters.OFFSET)
+            stored = partition in starts and offset >= starts[partition]
+            if stored and (not recreated or await self._original(letter) is not None):
+                by_partition.setdefault(partition, []).append(letter)
+            else:
+                failed.append(letter)
+        for partition, some in by_partition.items():
+            if not await self._reopened(partition, some):
+                failed += [letter for letter in some if not await self._reopened(partition, [letter])]
+        return failed
+
+    async def _reopened(self, partition: int, some: Sequence[Letter]) -> bool:
+        offsets = [header_number(letter, letters.OFFSET) for letter in some]
+        try:
+            await Queues(self._shell).reopen(self._topic, partition, offsets, group=self._group)
+        except CorgiError as error:
+            if error.code != "offset-out-of-range":
+                raise
+            return False
+        return True
+
+    async def _original(self, letter: Letter) -> Letter | None:
+        """Return the message that a letter was made from, if its topic still stores it."""
+        partition, offset = header_number(letter, letters.PARTITION), header_number(letter, letters.OFFSET)
+        try:
+            found = replay(
+                self._shell, self._topics, self._topic, {partition: offset}, {partition: offset + 1}, None, True
+            )
+            messages = [message async for message in found]
+        except CorgiError as error:
+            if error.code not in ("offset-out-of-range", "unknown-partition", "invalid-argument"):
+                raise
+            return None
+        omitted = letter.header(letters.OMITTED) is not None
+        for message in messages:
+            same_content = omitted or (message.key or b"", message.value) == (letter.key or b"", letter.value)
+            if same_content and message.timestamp == letter.timestamp:
+                return message
+        return None
+
+
+def _progress(cursor: CursorInfo) -> Progress:
+    offset = max(cursor.offset, cursor.start)
+    return Progress(offset, [(max(first, offset), end) for first, end in cursor.ranges if end > offset])
+
+
+def _fields(letter: Letter) -> RecordFields:
+    return letter.key, letter.value, list(letter.headers), letter.timestamp
+
+
+def _unwrapped(letter: Letter) -> Letter:
+    if letter.header(letters.WRAPPED) is None:
+        return letter
+    key, value, headers, _ = letters.unwrap(_fields(letter))
+    return msgspec.structs.replace(letter, key=key, value=value, headers=tuple(headers))
+
+
+def _partition_for(route: TopicRoute, letter: Letter, key: bytes | None) -> int:
+    """Return the partition that the message came from, or the one of its key if that is no longer valid."""
+    partition = header_number(letter, letters.PARTITION)
+    if not route.queues and 0 <= partition < route.partitions:
+        return partition
+    return letter.partition % route.partitions if key is None else route.keyed[key]
+
+
+def _smallest_batch(fields: RecordFields, bytes_max: int) -> bytes | None:
+    """Encode one record, compressed if necessary. Return None if it exceeds the limit with every codec."""
+    for codec in ("none", "zstd", "gzip"):
+        if len(batch := encode_batch([fields], codec=codec)) <= bytes_max:
+            return batch
+    return None

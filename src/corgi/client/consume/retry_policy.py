@@ -1,0 +1,85 @@
+"""Retry policy: whether a failed message gets another attempt, and after what backoff."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+
+from corgi.base.errors import CorgiError
+from corgi.client.arguments import Duration, between, seconds
+from corgi.client.core.backoff import Backoff
+
+ATTEMPTS_MAX = 1_000_000
+
+
+class Rejected(Exception):
+    """A failure that no retry can fix. The message is dead-lettered at once."""
+
+
+class RetryRequested(Exception):
+    """The application called ``message.retry()``. ``after_s`` is None for the usual backoff."""
+
+    def __init__(self, after_s: float | None) -> None:
+        super().__init__("the application called retry()")
+        self.after_s = after_s
+
+
+@dataclass(frozen=True, slots=True)
+class RetryPolicy:
+    """Exponential backoff with jitter, up to a number of attempts.
+
+    Attributes:
+        attempts: Total number of attempts, including the first.
+        backoff_s: Delay after the first failure. It doubles with each further failure.
+        backoff_max_s: Upper bound of the delay, before a jitter of 25 % either way.
+        chance: Source of random numbers between 0 and 1.
+    """
+
+    attempts: int
+    backoff_s: float
+    backoff_max_s: float
+    chance: Callable[[], float]
+
+    @classmethod
+    def from_arguments(
+        cls, attempts: int, backoff: Duration, backoff_max: Duration, chance: Callable[[], float]
+    ) -> RetryPolicy:
+        """Validate the user's arguments. Raises "invalid-argument"."""
+        backoff_s = seconds(backoff, "backoff")
+        backoff_max_s = max(backoff_s, seconds(backoff_max, "backoff_max"))
+        return cls(between(attempts, "attempts", 1, ATTEMPTS_MAX), backoff_s, backoff_max_s, chance)
+
+    def delay_s(self, attempt: int) -> float:
+        """Return the backoff that follows the given failed attempt, counted from 1."""
+        backoff = Backoff(self.backoff_s, self.backoff_max_s, self.chance)
+        backoff.failures = attempt - 1
+        return backoff.next()
+
+    def decide(self, attempt: int, error: BaseException) -> float | None:
+        """Return the delay before the next attempt, or None if the message must be dead-lettered."""
+        if isinstance(error, Rejected) or attempt >= self.attempts:
+            return None
+        if isinstance(error, RetryRequested) and error.after_s is not None:
+            return error.after_s
+        return self.delay_s(attempt)
+
+
+def retry_request(after: Duration | None, delay_max_s: float) -> RetryRequested:
+    """Validate the argument of ``message.retry()``. Raises "invalid-argument"."""
+    after_s = None if after is None else seconds(after, "after")
+    if after_s is not None and after_s > delay_max_s:
+        raise CorgiError(
+            "invalid-argument",
+            f"a retry on this topic can be delayed by at most {delay_max_s / 86_400:g} days, not {after!r}",
+            hint="for a longer wait, publish the message again with delay=",
+        )
+    return RetryRequested(after_s)
+
+
+def error_text(error: BaseException) -> str:
+    """Describe an exception as text that can always be encoded as UTF-8, whatever its ``__str__`` does."""
+    try:
+        text = str(error).encode(errors="backslashreplace").decode()
+    except Exception:  # noqa: BLE001 - application code
+        text = "<str() failed>"
+    return f"{type(error).__name__}: {text}" if text else type(error).__name__

@@ -1,0 +1,101 @@
+"""The interface between the handler runner and a source of messages: partitions, queues or a database.
+
+A source decides which message may start next, so it owns ordering, fairness and prefetch, and it records outcomes in
+the cluster. Everything that concerns a single attempt belongs to the runner and the failure handler.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple, Protocol
+
+from corgi.base.errors import CorgiError
+from corgi.base.trace_records import FailedAttempt
+from corgi.client.consume.delivered import Delivered, Result
+
+
+class SourceStatistics(NamedTuple):
+    """A source's share of ``RunStatistics``."""
+
+    handovers: int
+    lost_units: int
+    commits: int
+    two_phase: int
+
+
+class AttemptWithdrawn(Exception):
+    """The source has taken its message back in the middle of an attempt. The attempt does not count."""
+
+
+class Leases(Protocol):
+    """The messages that a consumer has started and not yet settled."""
+
+    @property
+    def delay_max_s(self) -> float:
+        """The longest delay that ``requeue`` supports."""
+        ...
+
+    def holds(self, message: Delivered[Any]) -> bool:
+        """Return whether the message is unsettled and still leased to this consumer."""
+        ...
+
+    def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
+        """Count a failed attempt and redeliver the message after the delay, ahead of the rest of its key."""
+        ...
+
+    def can_commit(self, message: Delivered[Any], result: Result) -> bool:
+        """Return whether this dead letter or retry record can be stored atomically with the acknowledgement."""
+        ...
+
+    async def commit(
+        self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
+    ) -> None:
+        """Acknowledge the message atomically with its results. ``failure`` says why it was moved, if it was.
+
+        Does nothing if the lease has ended. Raises CorgiError if the cluster refuses the results.
+        """
+        ...
+
+
+class Source(Leases, Protocol):
+    """A stream of messages for the runner."""
+
+    @property
+    def error(self) -> CorgiError | None:
+        """The reason why the source has stopped, if it has."""
+        ...
+
+    def take(self) -> Delivered[Any] | None:
+        """Return a message whose handler may start now, if there is one."""
+        ...
+
+    async def ack_first(self, message: Delivered[Any]) -> bool:
+        """Make the acknowledgement durable before an at-most-once handler starts. Return whether it may start."""
+        ...
+
+    def ack(self, message: Delivered[Any]) -> None:
+        """Acknowledge the message and release the next one of its key. Does nothing if the lease has ended."""
+        ...
+
+    def statistics(self) -> SourceStatistics: ...
+
+    async def close(self) -> None:
+        """Flush the acknowledgements and return all other messages to the consumer group."""
+        ...
+
+
+class SourceListener(Protocol):
+    """The runner, as a source sees it."""
+
+    @property
+    def idle(self) -> bool:
+        """Whether a handler could start now if there were a message."""
+        ...
+
+    def notify(self, count: int = 1) -> None:
+        """Report that about ``count`` messages can be taken, or that the source has stopped."""
+        ...
+
+    def revoked(self, holder: object) -> None:
+        """Report that the messages whose ``held`` is ``holder`` now belong to another consumer."""
+        ...

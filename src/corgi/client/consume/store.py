@@ -1,0 +1,83 @@
+"""The interface that a database implements for ``mq.run_in``. ``corgi.contrib.sqlalchemy`` is one implementation."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from typing import Any, NamedTuple, Protocol
+
+from corgi.client.consume.delivered import Delivered
+from corgi.client.consume.retry_policy import error_text
+
+NOT_BEGUN = -1
+
+
+class LocalUnit(NamedTuple):
+    """A partition as a database identifies it. ``topic_id`` distinguishes a topic from an earlier one of that name."""
+
+    cluster: str
+    group: str
+    topic: str
+    topic_id: int
+    partition: int
+
+
+class StoreTroubleError(Exception):
+    """The database is unreachable or busy. No message is at fault, and the outcome of a commit is unknown."""
+
+
+class HandlerFailedError(Exception):
+    """The transaction was rolled back because its handler failed."""
+
+    def __init__(self, error: Exception) -> None:
+        super().__init__(error_text(error))
+        self.error = error
+
+
+class Store(Protocol):
+    """A database that stores a handler's writes and the partition's offset in one transaction.
+
+    Both methods raise ``StoreTroubleError`` for transient errors, and CorgiError "consumer-fenced" if the partition
+    has been claimed with a higher owner epoch.
+    """
+
+    @property
+    def concurrency(self) -> int:
+        """The number of transactions that may run at once."""
+        ...
+
+    async def claim(self, unit: LocalUnit, owner_epoch: int) -> int:
+        """Fence all lower owner epochs, and return the next offset to handle, or -1 if none is stored."""
+        ...
+
+    async def act(
+        self, unit: LocalUnit, owner_epoch: int, messages: Sequence[Delivered[Any]], next_offset: int
+    ) -> None:
+        """Run one transaction that calls the handler, unless ``messages`` is empty, and stores ``next_offset``.
+
+        If the call is cancelled, it must either roll back and raise, or commit and return.
+
+        Raises:
+            HandlerFailedError: The handler failed and the transaction was rolled back.
+            CorgiError: "checkpoint-moved" if the stored offset is past the first message.
+        """
+        ...
+
+
+class LocalStatistics(NamedTuple):
+    """Totals of one run in a database.
+
+    Attributes:
+        handled: Messages whose transaction was committed.
+        transactions: Committed transactions.
+        failed: Transactions that were rolled back.
+        dead: Messages that were dead-lettered.
+        handovers: Partitions that were assigned to this consumer.
+        lost_units: Partitions that were taken away without a handover.
+    """
+
+    handled: int
+    transactions: int
+    failed: int
+    dead: int
+    handovers: int
+    lost_units: int

@@ -1,0 +1,86 @@
+"""A thread pool for handlers that are plain functions.
+
+Python cannot stop a thread. When an attempt times out or loses its lease, its thread is abandoned: it runs to its end,
+its result is ignored, and a spare thread takes its place.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from contextvars import copy_context
+from functools import wraps
+from typing import Any, ParamSpec, TypeVar
+
+logger = logging.getLogger("corgi.client")
+THREADS_MAX = 512  # handlers that run at once
+SPARE_THREADS = 256  # abandoned threads that do not reduce the concurrency
+T = TypeVar("T")
+P = ParamSpec("P")
+
+
+class ExitRequest(BaseException):
+    """Carries SystemExit or KeyboardInterrupt through an event loop, which the bare exception would stop."""
+
+    def __init__(self, error: BaseException) -> None:
+        super().__init__(error)
+        self.error = error
+
+
+def future_safe(function: Callable[P, T]) -> Callable[P, T]:
+    """Wrap an application's function so that an asyncio future can carry every exception that it raises."""
+
+    @wraps(function)
+    def call(*args: P.args, **kwargs: P.kwargs) -> T:
+        try:
+            return function(*args, **kwargs)
+        except StopIteration as error:
+            raise RuntimeError("the function raised StopIteration") from error
+        except (SystemExit, KeyboardInterrupt) as error:
+            raise ExitRequest(error) from None
+
+    return call
+
+
+class HandlerThreads:
+    """Calls one handler in threads, which are started on demand."""
+
+    def __init__(self, loop: asyncio.AbstractEventLoop, handler: Callable[..., Any], concurrency: int) -> None:
+        self._loop = loop
+        self._handler = future_safe(handler)
+        self._size = concurrency + SPARE_THREADS
+        self._pool = ThreadPoolExecutor(self._size, thread_name_prefix="corgi-handler")
+        self._busy = 0
+        self._freed = asyncio.Event()
+        self._warned = False
+
+    async def wait_for_thread(self) -> None:
+        """Return when ``call`` can start at once, so that waiting for a thread never counts towards a timeout."""
+        while self._busy >= self._size:
+            if not self._warned:
+                self._warned = True
+                logger.warning("more than %d abandoned handler threads still run; new messages wait", SPARE_THREADS)
+            self._freed.clear()
+            await self._freed.wait()
+
+    def call(self, *arguments: object) -> asyncio.Future[Any]:
+        """Start the handler in the caller's context, which carries the message's trace."""
+        future = self._pool.submit(copy_context().run, self._handler, *arguments)
+        self._busy += 1
+        future.add_done_callback(self._finished_in_thread)
+        return asyncio.wrap_future(future, loop=self._loop)
+
+    def close(self) -> None:
+        """Release the idle threads, without waiting for abandoned ones."""
+        self._pool.shutdown(wait=False, cancel_futures=True)
+
+    def _finished_in_thread(self, _future: object) -> None:
+        with suppress(RuntimeError):  # an abandoned thread can outlive the loop
+            self._loop.call_soon_threadsafe(self._finished)
+
+    def _finished(self) -> None:
+        self._busy -= 1
+        self._freed.set()

@@ -1,0 +1,7 @@
+"""Default arguments that can be distinguished from the same value passed by the caller."""
+
+
+class DefaultText(str):
+    """A string that is compared with ``is``. Signatures and documentation show it as an ordinary string."""
+
+    __slots__ = ()
