@@ -63,7 +63,7 @@ async def fill(driver: Driver, topic: TopicId, total: int, record: int) -> None:
         if not left and not flying:
             done.set_result(None)
         else:
-            driver._fact(submit)
+            driver._deliver(submit)
 
     def beat() -> None:
         nonlocal lag_since, lag_max
@@ -73,7 +73,7 @@ async def fill(driver: Driver, topic: TopicId, total: int, record: int) -> None:
         if not done.done():
             loop.call_soon(beat)
 
-    driver._fact(submit)
+    driver._deliver(submit)
     beat()
     await done
     print(f"longest turn of the loop while writing: {lag_max * 1000:.1f} ms")
@@ -97,7 +97,7 @@ async def measure(path: Path, arguments: argparse.Namespace) -> None:
     config = {"retention_bytes": str(arguments.retention * MIB // GROUPS)} if arguments.retention else {}
     created = asyncio.get_running_loop().create_future()
     create = driver.node.services.administration.create
-    driver._fact(create, CreateTopic("t", GROUPS, config), lambda error, text, info: created.set_result(info.topic))
+    driver._deliver(create, CreateTopic("t", GROUPS, config), lambda error, text, info: created.set_result(info.topic))
     topic = await created
     before, since = resident_mb(), time.perf_counter()
     await fill(driver, topic, total, record)

@@ -259,7 +259,7 @@ async def test_consumers_wait_for_a_cluster_that_is_away_and_the_log_says_so(
     left: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     told: asyncio.Future[str] = asyncio.get_running_loop().create_future()
-    monkeypatch.setattr(shell, "AWAY_S", 0.1)
+    monkeypatch.setattr(shell, "UNREACHABLE_WARNING_S", 0.1)
     monkeypatch.setattr(shell.logger, "warning", lambda text, *values: told.set_result(text % values))
     waiting = asyncio.ensure_future(_next(left.subscribe(name)))
     text = await asyncio.wait_for(told, SOON_S)

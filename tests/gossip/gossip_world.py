@@ -84,7 +84,7 @@ class GossipWorld:
                 other.reached(machine.node)
             chance = self.world.stream(f"place {place}, start {self._starts}")
             process = Membership(machine.node, chance, partial(self._carry, machine), partial(self._note, machine))
-            process.consist_of({NodeId(other) for other in self.machines if other != place})
+            process.set_members({NodeId(other) for other in self.machines if other != place})
             machine.process, machine.excused_until = process, self.now + EXCUSED_S
             self._unaware.pop(machine.node, None)
             first = self.now + PROBE_S * self.chance.random()

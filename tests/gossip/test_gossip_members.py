@@ -71,6 +71,6 @@ def test_a_removed_member_does_not_come_back_by_rumours() -> None:
     world.kill(3)
     one.received(two, Packet(Kind.NEWS, 0, rumours=(Rumour(three, 0, Status.SUSPECT, two),)), world.now)
     assert status(world, 1, 3) == Status.SUSPECT
-    one.consist_of({two})
+    one.set_members({two})
     world.run(10.0)
     assert list(one.rows) == [two]

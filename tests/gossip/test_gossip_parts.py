@@ -9,7 +9,7 @@ from corgi.base.ids import NodeId
 from corgi.base.limits import GOSSIP_BYTES_S
 from corgi.gossip.probes import ANSWER_S, DOUBT_MAX, FAIL_S, Probes, Step
 from corgi.gossip.rumours import PACKET_BYTES, RUMOUR_BYTES, Rumours
-from corgi.gossip.suspicions import Suspicions, patience_s
+from corgi.gossip.suspicions import Suspicions, timeout_s
 from corgi.sim.world import World
 
 ME = NodeId(1)
@@ -41,7 +41,7 @@ def test_who_does_not_answer_is_asked_by_others_and_then_accused() -> None:
 def test_who_answers_or_may_have_answered_while_the_loop_stood_is_not_accused() -> None:
     one = probes()
     question = one.start(OTHERS[0], 0.0)
-    one.stood_still(30.0)
+    one.extend_after_stall(30.0)
     assert one.overdue(30.1, heard_at=0.0) == []
     one.answered(question)
     assert one.overdue(99.0, heard_at=0.0) == []
@@ -70,12 +70,12 @@ def test_an_answer_that_comes_too_late_makes_doubt() -> None:
 
 
 def test_further_accusers_shorten_a_suspicion_and_a_large_cluster_has_more_time() -> None:
-    waits = [patience_s(accusers, 200) for accusers in (1, 2, 3, 4, 5)]
+    waits = [timeout_s(accusers, 200) for accusers in (1, 2, 3, 4, 5)]
     assert waits == sorted(waits, reverse=True)
     assert waits[0] == pytest.approx(5 * waits[3])
     assert waits[3] == waits[4]
-    assert patience_s(1, 2) < patience_s(1, 3), "nobody else could confirm it"
-    assert patience_s(4, 20) < patience_s(4, 2_000)
+    assert timeout_s(1, 2) < timeout_s(1, 3), "nobody else could confirm it"
+    assert timeout_s(4, 20) < timeout_s(4, 2_000)
 
 
 def test_a_suspicion_counts_each_accuser_once_and_only_of_its_incarnation() -> None:
@@ -87,8 +87,8 @@ def test_a_suspicion_counts_each_accuser_once_and_only_of_its_incarnation() -> N
     assert one.accusers(ME) == {2, 3}
     assert one.accused(ME, 6, NodeId(4), now=2.0)
     assert one.accusers(ME) == {4}
-    assert one.expired(2.0 + patience_s(1, 200) - 0.1, 200) == []
-    assert one.expired(2.0 + patience_s(1, 200), 200) == [(ME, 6)]
+    assert one.expired(2.0 + timeout_s(1, 200) - 0.1, 200) == []
+    assert one.expired(2.0 + timeout_s(1, 200), 200) == [(ME, 6)]
     assert one.over(ME) == {4}
     assert one.expired(99.0, 200) == []
 

@@ -50,7 +50,7 @@ class Log:
 
     def prepare(self) -> None:
         """Make the segment that the journal wants next."""
-        number = self.journal.segment_wanted
+        number = self.journal.next_segment
         salt = 0xFEED_0000_0000_0000 | number
         file = bytearray(self.segment_bytes)
         file[:DATA_FROM] = encode_segment_header(IDENTITY, number, self.segment_bytes, salt)

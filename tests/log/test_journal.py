@@ -130,11 +130,11 @@ def test_nothing_is_written_without_a_prepared_segment() -> None:
 
 def test_only_the_segment_that_is_wanted_can_be_prepared() -> None:
     log = Log()
-    assert log.journal.segment_wanted == 1
+    assert log.journal.next_segment == 1
     with pytest.raises(InvariantError):
         log.journal.prepared(2, 0)
     log.prepare()
-    assert (log.journal.segment_wanted, log.journal.segments_ahead) == (2, 1)
+    assert (log.journal.next_segment, log.journal.segments_ahead) == (2, 1)
 
 
 def test_a_batch_never_spans_segments_and_the_last_one_seals() -> None:

@@ -239,7 +239,7 @@ def test_a_change_waits_for_the_leaders_own_epoch_record() -> None:
     cluster = cluster_of(4, 3)
     leader = cluster.leader()
     cluster.filter = lambda sender, to, message: not isinstance(message, Accepted)
-    cluster.nodes[leader].groups[0].replica.prepare_anew()
+    cluster.nodes[leader].groups[0].replica.prepare_fresh_ballot()
     cluster.run(0.05)
     with pytest.raises(CorgiError) as caught:
         change(cluster, 1, 2, 3, 4, leader=leader)

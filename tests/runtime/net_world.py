@@ -38,7 +38,7 @@ class Witness:
         self.requests: list[tuple[ClientSession, int, WireMessage, memoryview]] = []
         self.closed: list[ClientSession] = []
         self.drained: list[ClientSession] = []
-        self.facts: list[tuple[str, int]] = []
+        self.events: list[tuple[str, int]] = []
         self.messages: list[tuple[int, PeerMessage, bytes]] = []
         self.beats: list[tuple[int, Heartbeat]] = []
         self.incarnations: dict[int, bytes] = {}
@@ -58,12 +58,12 @@ class Witness:
         self.drained.append(session)
 
     def peer_connected(self, peer: NodeId, incarnation: bytes, version: int) -> None:
-        self.facts.append(("connected", peer))
+        self.events.append(("connected", peer))
         self.incarnations[peer] = incarnation
         self.versions[peer] = version
 
     def peer_lost(self, peer: NodeId) -> None:
-        self.facts.append(("lost", peer))
+        self.events.append(("lost", peer))
 
     def peer_message(self, peer: NodeId, message: PeerMessage, payload: memoryview) -> None:
         self.messages.append((peer, message, bytes(payload)))

@@ -16,7 +16,7 @@ import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Position
-from corgi.runtime import cached
+from corgi.runtime import page_cache
 from corgi.runtime import reads as reads_module
 from corgi.runtime.reads import Reads
 from corgi.runtime.segments import segment_path
@@ -36,7 +36,7 @@ class Memory:
         self.asked: list[int] = []
 
     def preadv(self, fd: int, buffers: Sequence[memoryview], offset: int, flags: int) -> int:
-        assert flags == cached.NOWAIT
+        assert flags == page_cache.NOWAIT
         assert threading.current_thread() is threading.main_thread()
         self.asked.append(offset)
         (buffer,) = buffers
@@ -48,7 +48,7 @@ class Memory:
 @pytest.fixture
 def memory(monkeypatch: pytest.MonkeyPatch) -> Memory:
     memory = Memory()
-    monkeypatch.setattr(cached, "NOWAIT", 8)
+    monkeypatch.setattr(page_cache, "NOWAIT", 8)
     monkeypatch.setattr(os, "preadv", memory.preadv)
     return memory
 
@@ -123,7 +123,7 @@ async def test_a_file_system_that_cannot_tell_is_asked_once(reads: Reads, memory
 async def test_a_system_without_such_reads_is_never_asked(
     tmp_path: Path, memory: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cached, "NOWAIT", 0)
+    monkeypatch.setattr(page_cache, "NOWAIT", 0)
     segment_path(tmp_path, 1).write_bytes(CONTENT)
     reads = Reads(tmp_path, SEGMENT_BYTES, asyncio.get_running_loop())
     try:
@@ -137,7 +137,7 @@ async def test_a_system_without_such_reads_is_never_asked(
 async def test_long_values_are_left_to_the_threads(
     reads: Reads, memory: Memory, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(cached, "LENGTH_MAX", 1000)
+    monkeypatch.setattr(page_cache, "LENGTH_MAX", 1000)
     await read(reads, 0)
     assert await read(reads, 0, 1001) == CONTENT[:1001]
     assert memory.asked == []
@@ -244,7 +244,7 @@ async def test_where_the_loop_may_open_no_file_threads_read(
 
 
 async def test_the_loop_keeps_few_files_open(reads: Reads, memory: Memory, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(cached, "OPEN_MAX", 1)
+    monkeypatch.setattr(page_cache, "OPEN_MAX", 1)
     for offset in (0, SEGMENT_BYTES, 5, 10):
         assert await read(reads, offset) == CONTENT[offset % SEGMENT_BYTES :][:10]
     assert memory.asked == [10]

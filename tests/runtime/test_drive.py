@@ -21,7 +21,7 @@ from corgi.base.ports import ClientSession, LogRecord, RecordKind
 from corgi.broker.options import NodeOptions
 from corgi.paxos.messages import Heartbeat
 from corgi.runtime.disk import DiskOptions
-from corgi.runtime.drive import LATE_S, Driver, Notes
+from corgi.runtime.drive import LATE_S, Driver, FolderWriter
 from corgi.runtime.folder import Folder
 from corgi.wire import messages as m
 
@@ -175,7 +175,7 @@ async def test_a_fault_of_the_node_stops_it_with_a_clear_error(
     driver.heartbeat(NodeId(2), Heartbeat(1, 0, 0, 0, ()))
     await asyncio.sleep(0)
     assert node.calls == calls
-    assert node.facts == []
+    assert node.events == []
     (line,) = [found for found in caplog.records if found.levelno == logging.CRITICAL]
     assert line.exc_info is None
     assert "hint:" in line.getMessage()
@@ -404,7 +404,7 @@ class Noted:
         self.done = done
 
     def driver(self, folder: Path, **changes: Any) -> Driver:
-        notes = Notes(
+        notes = FolderWriter(
             *[partial(self.note, name) for name in ("recovered", "stopped", "sync failed", "level", "founders")]
         )
         return driver_of(folder, options(1, (1,), memory_groups=1), notes=notes, **changes)
@@ -445,7 +445,9 @@ async def test_a_driver_ends_whatever_its_closing_meets(tmp_path: Path) -> None:
 
 async def test_without_memory_groups_nothing_is_noted(tmp_path: Path) -> None:
     noted = Noted()
-    notes = Notes(*[partial(noted.note, name) for name in ("recovered", "stopped", "sync failed", "level", "founders")])
+    notes = FolderWriter(
+        *[partial(noted.note, name) for name in ("recovered", "stopped", "sync failed", "level", "founders")]
+    )
     driver = driver_of(tmp_path, notes=notes)
     await driver.start()
     fake(driver).stopped = True

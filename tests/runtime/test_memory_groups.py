@@ -29,7 +29,7 @@ from corgi.log.record import (
     segment_seed,
 )
 from corgi.runtime.disk import DiskOptions
-from corgi.runtime.drive import Driver, Notes
+from corgi.runtime.drive import Driver, FolderWriter
 from corgi.runtime.folder import Folder
 from corgi.runtime.segments import segment_path
 from corgi.server.assemble import Mode, open_folder
@@ -74,7 +74,7 @@ async def served(folder: Folder, *, accept: str = "", kill: bool = False) -> Asy
         folder.path,
         disk=DiskOptions(segment_bytes=SEGMENT_BYTES),
         recovered=folder.mark_recovered,
-        notes=Notes.of(folder),
+        notes=FolderWriter.of(folder),
     )
     port = await driver.bind()
     await driver.start({NodeId(1): (HOST, port)})

@@ -39,12 +39,12 @@ class Port:
     """A listener with witnesses behind it."""
 
     def __init__(self) -> None:
-        self.facts = Witness()
+        self.events = Witness()
         self.peers = PeerWitness()
         self.turns = 0
         self.turn = Turn(asyncio.get_running_loop(), self._work)
         self.listener = Listener(
-            self.facts, self.peers, self.turn, Scratch(), cluster=CLUSTER, node=NodeId(1), software="test"
+            self.events, self.peers, self.turn, Scratch(), cluster=CLUSTER, node=NodeId(1), software="test"
         )
         self.port = 0
 
@@ -69,17 +69,17 @@ async def port() -> AsyncIterator[Port]:
 
 
 async def test_a_client_greets_asks_and_is_answered(port: Port) -> None:
-    port.facts.answer = pong
+    port.events.answer = pong
     probe = await Probe.connect(port.port)
     assert probe.session.greeting is not None
     assert (probe.session.greeting.cluster, probe.session.greeting.node) == (CLUSTER.hex(), 1)
     assert (await probe.ask(m.Ping())).message == m.Pong()
     probe.request(m.Produce(2, 100, ONE_BATCH), (BATCH,))
     await probe.take()
-    session, correlation, message, payload = port.facts.requests[-1]
+    session, correlation, message, payload = port.events.requests[-1]
     assert (correlation, message, payload) == (3, m.Produce(2, 100, ONE_BATCH), BATCH)
     await probe.close()
-    await until(lambda: port.facts.closed == [session])
+    await until(lambda: port.events.closed == [session])
     assert session.closed
     session.reply(9, m.Pong())
     session.push(m.TopicsChanged(("t",)), ())
@@ -89,8 +89,8 @@ async def test_a_client_greets_asks_and_is_answered(port: Port) -> None:
 async def test_all_that_one_turn_says_leaves_in_one_write(port: Port) -> None:
     probe = await Probe.connect(port.port)
     probe.request(m.Ping())
-    await until(lambda: port.facts.requests)
-    session = port.facts.requests[0][0]
+    await until(lambda: port.events.requests)
+    session = port.events.requests[0][0]
     writes = []
     transport = session._connection._transport  # type: ignore[attr-defined]
 
@@ -134,7 +134,7 @@ async def test_small_packets_do_not_wait_for_others(port: Port) -> None:
 async def test_garbage_gets_one_error_one_line_in_the_log_and_harms_nobody(
     port: Port, caplog: pytest.LogCaptureFixture, garbage: bytes, code: str
 ) -> None:
-    port.facts.answer = pong
+    port.events.answer = pong
     good = await Probe.connect(port.port)
     with caplog.at_level(logging.WARNING, "corgi.net"):
         bad = await Probe.connect(port.port, hello=False)
@@ -150,12 +150,12 @@ async def test_garbage_gets_one_error_one_line_in_the_log_and_harms_nobody(
     assert "127.0.0.1" in caplog.text
     assert (await good.ask(m.Ping())).message == m.Pong()
     assert port.listener.statistics().refused == 1
-    assert port.facts.closed == []
+    assert port.events.closed == []
     await good.close()
 
 
 async def test_garbage_after_good_requests_is_answered_after_them(port: Port) -> None:
-    port.facts.answer = pong
+    port.events.answer = pong
     probe = await Probe.connect(port.port)
     probe.session.request(m.Ping())
     probe.writer.writelines([*probe.session.outbox.take(), b"\xff" * 100_000])
@@ -163,7 +163,7 @@ async def test_garbage_after_good_requests_is_answered_after_them(port: Port) ->
     with pytest.raises(CorgiError, match="frame-too-large"):
         await probe.take()
     assert await probe.rest() == b""
-    await until(lambda: len(port.facts.closed) == 1)
+    await until(lambda: len(port.events.closed) == 1)
     probe.writer.close()
 
 
@@ -183,7 +183,7 @@ async def test_a_node_is_handed_to_the_links(port: Port) -> None:
     assert await probe.rest() == b""
     assert [frame.type for frame in port.peers.frames] == [PeerHello.TYPE]
     assert port.listener.statistics().connections == 0
-    assert port.facts.closed == []
+    assert port.events.closed == []
     await probe.close()
 
 
@@ -192,17 +192,17 @@ async def test_a_client_that_asks_too_much_at_once_is_not_read_until_it_is_answe
     big = ((TopicId(16), 0, MIB),)
     for _ in range(20):
         greedy.request(m.Produce(2, 0, big), (b"x" * MIB,))
-    await until(lambda: sum(len(payload) for *_, payload in port.facts.requests) > CLIENT_PENDING_BYTES)
+    await until(lambda: sum(len(payload) for *_, payload in port.events.requests) > CLIENT_PENDING_BYTES)
     modest.request(m.Ping())
-    await until(lambda: any(isinstance(message, m.Ping) for _, _, message, _ in port.facts.requests))
-    held = len(port.facts.requests)
+    await until(lambda: any(isinstance(message, m.Ping) for _, _, message, _ in port.events.requests))
+    held = len(port.events.requests)
     assert held <= CLIENT_PENDING_BYTES // MIB + 2
     answered = 0
     while answered < 20:
-        await until(lambda: any(isinstance(r[2], m.Produce) for r in port.facts.requests[:]))
-        for request in list(port.facts.requests):
+        await until(lambda: any(isinstance(r[2], m.Produce) for r in port.events.requests[:]))
+        for request in list(port.events.requests):
             if isinstance(request[2], m.Produce):
-                port.facts.requests.remove(request)
+                port.events.requests.remove(request)
                 request[0].reply(request[1], m.ProduceReply(((0, Offset(0), 0),)))
                 answered += 1
     for _ in range(20):
@@ -216,11 +216,11 @@ async def test_requests_are_counted_too(port: Port) -> None:
     for _ in range(CLIENT_PENDING_REQUESTS + 3 * FRAMES_PER_TURN):
         probe.session.request(m.Ping())
     probe.send()
-    await until(lambda: len(port.facts.requests) == CLIENT_PENDING_REQUESTS)
+    await until(lambda: len(port.events.requests) == CLIENT_PENDING_REQUESTS)
     other = await Probe.connect(port.port)
-    assert len(port.facts.requests) == CLIENT_PENDING_REQUESTS
-    port.facts.answer = pong
-    for session, correlation, *_ in list(port.facts.requests):
+    assert len(port.events.requests) == CLIENT_PENDING_REQUESTS
+    port.events.answer = pong
+    for session, correlation, *_ in list(port.events.requests):
         session.reply(correlation, m.Pong())
     for _ in range(CLIENT_PENDING_REQUESTS + 3 * FRAMES_PER_TURN):
         assert (await probe.take()).message == m.Pong()
@@ -230,15 +230,15 @@ async def test_requests_are_counted_too(port: Port) -> None:
 
 async def test_the_broker_may_ask_for_a_pause(port: Port) -> None:
     probe, other = await Probe.connect(port.port), await Probe.connect(port.port)
-    port.facts.answer = pong
+    port.events.answer = pong
     await probe.ask(m.Ping())
-    session = port.facts.requests[0][0]
+    session = port.events.requests[0][0]
     assert isinstance(session, Pausable)
     session.pause()
     probe.request(m.Ping())
     for _ in range(5):
         await other.ask(m.Ping())
-    assert sum(request[0] is session for request in port.facts.requests) == 1
+    assert sum(request[0] is session for request in port.events.requests) == 1
     session.resume()
     assert (await probe.take()).message == m.Pong()
     await probe.close()
@@ -247,7 +247,7 @@ async def test_the_broker_may_ask_for_a_pause(port: Port) -> None:
 
 async def test_a_client_is_read_again_when_every_reason_not_to_is_gone(port: Port) -> None:
     probe = await Probe.connect(port.port)
-    port.facts.answer = pong
+    port.events.answer = pong
     await probe.ask(m.Ping())
     (connection,) = port.listener.connections
     transport = connection._transport
@@ -269,7 +269,7 @@ async def test_many_requests_of_one_client_let_others_in_between(port: Port) -> 
         turns[port.turns] = turns.get(port.turns, 0) + 1
         port.turn.wake()
 
-    port.facts.answer = count
+    port.events.answer = count
     for _ in range(2000):
         probe.session.request(m.Ping())
     probe.send()
@@ -288,10 +288,10 @@ async def test_the_same_correlation_twice_is_an_error(port: Port) -> None:
 
 async def test_a_slow_reader_is_waited_for_and_told_when_it_drained(port: Port) -> None:
     slow, quick = await Probe.connect(port.port, limit=KIB), await Probe.connect(port.port)
-    port.facts.answer = pong
+    port.events.answer = pong
     slow.request(m.Ping())
     await slow.take()
-    session = port.facts.requests[0][0]
+    session = port.events.requests[0][0]
     slow.writer.transport.pause_reading()  # type: ignore[attr-defined]
     pushed = 0
     while session.buffered() < CLIENT_OUTPUT_HIGH:
@@ -299,19 +299,19 @@ async def test_a_slow_reader_is_waited_for_and_told_when_it_drained(port: Port) 
         pushed += 1
         await asyncio.sleep(0)
     assert (await quick.ask(m.Ping())).message == m.Pong()
-    assert port.facts.drained == []
+    assert port.events.drained == []
     slow.request(m.Ping())
     slow.request(m.Ping())
     await quick.ask(m.Ping())
     for _ in range(20):
         await quick.ask(m.Ping())
     # One request more is taken, then the client is not read before it reads.
-    assert sum(request[0] is session for request in port.facts.requests) <= 2
+    assert sum(request[0] is session for request in port.events.requests) <= 2
     slow.writer.transport.resume_reading()  # type: ignore[attr-defined]
     for _ in range(pushed):
         assert isinstance((await slow.take()).message, m.Deliver)
     assert [(await slow.take()).message for _ in range(2)] == [m.Pong(), m.Pong()]
-    await until(lambda: session in port.facts.drained)
+    await until(lambda: session in port.events.drained)
     assert session.buffered() < CLIENT_OUTPUT_LOW
     await slow.close()
     await quick.close()
@@ -320,11 +320,11 @@ async def test_a_slow_reader_is_waited_for_and_told_when_it_drained(port: Port) 
 async def test_drained_is_told_also_when_the_kernel_takes_everything_at_once(port: Port) -> None:
     probe = await Probe.connect(port.port)
     probe.request(m.Ping())
-    await until(lambda: port.facts.requests)
-    session = port.facts.requests[0][0]
+    await until(lambda: port.events.requests)
+    session = port.events.requests[0][0]
     session.push(m.Deliver(1, Offset(0), (CLIENT_OUTPUT_LOW,)), (b"x" * CLIENT_OUTPUT_LOW,))
     assert session.buffered() > CLIENT_OUTPUT_LOW
-    await until(lambda: port.facts.drained == [session])
+    await until(lambda: port.events.drained == [session])
     await probe.take()
     await probe.close()
 
@@ -332,8 +332,8 @@ async def test_drained_is_told_also_when_the_kernel_takes_everything_at_once(por
 async def test_a_client_that_never_reads_is_cut_off_by_bytes(port: Port, caplog: pytest.LogCaptureFixture) -> None:
     probe = await Probe.connect(port.port, limit=KIB)
     probe.request(m.Ping())
-    await until(lambda: port.facts.requests)
-    session = port.facts.requests[0][0]
+    await until(lambda: port.events.requests)
+    session = port.events.requests[0][0]
     probe.writer.transport.pause_reading()  # type: ignore[attr-defined]
     payload = b"x" * (4 * MIB)
     most = 0
@@ -342,7 +342,7 @@ async def test_a_client_that_never_reads_is_cut_off_by_bytes(port: Port, caplog:
         most = max(most, session.buffered())
         await asyncio.sleep(0)
     assert most <= CLIENT_OUTPUT_MAX + 2 * len(payload)
-    assert port.facts.closed == [session]
+    assert port.events.closed == [session]
     assert port.listener.statistics().cut_off == 1
     assert "unread" in caplog.text
     await probe.close()
@@ -351,12 +351,12 @@ async def test_a_client_that_never_reads_is_cut_off_by_bytes(port: Port, caplog:
 async def test_a_client_that_never_reads_is_cut_off_by_time(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(net, "STALL_S", 0.02)
     monkeypatch.setattr(listening, "SWEEP_S", 0.01)
-    port.listener._look()
-    port.facts.answer = pong
+    port.listener._sweep_connections()
+    port.events.answer = pong
     probe, reader = await Probe.connect(port.port, limit=KIB), await Probe.connect(port.port)
     probe.request(m.Ping())
-    await until(lambda: port.facts.requests)
-    session = port.facts.requests[0][0]
+    await until(lambda: port.events.requests)
+    session = port.events.requests[0][0]
     probe.writer.transport.pause_reading()  # type: ignore[attr-defined]
     while session.buffered() < CLIENT_OUTPUT_HIGH:
         session.push(m.Deliver(1, Offset(0), (256 * KIB,)), (b"x" * 256 * KIB,))
@@ -370,7 +370,7 @@ async def test_a_client_that_never_reads_is_cut_off_by_time(port: Port, monkeypa
 async def test_who_says_nothing_is_not_kept(port: Port, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(net, "HELLO_S", 0.02)
     monkeypatch.setattr(listening, "SWEEP_S", 0.01)
-    port.listener._look()
+    port.listener._sweep_connections()
     greeted = await Probe.connect(port.port)
     silent = await Probe.connect(port.port, hello=False)
     silent.writer.write(b"\x00\x00")
@@ -381,7 +381,7 @@ async def test_who_says_nothing_is_not_kept(port: Port, monkeypatch: pytest.Monk
 
 
 async def test_hundreds_of_dribbling_connections_hold_nobody_up(port: Port) -> None:
-    port.facts.answer = pong
+    port.events.answer = pong
     good = await Probe.connect(port.port)
     idle = [await asyncio.open_connection(HOST, port.port) for _ in range(300)]
     await until(lambda: port.listener.statistics().connections == 301)

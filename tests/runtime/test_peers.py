@@ -16,10 +16,10 @@ from corgi.base.limits import MIB, NODES_MAX
 from corgi.broker.options import NodeOptions
 from corgi.paxos.messages import PEER_VERSION, Accept, Commit, Gossip, Heartbeat, HeartbeatReply, PeerHello, PeerMessage
 from corgi.runtime import peers as peers_module
-from corgi.runtime.handshake import BEAT, DATA, check_introduction, introduction
+from corgi.runtime.client_limit import raise_file_limit
+from corgi.runtime.handshake import BEAT, DATA, check_hello, make_hello
 from corgi.runtime.net import Listener
 from corgi.runtime.peers import SILENT_WATCHES, PeerEnd, Peers
-from corgi.runtime.places import raise_file_limit
 from corgi.runtime.turn import Turn
 from corgi.wire.frame import encode_frame
 from corgi.wire.messages import ErrorReply
@@ -38,12 +38,12 @@ class Machine:
 
     def __init__(self, node_options: NodeOptions) -> None:
         self.options = node_options
-        self.facts = Witness()
+        self.events = Witness()
         turn = Turn(asyncio.get_running_loop(), lambda: None)
         scratch = Scratch()
-        self.peers = Peers(self.facts, turn, scratch, node_options)
+        self.peers = Peers(self.events, turn, scratch, node_options)
         self.listener = Listener(
-            self.facts, self.peers, turn, scratch, cluster=node_options.cluster, node=node_options.node
+            self.events, self.peers, turn, scratch, cluster=node_options.cluster, node=node_options.node
         )
         self.port = 0
 
@@ -83,21 +83,21 @@ async def test_every_pair_has_data_and_beat_links_and_messages_keep_their_order(
     async with cluster(options(1), options(2), options(3)) as machines:
         await until(lambda: all(m.up(*({1, 2, 3} - {n})) for n, m in machines.items()))
         assert all(
-            sorted(m.facts.facts) == sorted(("connected", n) for n in {1, 2, 3} - {i}) for i, m in machines.items()
+            sorted(m.events.events) == sorted(("connected", n) for n in {1, 2, 3} - {i}) for i, m in machines.items()
         )
-        assert machines[1].facts.incarnations == {2: b"\x02" * 16, 3: b"\x03" * 16}
+        assert machines[1].events.incarnations == {2: b"\x02" * 16, 3: b"\x03" * 16}
         value = bytes(range(256)) * 8192
         for slot in range(5):
             machines[1].peers.send(NodeId(2), accept(slot), value[: slot * 500_000])
             machines[3].peers.send(NodeId(2), COMMIT)
         machines[1].peers.beat(NodeId(3), BEATS)
         machines[3].peers.beat(NodeId(1), BEATS)
-        await until(lambda: len(machines[2].facts.messages) == 10)
-        await until(lambda: machines[3].facts.beats and machines[1].facts.beats)
-        from_one = [m for m in machines[2].facts.messages if m[0] == 1]
+        await until(lambda: len(machines[2].events.messages) == 10)
+        await until(lambda: machines[3].events.beats and machines[1].events.beats)
+        from_one = [m for m in machines[2].events.messages if m[0] == 1]
         assert from_one == [(1, accept(slot), value[: slot * 500_000]) for slot in range(5)]
-        assert [m for m in machines[2].facts.messages if m[0] == 3] == [(3, COMMIT, b"")] * 5
-        assert machines[3].facts.beats == [(1, BEATS)]
+        assert [m for m in machines[2].events.messages if m[0] == 3] == [(3, COMMIT, b"")] * 5
+        assert machines[3].events.beats == [(1, BEATS)]
 
 
 async def test_a_node_keeps_its_links_to_the_most_nodes_that_a_cluster_has() -> None:
@@ -107,7 +107,7 @@ async def test_a_node_keeps_its_links_to_the_most_nodes_that_a_cluster_has() -> 
         await until(lambda: machines[last].up(*others))
         for node in others:
             machines[last].peers.beat(NodeId(node), BEATS)
-        await until(lambda: all(machines[node].facts.beats for node in others))
+        await until(lambda: all(machines[node].events.beats for node in others))
 
 
 async def test_nothing_is_kept_for_a_node_that_is_away() -> None:
@@ -123,16 +123,16 @@ async def test_a_dead_node_is_known_at_once_and_found_again(victim: int) -> None
     survivor = 3 - victim
     async with cluster(options(1, (1, 2)), options(2, (1, 2))) as machines:
         await until(lambda: machines[1].up(2) and machines[2].up(1))
-        lived = machines[survivor].facts
+        lived = machines[survivor].events
         machines[victim].kill()
-        await until(lambda: lived.facts[-1] == ("lost", victim), 0)
+        await until(lambda: lived.events[-1] == ("lost", victim), 0)
         await machines[victim].close()
         reborn = Machine(options(victim, (1, 2), boot=2))
         machines[victim + 10] = reborn
         await reborn.listen(machines[victim].port)
         reborn.peers.start({NodeId(survivor): (HOST, machines[survivor].port)})
         await until(lambda: reborn.up(survivor) and machines[survivor].up(victim))
-        assert lived.facts == [("connected", victim), ("lost", victim), ("connected", victim)]
+        assert lived.events == [("connected", victim), ("lost", victim), ("connected", victim)]
 
 
 async def test_a_broken_link_is_back_within_twenty_milliseconds() -> None:
@@ -149,7 +149,7 @@ async def test_a_broken_link_is_back_within_twenty_milliseconds() -> None:
             if took < 0.020:
                 break
         assert took < 0.020
-        assert ("lost", 1) in machines[2].facts.facts
+        assert ("lost", 1) in machines[2].events.events
 
 
 async def test_a_broken_heartbeat_link_is_no_lost_node() -> None:
@@ -158,8 +158,8 @@ async def test_a_broken_heartbeat_link_is_no_lost_node() -> None:
         machines[1].peers._beat[NodeId(2)].connection.abort()
         await until(lambda: not machines[1].up(2) and not machines[2].up(1), 0)
         await until(lambda: machines[1].up(2) and machines[2].up(1))
-        assert machines[1].facts.facts == [("connected", 2)]
-        assert machines[2].facts.facts == [("connected", 1)]
+        assert machines[1].events.events == [("connected", 2)]
+        assert machines[2].events.events == [("connected", 1)]
 
 
 async def test_a_new_connection_of_a_node_replaces_its_old_one() -> None:
@@ -168,8 +168,8 @@ async def test_a_new_connection_of_a_node_replaces_its_old_one() -> None:
         again = Machine(options(1, (1, 2), boot=2, incarnation=b"x" * 16))
         machines[11] = again
         again.peers.start({NodeId(2): (HOST, machines[2].port)})
-        await until(lambda: machines[2].facts.incarnations[1] == b"x" * 16)
-        assert machines[2].facts.facts[:3] == [("connected", 1), ("lost", 1), ("connected", 1)]
+        await until(lambda: machines[2].events.incarnations[1] == b"x" * 16)
+        assert machines[2].events.events[:3] == [("connected", 1), ("lost", 1), ("connected", 1)]
 
 
 @pytest.mark.parametrize("node", [1, 2], ids=["dials", "knocks"])
@@ -183,8 +183,8 @@ async def test_a_second_process_of_a_node_is_refused(node: int, monkeypatch: pyt
         copy.peers.start({NodeId(each): (HOST, machines[each].port) for each in (1, 2)})
         await until(lambda: refusals)
         assert refusals[0].code == "node-id-in-use"
-        assert copy.facts.facts == []
-        assert machines[3 - node].facts.facts == [("connected", node)]
+        assert copy.events.events == []
+        assert machines[3 - node].events.events == [("connected", node)]
 
 
 @pytest.mark.parametrize("purposes", [(DATA, BEAT), (DATA,)], ids=str)
@@ -201,7 +201,7 @@ async def test_a_restarted_node_is_taken_although_its_old_links_never_closed(
         again.peers.start({NodeId(3): (HOST, machines[3].port)})
         await until(lambda: again.up(3))
         assert refusals == []
-        assert machines[3].facts.facts == [("connected", 2), ("lost", 2), ("connected", 2)]
+        assert machines[3].events.events == [("connected", 2), ("lost", 2), ("connected", 2)]
         for probe in old:
             await probe.close()
 
@@ -226,8 +226,8 @@ async def test_what_does_not_belong_together_is_refused_in_words_once(
         port = await two.listen()
         one.peers.start({NodeId(2): (HOST, port)})
         await until(lambda: two.listener.statistics().accepted >= 8)
-        assert one.facts.facts == []
-        assert two.facts.facts == [] or other.node == 3  # node 3 knows node 1, which called a wrong number
+        assert one.events.events == []
+        assert two.events.events == [] or other.node == 3  # node 3 knows node 1, which called a wrong number
         assert code in caplog.text
         told = [record.getMessage() for record in caplog.records]
         assert len(told) == len(set(told)) <= 4
@@ -261,25 +261,25 @@ def hello(**changes: object) -> PeerHello:
     ids=str,
 )
 def test_introductions_that_are_refused(changes: dict[str, object], code: str) -> None:
-    assert check_introduction(options(1), hello()) == PEER_VERSION
+    assert check_hello(options(1), hello()) == PEER_VERSION
     with pytest.raises(CorgiError, match=code):
-        check_introduction(options(1), hello(**changes))
+        check_hello(options(1), hello(**changes))
 
 
 async def test_a_node_of_an_older_release_is_spoken_to_in_its_version() -> None:
-    assert check_introduction(options(1), hello(version_max=1)) == 1
+    assert check_hello(options(1), hello(version_max=1)) == 1
     async with cluster(options(3, (2, 3))) as machines:
         probe = await dial(machines[3], encode_frame(PeerHello.TYPE, hello(version_max=1), 0, 0))
-        await until(lambda: machines[3].facts.versions == {2: 1})
+        await until(lambda: machines[3].events.versions == {2: 1})
         probe.writer.close()
 
 
 def test_a_dialler_insists_on_whom_it_called_and_why() -> None:
-    assert introduction(options(2), BEAT).purpose == BEAT
+    assert make_hello(options(2), BEAT).purpose == BEAT
     with pytest.raises(CorgiError, match="node 3 is answered by node 2"):
-        check_introduction(options(1), hello(), expected=NodeId(3))
+        check_hello(options(1), hello(), expected=NodeId(3))
     with pytest.raises(CorgiError, match="malformed-frame"):
-        check_introduction(options(1), hello(), purpose=BEAT)
+        check_hello(options(1), hello(), purpose=BEAT)
 
 
 async def dial(machine: Machine, *frames: bytes) -> Probe:
@@ -305,7 +305,7 @@ async def test_a_node_that_talks_nonsense_loses_its_link(frame: bytes) -> None:
         assert said[12] == PeerHello.TYPE
         assert ErrorReply.TYPE in said[24:]
         probe.writer.close()
-        await until(lambda: machines[3].facts.facts == [("connected", 2), ("lost", 2)])
+        await until(lambda: machines[3].events.events == [("connected", 2), ("lost", 2)])
 
 
 async def test_a_message_that_the_node_rejects_costs_the_link() -> None:
@@ -314,13 +314,13 @@ async def test_a_message_that_the_node_rejects_costs_the_link() -> None:
         def reject(peer: NodeId, message: PeerMessage, payload: memoryview) -> None:
             raise CorgiError("malformed-frame", "no such group")
 
-        machines[3].facts.peer_message = reject  # type: ignore[method-assign]
+        machines[3].events.peer_message = reject  # type: ignore[method-assign]
         probe = await dial(
             machines[3], encode_frame(PeerHello.TYPE, hello(), 0, 0), encode_frame(Commit.TYPE, COMMIT, 0, 0)
         )
         assert b"no such group" in await probe.rest()
         probe.writer.close()
-        await until(lambda: machines[3].facts.facts == [("connected", 2), ("lost", 2)])
+        await until(lambda: machines[3].events.events == [("connected", 2), ("lost", 2)])
 
 
 async def test_much_in_one_turn_is_no_reason_to_cut_a_link_to_a_node_that_reads() -> None:
@@ -329,13 +329,13 @@ async def test_much_in_one_turn_is_no_reason_to_cut_a_link_to_a_node_that_reads(
         await until(lambda: machines[1].up(2) and machines[2].up(1))
         for slot in range(10):
             machines[1].peers.send(NodeId(2), accept(slot), value)
-        heard = machines[2].facts
+        heard = machines[2].events
         await until(lambda: len(heard.messages) == 10)
         assert [(message, len(payload)) for _, message, payload in heard.messages] == [
             (accept(slot), len(value)) for slot in range(10)
         ]
-        assert heard.facts == [("connected", 1)]
-        assert machines[1].facts.facts == [("connected", 2)]
+        assert heard.events == [("connected", 1)]
+        assert machines[1].events.events == [("connected", 2)]
 
 
 async def test_a_node_that_reads_nothing_for_long_loses_its_link(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -343,16 +343,16 @@ async def test_a_node_that_reads_nothing_for_long_loses_its_link(monkeypatch: py
     monkeypatch.setattr(peers_module, "WATCH_S", 0.005)
     async with cluster(options(3, (2, 3))) as machines:
         probe = await dial(machines[3], encode_frame(PeerHello.TYPE, hello(), 0, 0))
-        await until(lambda: machines[3].facts.facts)
+        await until(lambda: machines[3].events.events)
         end = machines[3].peers._data[NodeId(2)]
         looks = []
-        look = end.look
-        monkeypatch.setattr(PeerEnd, "look", lambda _: looks.append(look()) or looks[-1])
+        look = end.count_stalls
+        monkeypatch.setattr(PeerEnd, "count_stalls", lambda _: looks.append(look()) or looks[-1])
         await until(lambda: len(looks) > 2 * SILENT_WATCHES)
         assert not any(looks)
         probe.writer.transport.pause_reading()  # type: ignore[attr-defined]
         machines[3].peers.send(NodeId(2), accept(1), b"v" * (16 * MIB))
-        await until(lambda: ("lost", 2) in machines[3].facts.facts)
+        await until(lambda: ("lost", 2) in machines[3].events.events)
         assert looks[-SILENT_WATCHES - 1 :] == list(range(1, SILENT_WATCHES + 2))
         await probe.close()
 
@@ -381,12 +381,12 @@ async def test_silence_on_the_heartbeat_link_cuts_both(asking: PeerMessage, monk
         beat = await dial(machines[3], encode_frame(PeerHello.TYPE, hello(purpose=BEAT), 0, 0))
         await until(lambda: machines[3].up(2))
         looks: list[None] = []
-        monkeypatch.setattr(PeerEnd, "look", lambda _: looks.append(None) or 0)
+        monkeypatch.setattr(PeerEnd, "count_stalls", lambda _: looks.append(None) or 0)
         machines[3].peers.beat(NodeId(2), HeartbeatReply(1, 0, 0, 0, ()))
         await until(lambda: len(looks) > 2 * SILENT_WATCHES)
         assert machines[3].up(2), "who is asked nothing may be silent"
         machines[3].peers.beat(NodeId(2), asking)
-        await until(lambda: ("lost", 2) in machines[3].facts.facts)
+        await until(lambda: ("lost", 2) in machines[3].events.events)
         assert not machines[3].peers._beat
         await data.close()
         await beat.close()

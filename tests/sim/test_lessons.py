@@ -144,7 +144,7 @@ def test_a_leader_is_believed_in_the_ballot_in_which_it_lives(replica: Replica, 
     """Forwards named the higher ballot of a leader that was gone; the living one refused them for ever."""
     replica.heard_of(OTHER, NEW, Slot(0), lives=True)
     assert (replica.leader, replica.ballot) == (OTHER, NEW)
-    replica.prepare_anew()
+    replica.prepare_fresh_ballot()
     replica.peer_lost(OTHER)
     replica.proposer.candidate = Candidate(make_ballot(3, ME), Slot(1), replica.members, forced=False, now=1.0)
     replica.on_leader_lives(LEADER, LeaderLives(G, make_ballot(3, ME), OLD, Slot(0)))

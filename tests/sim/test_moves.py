@@ -236,7 +236,7 @@ def test_nobody_takes_over_from_a_leader_that_prepares_anew() -> None:
     others = [node for node in (1, 2, 3) if node != leader]
     before = [scene.node(node).counters["prepares"] for node in others]
     scene.cluster.computers[leader].disk.stuck_until = scene.world.now + 0.12
-    scene.call(leader, scene.node(leader).groups[BUSY].replica.prepare_anew)
+    scene.call(leader, scene.node(leader).groups[BUSY].replica.prepare_fresh_ballot)
     scene.run(0.035)
     scene.write(leader % 3 + 1, 1, trim=False)
     assert [scene.node(node).counters["prepares"] for node in others] == before
@@ -285,7 +285,7 @@ def test_a_candidate_is_not_put_off_by_a_member_that_has_yet_to_hear_of_it() -> 
     scene = Moves(3)
     leader = ballot_node(scene.node(1).groups[BUSY].replica.ballot)
     replica = scene.node(leader).groups[BUSY].replica
-    replica.prepare_anew()
+    replica.prepare_fresh_ballot()
     ballot = replica.proposer.candidate.ballot
     scene.call(
         leader, lambda: replica.on_refuse(leader % 3 + 1, Refuse(BUSY, ballot, replica.ballot, replica.prefix - 1))
@@ -300,7 +300,7 @@ def test_a_leader_that_has_just_won_is_followed_at_once_when_it_dies() -> None:
     leader = scene.node(1).groups[BUSY].replica.leader
     for node in (1, 2, 3):
         scene.node(node).detector.own_disk(0.3)
-    scene.call(leader, scene.node(leader).groups[BUSY].replica.prepare_anew)
+    scene.call(leader, scene.node(leader).groups[BUSY].replica.prepare_fresh_ballot)
     scene.run(0.03)
     scene.cluster.kill(leader)
     scene.run(0.05)

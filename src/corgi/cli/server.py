@@ -217,7 +217,7 @@ def _settings(values: dict[str, Any], entry: Entry, check_only: bool) -> ServerC
 def _checked(settings: ServerConfig, output: str, *, joins: bool) -> int:
     import asyncio
 
-    from corgi.server.reach import alone
+    from corgi.server.reachability import alone
 
     if why := asyncio.run(alone(settings)):
         say(f"warning: none of the other nodes can be reached now: {why}")

@@ -26,7 +26,7 @@ WRITE_NOW_BYTES = 256 * KIB
 WRITE_HIGH = 1 * MIB
 WRITE_LOW = 256 * KIB
 HELLO_S = 5.0
-UNGREETED = "closed before the handshake; by default, port 7450 is Corgi's native protocol and 9092 is Kafka's"
+NO_HANDSHAKE = "closed before the handshake; by default, port 7450 is Corgi's native protocol and 9092 is Kafka's"
 _NOTHING = memoryview(b"")
 
 
@@ -42,9 +42,9 @@ class Connection(asyncio.BufferedProtocol):
         self._up = False
         self._closing = False
         self._gone = False
-        self._error = CorgiError("unreachable", UNGREETED)
+        self._error = CorgiError("unreachable", NO_HANDSHAKE)
         self._heard_at = shell.loop.time()
-        self._patience: asyncio.TimerHandle | None = None
+        self._handshake_timer: asyncio.TimerHandle | None = None
 
     # The Link interface
 
@@ -69,7 +69,7 @@ class Connection(asyncio.BufferedProtocol):
             if self._transport is not None:
                 self._transport.abort()
 
-    def forsake(self) -> None:
+    def abandon(self) -> None:
         """Close a connection whose dial was cancelled after it opened. uvloop omits ``connection_lost`` in that
         case.
         """
@@ -102,7 +102,7 @@ class Connection(asyncio.BufferedProtocol):
         options = self._shell.options
         self._session.hello(options.software, options.cluster)
         self.write()
-        self._patience = self._shell.loop.call_later(HELLO_S, self._lose_patience)
+        self._handshake_timer = self._shell.loop.call_later(HELLO_S, self._handshake_timed_out)
 
     def fail(self, fault: Exception) -> None:
         """Fail the client after an internal error, and close this connection."""
@@ -118,7 +118,7 @@ class Connection(asyncio.BufferedProtocol):
         core = self._shell.core
         for correlation, message, payload in self._session.received(nbytes):
             if not self._up:
-                self._greeted(message)
+                self._on_handshake(message)
             elif correlation:
                 done = self._open.pop(correlation, None)
                 if done is not None:
@@ -156,8 +156,8 @@ class Connection(asyncio.BufferedProtocol):
         self._gone = True
         self._closing = True
         self._transport = None
-        if self._patience is not None:
-            self._patience.cancel()
+        if self._handshake_timer is not None:
+            self._handshake_timer.cancel()
         if exc is not None and self._error.code == "unreachable":
             self._error = CorgiError("unreachable", f"the connection broke: {exc}")
         self._shell.lost(self)
@@ -171,10 +171,10 @@ class Connection(asyncio.BufferedProtocol):
                 done(error, _NOTHING)
         self._shell.wake()
 
-    def _greeted(self, message: WireMessage) -> None:
+    def _on_handshake(self, message: WireMessage) -> None:
         """Handle the first response: the node's HelloReply, or an error."""
-        if self._patience is not None:
-            self._patience.cancel()
+        if self._handshake_timer is not None:
+            self._handshake_timer.cancel()
         if isinstance(message, HelloReply):
             self._up = True
             self._error = CorgiError("unreachable", "the connection was closed by the node")
@@ -187,6 +187,6 @@ class Connection(asyncio.BufferedProtocol):
             self._error = CorgiError("malformed-frame", "the node sent an unexpected handshake")
         self.close()
 
-    def _lose_patience(self) -> None:
+    def _handshake_timed_out(self) -> None:
         self._error = CorgiError("timeout", f"the node did not complete the handshake within {HELLO_S:.0f} s")
         self.close()

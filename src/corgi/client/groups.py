@@ -32,9 +32,9 @@ from corgi.wire.messages import Metadata, MetadataReply, TopicInfo
 
 ResetTo = StartAt
 HIDDEN_MAX = 1_000  # a larger lag is not checked for invisible records
-LOOKS_AT_ONCE = 20
+CHECKS_AT_ONCE = 20
 LACKING_MAX = 20  # stop checking after this many partitions turn out to have real lag
-LOOK_S = 1.0  # time limit for all those checks
+CHECK_TIMEOUT_S = 1.0  # time limit for all those checks
 
 
 class GroupSummary(msgspec.Struct, frozen=True):
@@ -241,7 +241,7 @@ class Groups:
         group_name(name)
         timeout_s = seconds(timeout, "timeout")
         info = await info_of(self._shell, topic_name(topic))
-        offsets = await self._places(info, to, partitions)
+        offsets = await self._resolve_offsets(info, to, partitions)
         entries = tuple([(TopicId(info.topic), number, Offset(offset)) for number, offset in offsets.items()])
         message = ResetGroup(name, entries, int(timeout_s * 1000))
         await ask_for(
@@ -280,11 +280,11 @@ class Groups:
         small.sort(key=lambda unit: unit.lag)
         found: set[GroupUnit] = set()
         with suppress(TimeoutError):
-            async with asyncio.timeout(LOOK_S):
-                for at in range(0, len(small), LOOKS_AT_ONCE):
+            async with asyncio.timeout(CHECK_TIMEOUT_S):
+                for at in range(0, len(small), CHECKS_AT_ONCE):
                     if at - len(found) >= LACKING_MAX:
                         break
-                    some = small[at : at + LOOKS_AT_ONCE]
+                    some = small[at : at + CHECKS_AT_ONCE]
                     told = await asyncio.gather(*[self._is_hidden(unit, topics[unit.topic]) for unit in some])
                     found.update([unit for unit, hidden in zip(some, told, strict=True) if hidden])
         return found
@@ -303,7 +303,7 @@ class Groups:
             onward = piece.onward
         return True
 
-    async def _places(self, info: TopicInfo, to: ResetTo, partitions: Iterable[int] | None) -> dict[int, int]:
+    async def _resolve_offsets(self, info: TopicInfo, to: ResetTo, partitions: Iterable[int] | None) -> dict[int, int]:
         """Resolve ``to`` into an offset per partition. Raises "invalid-argument" or "unknown-partition"."""
         numbers = range(len(info.groups)) if partitions is None else partition_numbers(partitions)
         if isinstance(to, Mapping):

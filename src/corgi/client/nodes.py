@@ -31,7 +31,7 @@ from corgi.wire.node_messages import (
 )
 
 INVITE_S = 3600.0
-LINK_LOOKS, LINK_LOOK_S = 50, 0.02  # polling for a link to a node that a new client has only just discovered
+LINK_POLLS, LINK_POLL_S = 50, 0.02  # polling for a link to a node that a new client has only just discovered
 
 
 class ClusterNode(msgspec.Struct, frozen=True):
@@ -235,10 +235,10 @@ class Nodes:
         The node is asked directly, since it may be partitioned from the others.
         """
         routing = self._shell.core.routing
-        for _ in range(LINK_LOOKS):
+        for _ in range(LINK_POLLS):
             if node in routing.links:
                 break
-            await asyncio.sleep(LINK_LOOK_S)
+            await asyncio.sleep(LINK_POLL_S)
         told = await ask_each_node(self._shell, Status(), StatusReply)
         return next((round(one.counters.get("spool_bytes", 0)) for one in told if one.node == node), None)
 

@@ -24,9 +24,9 @@ from corgi.wire.receiver import Scratch
 logger = logging.getLogger("corgi.client")
 SEEDS_S = 0.250  # how long to wait for the other seeds, to check that all belong to one cluster
 LATE_S = 0.020  # a timer this late indicates a stalled event loop
-LAST_S = 5.0  # time allowed for in-flight work when the event loop shuts down
-STILL_S = 3.0  # a stall this long is logged, because it delays group heartbeats
-AWAY_S = 5.0  # how long all nodes must be unreachable before a warning
+FINISH_TIMEOUT_S = 5.0  # time allowed for in-flight work when the event loop shuts down
+STALL_WARNING_S = 3.0  # a stall this long is logged, because it delays group heartbeats
+UNREACHABLE_WARNING_S = 5.0  # how long all nodes must be unreachable before a warning
 
 LOOP_HINT = "connect once per event loop or asyncio.run(), or use corgi.connect_sync(), which works program-wide"
 
@@ -82,8 +82,8 @@ class Shell:
         self.last_try = asyncio.Lock()  # held while handling a message that may crash this process
         self._unobserved = UnobservedFailures(self.loop)
         self._life: AsyncGenerator[None, None] | None = None
-        self._away_at: float | None = None  # since when no node has been reachable
-        self._away_told = False
+        self._unreachable_since: float | None = None  # since when no node has been reachable
+        self._unreachable_logged = False
         self.core = Client(
             options,
             seeds,
@@ -110,7 +110,7 @@ class Shell:
             raise self.core.unreachable()
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(SEEDS_S):
-                await self.until(self.core.when_seeds_told)
+                await self.until(self.core.when_seeds_answered)
         if self.core.disagreement is not None:
             raise self.core.disagreement
         self._started = True
@@ -170,7 +170,7 @@ class Shell:
             self._life = None
             if not self.core.closed:
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(LAST_S):
+                    async with asyncio.timeout(FINISH_TIMEOUT_S):
                         await self.finish()
                 await self.close(_loop_ended())
 
@@ -225,7 +225,7 @@ class Shell:
                     await self.loop.create_connection(lambda: connection, address.host, address.port)
                 except asyncio.CancelledError:
                     if connection in self._connections:
-                        connection.forsake()
+                        connection.abandon()
                     raise
         except TimeoutError:
             self._dial_failed(address, CorgiError("unreachable", "the connection attempt timed out"))
@@ -292,7 +292,7 @@ class Shell:
     def _due(self) -> None:
         lateness = 0.0 if self._timer is None else self.loop.time() - self._due_at
         self._timer = None
-        if lateness > STILL_S and self.core.memberships.next_deadline() is not None:
+        if lateness > STALL_WARNING_S and self.core.memberships.next_deadline() is not None:
             logger.warning(
                 "the event loop was blocked for %.1f s: move blocking calls such as time.sleep to "
                 "asyncio.to_thread; a group evicts consumers that send no heartbeat for their session_timeout",
@@ -315,13 +315,13 @@ class Shell:
         """Log when all nodes become unreachable and when one returns, since consumers wait indefinitely."""
         now = self.loop.time()
         if self.core.routing.links:
-            if self._away_told:
+            if self._unreachable_logged:
                 logger.warning("a node is reachable again")
-            self._away_at, self._away_told = None, False
-        elif self._away_at is None:
-            self._away_at = now
-        elif not self._away_told and now - self._away_at >= AWAY_S:
-            self._away_told = True
+            self._unreachable_since, self._unreachable_logged = None, False
+        elif self._unreachable_since is None:
+            self._unreachable_since = now
+        elif not self._unreachable_logged and now - self._unreachable_since >= UNREACHABLE_WARNING_S:
+            self._unreachable_logged = True
             logger.warning("%s; consumers are waiting to reconnect", self.core.unreachable().message)
 
 

@@ -263,7 +263,7 @@ class Topics:
         if info is None or info.error:
             error = error_from_number(info.error) if info is not None else CorgiError("unknown-topic")
             raise CorgiError(error.code, f"the topic {name!r}: {error.message}")
-        self._shell.core.topic_told(info)
+        self._shell.core.topic_updated(info)
         numbers = range(len(info.groups))
         starts = await self._offsets(info, numbers, START)
         ends = await self._offsets(info, numbers, END)
@@ -412,7 +412,7 @@ class Topics:
     def _told(self, reply: TopicReply) -> TopicDescription:
         if reply.topic is None:
             raise CorgiError("malformed-frame", "the response contains no topic")
-        self._shell.core.topic_told(reply.topic)
+        self._shell.core.topic_updated(reply.topic)
         routing = self._shell.core.routing
         groups = [
             GroupInfo(leader, term, replicas)

@@ -17,7 +17,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset
 from corgi.delivery.limits import JOIN_BATCH_BYTES, JOIN_PINNED_RATIO
 from corgi.delivery.ports import AppliedLog
-from corgi.delivery.reads import Gathered, exactly, gather, slots_after
+from corgi.delivery.reads import Gathered, gather, slots_after, with_lost_range
 from corgi.delivery.values import Values, Waiter
 
 _WHO = struct.Struct(">21xh20xq10x")  # attributes, producer id
@@ -87,7 +87,7 @@ def gather_for_reader(
                 return Gathered(lengths, buffers, size, offset, i, pending=True, reached=reached)
             if isinstance(found, CorgiError):
                 return Gathered(
-                    lengths, buffers, size, offset, i, error=exactly(found, log, i, entry.slot), reached=reached
+                    lengths, buffers, size, offset, i, error=with_lost_range(found, log, i, entry.slot), reached=reached
                 )
             value, slot = found, entry.slot
         assert value is not None

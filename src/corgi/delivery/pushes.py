@@ -11,7 +11,7 @@ from corgi.base.ports import ClientSession, Message
 from corgi.delivery.committed import readable_end
 from corgi.delivery.limits import CREDIT_MAX, SUBSCRIPTIONS_MAX
 from corgi.delivery.ports import AppliedLog
-from corgi.delivery.session import DeliveryCounters, DeliverySession, Surroundings
+from corgi.delivery.session import DeliveryCounters, DeliverySession, SessionContext
 from corgi.delivery.turns import Schedule
 from corgi.delivery.values import Values
 
@@ -33,7 +33,7 @@ class PushStatistics(NamedTuple):
 class Pushes:
     """Delivery sessions, indexed by client and by partition. A session is in both indexes or in neither."""
 
-    __slots__ = ("_around", "_by_client", "_by_partition", "_make_ended", "_schedule")
+    __slots__ = ("_by_client", "_by_partition", "_context", "_make_ended", "_schedule")
 
     def __init__(
         self,
@@ -44,7 +44,7 @@ class Pushes:
     ) -> None:
         self._schedule = schedule
         self._make_ended = make_ended
-        self._around = Surroundings(values, DeliveryCounters(), make_deliver, schedule.wake, self.end)
+        self._context = SessionContext(values, DeliveryCounters(), make_deliver, schedule.wake, self.end)
         self._by_client: dict[ClientSession, dict[int, DeliverySession]] = {}
         self._by_partition: dict[tuple[TopicId, int], dict[DeliverySession, None]] = {}
 
@@ -66,8 +66,8 @@ class Pushes:
         if len(sessions) >= SUBSCRIPTIONS_MAX:
             text = f"a connection may subscribe to at most {SUBSCRIPTIONS_MAX} partitions"
             raise CorgiError("too-many-subscriptions", text)
-        self._around.counters.begun += 1
-        session = DeliverySession(client, subscription, log, group, offset, credit, self._around, committed=committed)
+        self._context.counters.begun += 1
+        session = DeliverySession(client, subscription, log, group, offset, credit, self._context, committed=committed)
         sessions[subscription] = session
         self._by_partition.setdefault((log.topic, log.partition), {})[session] = None
         self._schedule.wake(session)
@@ -124,7 +124,7 @@ class Pushes:
             yield from sessions.values()
 
     def statistics(self) -> PushStatistics:
-        counters = self._around.counters
+        counters = self._context.counters
         sessions = list(self.sessions())
         return PushStatistics(
             len(sessions),
@@ -140,7 +140,7 @@ class Pushes:
 
     def _remove(self, session: DeliverySession) -> None:
         session.ended = True
-        self._around.values.forget(session)
+        self._context.values.forget(session)
         by_client = self._by_client[session.client]
         del by_client[session.subscription]
         if not by_client:

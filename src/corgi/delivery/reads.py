@@ -76,7 +76,7 @@ def gather(
                 values.ahead(group, slots_after(log, i, slot))
             return Gathered(lengths, buffers, size, offset, i, pending=True)
         if isinstance(value, CorgiError):
-            return Gathered(lengths, buffers, size, offset, i, error=exactly(value, log, i, slot))
+            return Gathered(lengths, buffers, size, offset, i, error=with_lost_range(value, log, i, slot))
         view = memoryview(value)
         run_buffers, run_batches, run_bytes = len(buffers), len(lengths), size
         while True:
@@ -98,7 +98,7 @@ def gather(
     return Gathered(lengths, buffers, size, offset, i)
 
 
-def exactly(error: CorgiError, log: AppliedLog, i: int, slot: Slot) -> CorgiError:
+def with_lost_range(error: CorgiError, log: AppliedLog, i: int, slot: Slot) -> CorgiError:
     """Add the lost offset range to a "record-lost" error: the partition's batches in ``slot``, from index ``i`` on."""
     if error.code != "record-lost":
         return error

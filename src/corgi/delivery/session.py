@@ -63,7 +63,7 @@ class DeliveryCounters:
         self.to_catching_up = 0
 
 
-class Surroundings(NamedTuple):
+class SessionContext(NamedTuple):
     """Dependencies shared by all sessions. ``make_deliver`` builds the protocol message, unknown to this package."""
 
     values: Values
@@ -78,8 +78,8 @@ class DeliverySession:
     """One subscription of a client to a partition. ``subscription`` is the client's id for it. Credit is in bytes."""
 
     __slots__ = (
-        "_around",
         "_asked",
+        "_context",
         "_index",
         "batches",
         "bytes",
@@ -108,7 +108,7 @@ class DeliverySession:
         group: GroupId,
         offset: Offset,
         credit: int,
-        around: Surroundings,
+        context: SessionContext,
         *,
         committed: bool = True,
     ) -> None:
@@ -130,7 +130,7 @@ class DeliverySession:
         self.batches = 0
         self.bytes = 0
         self.switches = 0
-        self._around = around
+        self._context = context
         self._asked = False  # a disk read was requested and its value not yet taken
         self._index = -1  # probable index of the batch at ``offset``
 
@@ -160,11 +160,11 @@ class DeliverySession:
     def value_ready(self) -> None:
         self.waiting = False
         if not self.ended:
-            self._around.wake(self)
+            self._context.wake(self)
 
     def parked(self) -> None:
         self.waiting = False
-        self._around.values.forget(self)
+        self._context.values.forget(self)
         self._note_position(held_up=True)
 
     def run(self, turn: Turn) -> bool:
@@ -173,12 +173,12 @@ class DeliverySession:
         if self.ended:
             return False
         if not log.open:
-            self._around.end(self, *log.why_ended)
+            self._context.end(self, *log.why_ended)
             return False
         if self.waiting:
             return False
         if self.offset < log.start:
-            self._around.end(self, OFFSET_OUT_OF_RANGE, f"offset {self.offset} is no longer stored")
+            self._context.end(self, OFFSET_OUT_OF_RANGE, f"offset {self.offset} is no longer stored")
             return False
         if self.credit <= 0:
             self._note_position(held_up=True)
@@ -189,7 +189,7 @@ class DeliverySession:
             self.offset,
             bytes_max=min(self.credit, QUANTUM_BYTES, turn.bytes),
             batches_max=min(QUANTUM_BATCHES, turn.batches),
-            values=self._around.values,
+            values=self._context.values,
             waiter=self,
             urgent=self.tail,
             committed=self.committed,
@@ -199,16 +199,16 @@ class DeliverySession:
         if got.lengths:
             start, self.told = self.told, max(got.reached, self.told) if got.reached >= 0 else got.next_offset
             self._push(got.lengths, got.size, got.next_offset, turn)
-            message = self._around.make_deliver(self.subscription, log.end, tuple(got.lengths), start)
+            message = self._context.make_deliver(self.subscription, log.end, tuple(got.lengths), start)
             self.client.push(message, got.buffers)
         elif got.next_offset > self.offset:
             self.offset = got.next_offset
             turn.spend(FRAME_BATCHES, 0)
         if got.error is not None:
-            self._around.end(self, got.error.kind.number, got.error.message)
+            self._context.end(self, got.error.kind.number, got.error.message)
             return False
         if self._asked and not got.pending:
-            self._around.values.forget(self)  # compaction may have moved the requested batches to another value
+            self._context.values.forget(self)  # compaction may have moved the requested batches to another value
         self.waiting = self._asked = got.pending
         held_up = got.pending or self.credit <= 0
         self._note_position(held_up)
@@ -220,7 +220,7 @@ class DeliverySession:
         self.credit -= size
         self.batches += batches
         self.bytes += size
-        counters = self._around.counters
+        counters = self._context.counters
         counters.frames += 1
         counters.batches += batches
         counters.bytes += size
@@ -235,8 +235,8 @@ class DeliverySession:
             if held_up and not at_end:
                 self.tail = False
                 self.switches += 1
-                self._around.counters.to_catching_up += 1
+                self._context.counters.to_catching_up += 1
         elif at_end:
             self.tail = True
             self.switches += 1
-            self._around.counters.to_tail += 1
+            self._context.counters.to_tail += 1

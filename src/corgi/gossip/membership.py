@@ -23,7 +23,7 @@ from corgi.gossip.suspicions import Suspicions
 
 HELPERS = 3  # members asked to ping an unresponsive target indirectly
 EXAMINERS = 2  # expected number of members that probe a new suspect at once, to confirm or clear it quickly
-ERRANDS_MAX = 100  # pending indirect pings on behalf of other members
+INDIRECT_PINGS_MAX = 100  # pending indirect pings on behalf of other members
 PUSHED = 2  # members that a new rumour is sent to immediately
 REPEATS = 2.0  # transmissions of a rumour per doubling of the cluster size
 
@@ -35,7 +35,7 @@ class Row(NamedTuple):
     status: Status
 
 
-class Errand(NamedTuple):
+class IndirectPing(NamedTuple):
     """An indirect ping on behalf of ``asker``, which receives the ACK under its own ``number``."""
 
     asker: NodeId
@@ -64,11 +64,11 @@ class Membership:
         self._rumours = Rumours()
         self._probes = Probes(chance)
         self._suspicions = Suspicions()
-        self._errands: dict[int, Errand] = {}
+        self._indirect_pings: dict[int, IndirectPing] = {}
         self._due = self._heard_at = 0.0
         self._pushing = False
 
-    def consist_of(self, others: Collection[NodeId]) -> None:
+    def set_members(self, others: Collection[NodeId]) -> None:
         """Set the list of other members. New members start as alive."""
         for node in [node for node in self.rows if node not in others]:
             self.reached(node)
@@ -100,9 +100,9 @@ class Membership:
                 self._spread(Rumour(sender, packet.incarnation, Status.ALIVE, sender))
         for rumour in packet.rumours:
             if rumour.node == self.me:
-                self._deny(rumour)
+                self._refute(rumour)
             elif rumour.node in self.rows and self._lives(sender):
-                self._hear(self._weighed(rumour), now)
+                self._apply_rumour(self._downgrade(rumour), now)
         self._answer(sender, packet, now)
         self._push()
 
@@ -116,21 +116,23 @@ class Membership:
         if late < 0:
             return
         if late > PROBE_S:
-            self._probes.stood_still(late)
-            self._suspicions.stood_still(late)
+            self._probes.extend_after_stall(late)
+            self._suspicions.extend_after_stall(late)
             self._due = now
         self._due += PROBE_S
         self._rumours.earn(PROBE_S)
         self._probe(now, targets)
         for node, incarnation in self._suspicions.expired(now, self._count()):
-            self._hear(Rumour(node, incarnation, Status.DEAD, self.me), now)
+            self._apply_rumour(Rumour(node, incarnation, Status.DEAD, self.me), now)
         self._push()
-        if self._errands:
-            self._errands = {number: errand for number, errand in self._errands.items() if errand.until > now}
+        if self._indirect_pings:
+            self._indirect_pings = {
+                number: indirect for number, indirect in self._indirect_pings.items() if indirect.until > now
+            }
 
     # ---- rumours
 
-    def _weighed(self, rumour: Rumour) -> Rumour:
+    def _downgrade(self, rumour: Rumour) -> Rumour:
         """Downgrade a death rumour to a suspicion unless the member is already accused here.
 
         The rumour may stem from a partition that has healed. All such rumours count as one accuser, under the suspect's
@@ -141,7 +143,7 @@ class Membership:
             return rumour
         return Rumour(node, rumour.incarnation, Status.SUSPECT, node)
 
-    def _hear(self, rumour: Rumour, now: float) -> None:
+    def _apply_rumour(self, rumour: Rumour, now: float) -> None:
         """Apply a rumour about another member, and spread it if it is new."""
         node, said = rumour.node, Row(rumour.incarnation, rumour.status)
         news = said > self.rows[node]
@@ -168,10 +170,10 @@ class Membership:
             self._probes.next(node)  # if it is alive after all, notify it now instead of in the next round
         self._changed(node, row.status)
 
-    def _deny(self, rumour: Rumour) -> None:
+    def _refute(self, rumour: Rumour) -> None:
         if rumour.status != Status.ALIVE and rumour.incarnation >= self.incarnation:
             self.incarnation = min(rumour.incarnation + 1, INCARNATION_MAX)
-            self._probes.doubted()
+            self._probes.lower_health()
             self._spread(Rumour(self.me, self.incarnation, Status.ALIVE, self.me))
 
     def _spread(self, rumour: Rumour) -> None:
@@ -191,14 +193,18 @@ class Membership:
         if packet.kind == Kind.PING:
             self._send(sender, Kind.ACK, packet.number)
         elif packet.kind == Kind.ACK:
-            errand = self._errands.pop(packet.number, None)
-            if errand is not None:
-                self._send(errand.asker, Kind.ACK, errand.number)
+            indirect = self._indirect_pings.pop(packet.number, None)
+            if indirect is not None:
+                self._send(indirect.asker, Kind.ACK, indirect.number)
             else:
                 self._probes.answered(packet.number)
-        elif packet.kind == Kind.PING_FOR and self._lives(packet.target) and len(self._errands) < ERRANDS_MAX:
+        elif (
+            packet.kind == Kind.PING_FOR
+            and self._lives(packet.target)
+            and len(self._indirect_pings) < INDIRECT_PINGS_MAX
+        ):
             number = self._chance.getrandbits(32)
-            self._errands[number] = Errand(sender, packet.number, now + FAIL_S)
+            self._indirect_pings[number] = IndirectPing(sender, packet.number, now + FAIL_S)
             self._send(packet.target, Kind.PING, number)
 
     def _probe(self, now: float, targets: Collection[NodeId]) -> None:
@@ -209,7 +215,7 @@ class Membership:
             if not self._lives(target):
                 continue
             if step is Step.ACCUSE:
-                self._hear(Rumour(target, self.rows[target].incarnation, Status.SUSPECT, self.me), now)
+                self._apply_rumour(Rumour(target, self.rows[target].incarnation, Status.SUSPECT, self.me), now)
                 self._send(target, Kind.PING)
                 continue
             self._send(target, Kind.PING, number)

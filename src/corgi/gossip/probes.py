@@ -82,7 +82,7 @@ class Probes:
         if self._open.pop(number, None) is not None:
             self.doubt = max(self.doubt - 1, 0)
         elif number in self._failed:
-            self.doubted()
+            self.lower_health()
 
     def overdue(self, now: float, heard_at: float) -> list[tuple[int, NodeId, Step]]:
         """Return the actions due for unanswered probes. ``heard_at`` is when any packet was last received."""
@@ -97,17 +97,17 @@ class Probes:
                 self._failed.append(number)
                 found.append((number, probe.target, Step.ACCUSE))
                 if heard_at < probe.began_at:
-                    self.doubted()
+                    self.lower_health()
             elif waited >= ANSWER_S * patience and not probe.passed_on:
                 probe.passed_on = True
                 found.append((number, probe.target, Step.ASK_OTHERS))
         return found
 
-    def doubted(self) -> None:
+    def lower_health(self) -> None:
         """Record evidence that this member is itself unhealthy."""
         self.doubt = min(self.doubt + 1, DOUBT_MAX)
 
-    def stood_still(self, seconds: float) -> None:
+    def extend_after_stall(self, seconds: float) -> None:
         """Extend the timeouts after a stall of the local event loop, during which ACKs may have gone unread."""
         for probe in self._open.values():
             probe.began_at += seconds

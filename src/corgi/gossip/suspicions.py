@@ -65,7 +65,7 @@ class Suspicions:
         return [
             (node, suspicion.incarnation)
             for node, suspicion in self._running.items()
-            if now - suspicion.began_at >= patience_s(len(suspicion.accusers), members)
+            if now - suspicion.began_at >= timeout_s(len(suspicion.accusers), members)
         ]
 
     def doubtful(self, now: float, members: int) -> list[NodeId]:
@@ -73,13 +73,13 @@ class Suspicions:
         ending = self.expired(now + LAST_CALL_S, members)
         return [node for node, _ in ending if len(self._running[node].accusers) <= CONFIRMATIONS]
 
-    def stood_still(self, seconds: float) -> None:
+    def extend_after_stall(self, seconds: float) -> None:
         """Extend the timeouts after a stall of the local event loop, during which a refutation may have gone unread."""
         for suspicion in self._running.values():
             suspicion.began_at += seconds
 
 
-def patience_s(accusers: int, members: int) -> float:
+def timeout_s(accusers: int, members: int) -> float:
     """Return the suspicion timeout for this number of accusers and cluster size."""
     shortest = max(LEAST_S, SPREAD_S * log2(members + 1))
     wanted = min(CONFIRMATIONS, members - 2)  # excludes the suspect and the first accuser

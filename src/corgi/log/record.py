@@ -209,7 +209,7 @@ def decode_record_header(buffer: Buffer, at: int, end: int, seed: int) -> Record
     return RecordHeader(*header)
 
 
-def payload_is_sound(payload: Buffer, header: RecordHeader, seed: int) -> bool:
+def payload_is_intact(payload: Buffer, header: RecordHeader, seed: int) -> bool:
     """Return whether ``payload`` matches the length and checksum in ``header``."""
     return len(payload) == header.length and (crc32c.crc32c(payload, seed) if payload else seed) == header.crc
 
@@ -223,11 +223,11 @@ def check_in_place(page: Buffer, found: Buffer, payload: Buffer, identity: LogId
     if len(found) < RECORD_HEADER_BYTES:
         raise Damage("the file is truncated")
     header = decode_record_header(found, 0, RECORD_HEADER_BYTES + padded(len(payload)), seed)
-    if not payload_is_sound(payload, header, seed):
+    if not payload_is_intact(payload, header, seed):
         raise Damage("the payload does not match the record header")
 
 
-def decode_sound(buffer: Buffer, at: int, end: int, seed: int, base: int) -> tuple[list[LogRecord], int]:
+def decode_intact(buffer: Buffer, at: int, end: int, seed: int, base: int) -> tuple[list[LogRecord], int]:
     """Decode records from ``at`` up to the first corrupt or unknown one. Return them and the offset reached.
 
     This takes a third of the time of repeated ``decode_record`` calls, and a restart reads millions of records.
@@ -266,7 +266,7 @@ def decode_record(buffer: Buffer, at: int, end: int, seed: int, base: int) -> tu
     length, _, kind, group, ballot, slot, commit = header
     payload_at = at + RECORD_HEADER_BYTES
     payload = bytes(buffer[payload_at : payload_at + length])
-    if payload_is_sound(payload, header, seed):
+    if payload_is_intact(payload, header, seed):
         record = LogRecord(kind, group, ballot, slot, commit, payload)
     else:
         record = FaultyRecord(kind, group, ballot, slot, commit, length)

@@ -39,7 +39,7 @@ from corgi.log.record import (
     decode_segment_header,
     segment_seed,
 )
-from corgi.log.resync import Stretch, content_end, read_stretch
+from corgi.log.salvage import SalvagedRange, content_end, salvage_range
 from corgi.log.writer import LogEnd
 
 _MAGIC = re.compile(re.escape(BATCH_MAGIC))
@@ -112,7 +112,7 @@ class Scan:
         if self._first > 1 and not self._segment and not self._lost_to:
             self._lose(self._first, self._first, "no part of the segment is readable", used=True)
         if self._lost_to:
-            yield from self._end_behind_damage()
+            yield from self._resume_after_loss()
         self._finished = True
 
     def _header(self, number: int, view: memoryview) -> SegmentHeader:
@@ -139,32 +139,32 @@ class Scan:
             if batch is None or after > limit:
                 later = self._later_batch(view, at + ALIGNMENT, limit, seed, header)
                 if later < 0:
-                    self._hold(read_stretch(view, body, limit, seed, number, base, open_end=True))
-                    self._stops(view, number, at, limit, short=short)
+                    self._hold(salvage_range(view, body, limit, seed, number, base, open_end=True))
+                    self._end_of_batches(view, number, at, limit, short=short)
                     break
-                self._hold(read_stretch(view, min(body, later), later, seed, number, base))
+                self._hold(salvage_range(view, min(body, later), later, seed, number, base))
                 at = later
                 continue
-            stretch = read_stretch(view, body, after, seed, number, base)
-            later = -1 if stretch.sound else self._later_batch(view, after, limit, seed, header)
-            if not stretch.sound and later < 0:
-                self._hold(stretch)
-                self._stops(view, number, at, limit, short=short)
+            salvaged = salvage_range(view, body, after, seed, number, base)
+            later = -1 if salvaged.sound else self._later_batch(view, after, limit, seed, header)
+            if not salvaged.sound and later < 0:
+                self._hold(salvaged)
+                self._end_of_batches(view, number, at, limit, short=short)
                 break
             if self._held or self._held_batches or batch.number != self._batch + 1:
-                yield from self._go_on(number, at, batch.number, batch.synced)
-            self._sound_batch()
+                yield from self._release_held(number, at, batch.number, batch.synced)
+            self._clear_doubts()
             self._segment, self._offset, self._batch = number, after, batch.number
             self._batch_at = at
             self._unsynced = max(DATA_FROM, batch.synced - number * self._segment_bytes)
             self._sealed = bool(batch.flags & FLAG_SEALS)
-            synced = 0 if stretch.sound else decode_batch_header(view, later, seed).synced
-            yield from stretch.items if stretch.known else self._judged(stretch.items, synced)
-            if not stretch.known:
+            synced = 0 if salvaged.sound else decode_batch_header(view, later, seed).synced
+            yield from salvaged.items if salvaged.known else self._mark_lazy_holes(salvaged.items, synced)
+            if not salvaged.known:
                 self._stated_max = Position(synced)
-            if stretch.records != batch.records and stretch.known:
+            if salvaged.records != batch.records and salvaged.known:
                 raise _contradiction(
-                    number, at, f"the batch declares {batch.records} records, but has {stretch.records}"
+                    number, at, f"the batch declares {batch.records} records, but has {salvaged.records}"
                 )
             if self._sealed:
                 break
@@ -205,12 +205,12 @@ class Scan:
                 return at
         return -1
 
-    def _hold(self, stretch: Stretch) -> None:
+    def _hold(self, salvaged: SalvagedRange) -> None:
         """Hold back a partly unreadable batch until later data shows whether it is torn or corrupt."""
-        self._held += stretch.items
+        self._held += salvaged.items
         self._held_batches += 1
 
-    def _stops(self, view: memoryview, number: int, at: int, limit: int, *, short: bool) -> None:
+    def _end_of_batches(self, view: memoryview, number: int, at: int, limit: int, *, short: bool) -> None:
         """Handle the end of a segment's batches at ``at``: a torn tail, unused space, or a truncated file."""
         end = content_end(view, at, limit)
         begun = self._segment == number
@@ -236,23 +236,23 @@ class Scan:
         self._held.append(Hole(first, start, self._segment_bytes, what))
         self._held_batches += 2  # the number of lost batches is unknown
 
-    def _go_on(self, segment: int, at: int, number: int, synced: int) -> Iterator[LogRecord | Hole]:
+    def _release_held(self, segment: int, at: int, number: int, synced: int) -> Iterator[LogRecord | Hole]:
         """Yield the held items, which the intact batch after them shows to be corruption or lost lazy writes."""
         known = self._any_batch or number == self._batch + self._held_batches + 1
         if not known and not any(isinstance(item, Hole) for item in self._held):
             yield Hole(segment, at, at, f"batch {number} follows batch {self._batch}")
-        yield from self._judged(self._held, synced)
+        yield from self._mark_lazy_holes(self._held, synced)
         self._held.clear()
         self._held_batches = 0
 
-    def _sound_batch(self) -> None:
+    def _clear_doubts(self) -> None:
         """Reset the doubts about earlier data, now resolved by an intact batch."""
         self._stated_max = None
         self._torn = None
         self._lost_to = 0
         self._any_batch = False
 
-    def _judged(self, items: Iterable[LogRecord | Hole], synced: int) -> Iterator[LogRecord | Hole]:
+    def _mark_lazy_holes(self, items: Iterable[LogRecord | Hole], synced: int) -> Iterator[LogRecord | Hole]:
         """Yield the items before a batch that declares position ``synced``, marking the holes from there on as lazy.
 
         Only batches of lazy records can be unsynced when the next batch is written.
@@ -263,7 +263,7 @@ class Scan:
             else:
                 yield item
 
-    def _end_behind_damage(self) -> Iterator[LogRecord | Hole]:
+    def _resume_after_loss(self) -> Iterator[LogRecord | Hole]:
         """Handle the loss of the newest part of the log: resume in the next segment, with unused batch numbers."""
         yield from self._held
         lost = self._lost_to - self._segment + 1

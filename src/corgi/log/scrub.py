@@ -32,7 +32,7 @@ from corgi.log.record import (
     padded,
     segment_seed,
 )
-from corgi.log.resync import read_stretch
+from corgi.log.salvage import salvage_range
 
 WINDOW_BYTES = 64 * KIB  # bytes per read; small enough to verify without blocking the event loop
 _MAGIC = re.compile(re.escape(BATCH_MAGIC))
@@ -111,8 +111,8 @@ class _Segment:
         """Salvage the rest of a batch after a corrupt record header."""
         data = yield place, end - place
         base = self._number * self._size + place
-        stretch = read_stretch(memoryview(data), 0, len(data), self._seed, self._number, base)
-        for item in stretch.items:
+        salvaged = salvage_range(memoryview(data), 0, len(data), self._seed, self._number, base)
+        for item in salvaged.items:
             if isinstance(item, Hole):
                 self._found(Hole(self._number, item.start + place, item.end + place, item.what))
             elif isinstance(item, FaultyRecord):

@@ -192,19 +192,19 @@ class Journal:
         return self._synced_segment
 
     @property
-    def segment_wanted(self) -> int:
+    def next_segment(self) -> int:
         """The number of the next segment to create: one after the last prepared one."""
         return max(self._salts, default=self._segment) + 1
 
     @property
     def segments_ahead(self) -> int:
         """The number of segments that are prepared and not yet used."""
-        return self.segment_wanted - 1 - self._segment
+        return self.next_segment - 1 - self._segment
 
     @property
     def room(self) -> int:
         """Free bytes in the existing segments after the queued records, assuming large batches."""
-        here = max(0, self._room()) if self._begun else 0
+        here = max(0, self._free_in_segment()) if self._begun else 0
         return here + self.segments_ahead * self._segment_bytes - self._pending_bytes
 
     @property
@@ -214,7 +214,7 @@ class Journal:
 
     def prepared(self, number: int, salt: int) -> None:
         """Record that segment ``number`` is durable under its name, holding its header and zeros."""
-        check(number == self.segment_wanted, f"segment {number} was prepared, but {self.segment_wanted} was expected")
+        check(number == self.next_segment, f"segment {number} was prepared, but {self.next_segment} was expected")
         self._salts[number] = salt
 
     def append(self, record: LogRecord) -> None:
@@ -268,9 +268,9 @@ class Journal:
 
     def _fits(self) -> bool:
         """Return whether the next record fits in this segment or the next one is prepared."""
-        return self._segment + 1 in self._salts or (self._begun and _size(self._pending[0]) <= self._room())
+        return self._segment + 1 in self._salts or (self._begun and _size(self._pending[0]) <= self._free_in_segment())
 
-    def _room(self) -> int:
+    def _free_in_segment(self) -> int:
         """Return the bytes available for one batch's records in this segment, reserving a sealing header."""
         return self._segment_bytes - self._offset - 2 * BATCH_HEADER_BYTES
 
@@ -295,16 +295,16 @@ class Journal:
         layout = _Layout(self._segment * self._segment_bytes + self._offset, self._seed)
         crowded = self._fill(layout, self._own) or self._fill(layout, self._pending)
         seals = crowded and self._segment + 1 in self._salts
-        if not layout.count and not seals and not (self.lazy_waits and self._room() >= 0):
+        if not layout.count and not seals and not (self.lazy_waits and self._free_in_segment() >= 0):
             return None  # with unsynced lazy batches, issue an empty batch instead: the sync may free a segment
-        return self._give_out(layout, seals)
+        return self._issue(layout, seals)
 
     def _fill(self, layout: _Layout, queue: deque[LogRecord]) -> bool:
         """Move records from ``queue`` into the batch. Return True if it stopped because the segment is full.
 
         All of the journal's own records go into one batch, so that the largest record always fits after it.
         """
-        room = self._room()
+        room = self._free_in_segment()
         own = queue is self._own
         while queue:
             size = _size(queue[0])
@@ -317,7 +317,7 @@ class Journal:
                 self._pending_bytes -= size
         return False
 
-    def _give_out(self, layout: _Layout, seals: bool) -> WriteBatch:
+    def _issue(self, layout: _Layout, seals: bool) -> WriteBatch:
         self._number += 1
         synced = self._synced if self._stated_max is None else self._stated_max
         header = BatchHeader(FLAG_SEALS if seals else 0, self._segment, self._number, synced, layout.size, layout.count)
@@ -325,7 +325,7 @@ class Journal:
         length = BATCH_HEADER_BYTES + layout.size
         late = self._lazy_since is not None and self._now >= self._lazy_since + LAZY_SYNC_S
         many = self._lazy_bytes + length > LAZY_BYTES_MAX
-        last = layout.size + BATCH_HEADER_BYTES > self._room()  # only the sealing header fits after it
+        last = layout.size + BATCH_HEADER_BYTES > self._free_in_segment()  # only the sealing header fits after it
         sync = seals or late or many or last or not layout.lazy or not layout.count
         told = (layout.appended, sync, *layout.told())
         batch = WriteBatch(self._segment, self._offset, length, self._number, buffers, *told)

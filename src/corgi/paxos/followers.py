@@ -61,7 +61,7 @@ class _Follower:
         self.bytes -= sent.size
         return True
 
-    def patience_s(self, repeats: int) -> float:
+    def timeout_s(self, repeats: int) -> float:
         """Return the retransmission timeout."""
         return min(RETRANSMIT_S * (1 << repeats), RETRANSMIT_MAX_S) + self.bytes / SLOW_BYTES_S
 
@@ -74,7 +74,7 @@ class Followers:
     ) -> None:
         """``observers`` receive everything that members do, but their votes do not count."""
         self.window_bytes = FLIGHT_BYTES_MAX
-        self._told = Slot(0)  # highest commit index sent to all followers
+        self._commit_sent = Slot(0)  # highest commit index sent to all followers
         self._group = group
         self._me = me
         self._host = host
@@ -95,7 +95,7 @@ class Followers:
     def begin(self, tenure: Tenure) -> None:
         """Start a tenure, with nothing sent to any follower."""
         self._tenure = tenure
-        self._told = Slot(0)
+        self._commit_sent = Slot(0)
         self.hold((*self._followers, *tenure.members.nodes))
         for peer, follower in self._followers.items():
             follower.begin()
@@ -116,12 +116,12 @@ class Followers:
             follower.sent(slot, sent)
             self._host.send(peer, message, value)
         if everybody:
-            self._told = commit
+            self._commit_sent = commit
 
     def tell(self, commit: Slot) -> None:
         """Broadcast the commit index now, unless an Accept has already carried it."""
-        if self._told < commit:
-            self._told = commit
+        if self._commit_sent < commit:
+            self._commit_sent = commit
             message = Commit(self._group, self._tenure.ballot, commit)
             for peer in self._followers:
                 self._host.send(peer, message)
@@ -155,9 +155,9 @@ class Followers:
                 if flight is None or flight.mask & follower.bit:
                     # Chosen without this follower. It may still be writing the slot, so release the window only once it
                     # has gone silent.
-                    if now - max(sent.at, follower.answered_at) > follower.patience_s(0):
+                    if now - max(sent.at, follower.answered_at) > follower.timeout_s(0):
                         follower.forget(slot)
-                elif now - sent.at > follower.patience_s(sent.repeats):
+                elif now - sent.at > follower.timeout_s(sent.repeats):
                     self._host.count("retransmits")
                     follower.forget(slot)
                     self._accept(peer, follower, slot, flight, commit, sent.repeats + 1)

@@ -25,18 +25,18 @@ class _Chunks:
     vote was added or removed between them. A chunk with a different state restarts the assembly.
     """
 
-    __slots__ = ("_told", "by_number", "last")
+    __slots__ = ("_state", "by_number", "last")
 
     def __init__(self) -> None:
-        self._told: tuple[Slot, Slot, int] | None = None
+        self._state: tuple[Slot, Slot, int] | None = None
         self.by_number: dict[int, tuple[Promise, memoryview]] = {}
         self.last = -1
 
     def add(self, message: Promise, payload: memoryview) -> bool:
         """Add a chunk. Return True when the promise is complete."""
         told = (message.prefix, message.readable, message.lossy)
-        if told != self._told:
-            self._told = told
+        if told != self._state:
+            self._state = told
             self.by_number.clear()
             self.last = -1
         self.by_number[message.chunk] = (message, payload)
@@ -61,7 +61,7 @@ class Candidate:
         self.mask = 0
         self.lossy: dict[NodeId, int] = {}  # acceptors that may have lost votes
         self.polite = 0  # mask of the acceptors that answered LeaderLives
-        self.votes: dict[Slot, dict[Ballot, _Told]] = {}
+        self.votes: dict[Slot, dict[Ballot, _BallotVotes]] = {}
         self.prefix = Slot(0)  # highest chosen prefix among the promises
         self.prefix_holder = NodeId(0)
         self._prefixes: dict[NodeId, tuple[Slot, Slot]] = {}  # each acceptor's chosen and readable prefix
@@ -111,7 +111,7 @@ class Candidate:
 
     def tell(self, node: NodeId, slot: Slot, ballot: Ballot, value: Buffer | None) -> None:
         """Record a vote of ``node``. ``value`` is None if it is corrupt on that node."""
-        told = self.votes.setdefault(slot, {}).setdefault(ballot, _Told())
+        told = self.votes.setdefault(slot, {}).setdefault(ballot, _BallotVotes())
         told.mask |= self.members.bit[node]
         if value is not None and told.value is None:
             told.value = bytes(value)
@@ -206,7 +206,7 @@ class Candidate:
         return None
 
 
-class _Told:
+class _BallotVotes:
     """The reported votes for one slot in one ballot."""
 
     __slots__ = ("mask", "value")

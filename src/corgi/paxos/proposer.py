@@ -24,8 +24,8 @@ from corgi.paxos.takeover import Takeover
 
 PREPARE_RETRY_S = 0.100
 RENEWAL_S = 0.15  # how long other nodes let a leader or its successor try to win the next ballot
-HANDOVER_PATIENCE_S = 0.5
-CHANGE_PATIENCE_S = 0.5  # how long a replica set change waits for the slots in flight
+HANDOVER_TIMEOUT_S = 0.5
+CHANGE_TIMEOUT_S = 0.5  # how long a replica set change waits for the slots in flight
 
 
 class Proposer:
@@ -171,7 +171,7 @@ class Proposer:
         tenure = self.tenure
         if tenure is None or not tenure.proposes or not 0 < tenure.epoch_slot <= self._learner.prefix:
             return False
-        tenure.change, tenure.change_until = value, self._host.now() + CHANGE_PATIENCE_S
+        tenure.change, tenure.change_until = value, self._host.now() + CHANGE_TIMEOUT_S
         self._propose_change(tenure)
         return True
 
@@ -237,7 +237,7 @@ class Proposer:
         if tenure is None or not tenure.proposes:
             return
         tenure.handing_to = to
-        tenure.handing_until = self._host.now() + HANDOVER_PATIENCE_S
+        tenure.handing_until = self._host.now() + HANDOVER_TIMEOUT_S
         if not tenure.flights:
             self._hand_over(tenure)
 

@@ -42,7 +42,7 @@ class Replica:
         self.group, self.me, self.host = group, me, host
         self.members = members
         self._undecided = Slot(0)  # a chosen but unapplied slot that may change the replica set
-        self._leads_on: bool | None = None  # role to resume after a set change: True leader, False candidate
+        self._resume_as_leader: bool | None = None  # role to resume after a set change: True leader, False candidate
         self._successor_until = 0.0  # grace period of the forced ballot that this node last promised
         self.acceptor = Acceptor(group, me, host)
         self.learner = Learner(group, self.acceptor, host)
@@ -131,34 +131,34 @@ class Replica:
         A leader or candidate prepares again with the new set (rule 25, one replica set a ballot).
         """
         self._undecided = slot
-        self._begin_again()
+        self._end_ballot()
 
-    def _begin_again(self) -> None:
+    def _end_ballot(self) -> None:
         proposer = self.proposer
         if proposer.tenure is not None:
-            self._leads_on = True
+            self._resume_as_leader = True
         elif proposer.candidate is not None:
-            self._leads_on = False
+            self._resume_as_leader = False
         proposer.step_down("the replica set changes")
 
     def set_decided(self, members: Members, slot: Slot) -> None:
         """Install ``members``, the replica set after applying everything up to ``slot``."""
         if members.nodes != self.members.nodes:
-            self._begin_again()  # needed after a snapshot, which shows only the result of a change
+            self._end_ballot()  # needed after a snapshot, which shows only the result of a change
         self.members = self.takeover.members = self.proposer.members = members
         if slot < self._undecided:
             return
         self._undecided = Slot(0)
-        leads_on, self._leads_on = self._leads_on, None
-        if leads_on is None:
-            self._look_at_leader()
+        as_leader, self._resume_as_leader = self._resume_as_leader, None
+        if as_leader is None:
+            self._drop_removed_leader()
         elif self._may_lead():
-            self.proposer.prepare(forced=leads_on, renews=leads_on)
-        elif leads_on:
+            self.proposer.prepare(forced=as_leader, renews=as_leader)
+        elif as_leader:
             for successor in self.host.successors(self.group)[:1]:
                 self.host.send(successor, Handover(self.group, self.acceptor.promised))
 
-    def _look_at_leader(self) -> None:
+    def _drop_removed_leader(self) -> None:
         """Forget the leader if it has been removed from the replica set."""
         gone = self.view.leader and self.view.leader not in self.members.bit
         if gone and self.learner.known <= self.prefix:
@@ -193,7 +193,7 @@ class Replica:
     def give_up(self) -> None:
         """Step down, because this node is about to drop the group and its chosen values."""
         self.proposer.step_down("the group moved to other nodes")
-        self._undecided, self._leads_on = Slot(0), None
+        self._undecided, self._resume_as_leader = Slot(0), None
 
     def state_record(self) -> LogRecord:
         """Return the STATE record that precedes this group's other records in a new segment.
@@ -432,7 +432,7 @@ class Replica:
         if message.ballot >= self.acceptor.promised and self.acceptor.voting and self._may_lead():
             self.proposer.prepare(forced=True)
 
-    def prepare_anew(self) -> None:
+    def prepare_fresh_ballot(self) -> None:
         """Prepare a fresh ballot as the leader, for a recovering acceptor that must not take part in it."""
         if self.proposer.tenure is not None:
             self.proposer.prepare(forced=True, renews=True)

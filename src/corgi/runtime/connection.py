@@ -79,7 +79,7 @@ class FrameConnection(asyncio.BufferedProtocol):
         self._ending = False
         self._unwanted = False  # aborted, possibly before it was established
         self._said_eof = False
-        self._tell_drained = False
+        self._notify_drained = False
         self._kernel_full = False  # as of the last write
         self._turn_number = 0
         self._turn_frames = 0
@@ -161,7 +161,7 @@ class FrameConnection(asyncio.BufferedProtocol):
             return self.outbox.bytes
         size = self.waiting()
         if size >= CLIENT_OUTPUT_LOW:
-            self._tell_drained = True
+            self._notify_drained = True
             self.written()
         return size
 
@@ -211,7 +211,7 @@ class FrameConnection(asyncio.BufferedProtocol):
             if transport.can_write_eof() and not self._said_eof:
                 self._said_eof = True
                 transport.write_eof()
-        elif self._tell_drained:
+        elif self._notify_drained:
             self._drained()
 
     def close(self) -> None:
@@ -268,13 +268,13 @@ class FrameConnection(asyncio.BufferedProtocol):
             self.owner.protocol_failed(failure)
 
     def _drained(self) -> None:
-        if not self._tell_drained or self._transport is None or self.closed:
+        if not self._notify_drained or self._transport is None or self.closed:
             return
         if self.outbox.bytes + self._transport.get_write_buffer_size() < CLIENT_OUTPUT_LOW:
-            self._tell_drained = False
-            self._turn.loop.call_soon(self._say_drained)
+            self._notify_drained = False
+            self._turn.loop.call_soon(self._report_drained)
 
-    def _say_drained(self) -> None:
+    def _report_drained(self) -> None:
         if not self.closed:
             self.owner.output_drained()
 

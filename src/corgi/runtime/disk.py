@@ -26,8 +26,8 @@ from corgi.base.ports import Hole, LogRecord
 from corgi.log.record import DATA_FROM, LogIdentity
 from corgi.log.recovery import Scan
 from corgi.log.writer import BATCH_BYTES_MAX, CLOSE_AFTER_S, Journal, LogEnd, WriteBatch
+from corgi.runtime.client_limit import FILES_RETRY_S, NO_FILES
 from corgi.runtime.durable import UNFINISHED, make_folder, sync_folder
-from corgi.runtime.places import FILES_RETRY_S, NO_FILES
 from corgi.runtime.preparer import FillOptions, Preparer
 from corgi.runtime.reads import Done, Reads
 from corgi.runtime.segments import (
@@ -127,7 +127,7 @@ class DiskLog:
             retry_s=self._options.retry_s,
             spare_bytes=self._options.spare_bytes,
             on_made=self._prepared,
-            on_full=self._tell_full,
+            on_full=self._report_full,
             on_failed=lambda error: self._fail(_disk_failed(error)),
         )
         self._fd = -1
@@ -216,7 +216,7 @@ class DiskLog:
                 batch_bytes_max=options.batch_bytes_max, close_after_s=options.close_after_s,
             )  # fmt: skip
             if (end.segment == 0 or end.sealed) and not journal.segments_ahead:
-                number = journal.segment_wanted
+                number = journal.next_segment
                 journal.prepared(number, self._preparer.make_now(number))
         except OSError as error:
             code: Code = "disk-full" if error.errno in NO_ROOM else "disk-failed"
@@ -480,7 +480,7 @@ class DiskLog:
         """Create the next segment in the background if it is missing."""
         journal = self._journal
         if journal is not None and journal.segments_ahead < self._options.segments_ahead and self._failure is None:
-            self._preparer.make(journal.segment_wanted)
+            self._preparer.make(journal.next_segment)
 
     def _prepared(self, number: int, salt: int) -> None:
         assert self._journal is not None
@@ -488,7 +488,7 @@ class DiskLog:
         self._prepare()
         self.flush()
 
-    def _tell_full(self, full: bool) -> None:
+    def _report_full(self, full: bool) -> None:
         if full != self._full:
             self._full = full
             if self._on_full is not None:

@@ -24,15 +24,15 @@ from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.kafka.context import KafkaOptions
 from corgi.paxos.messages import Heartbeat, PeerMessage
+from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.clock import MonotonicClock, system_random
 from corgi.runtime.disk import DiskLog, DiskOptions, DiskStatistics
 from corgi.runtime.fault import fault_of
 from corgi.runtime.folder import Folder
 from corgi.runtime.kafka import KafkaStatistics
-from corgi.runtime.kafka_side import KafkaSide
+from corgi.runtime.kafka_frontend import KafkaFrontend
 from corgi.runtime.net import Listener, ListenerStatistics
 from corgi.runtime.peers import LinkStatistics, Peers
-from corgi.runtime.places import Places
 from corgi.runtime.snapshots import SnapshotFiles
 from corgi.runtime.spool import SpoolFolder
 from corgi.runtime.store import NodeSnapshots, NodeWal, restore
@@ -63,7 +63,7 @@ class DriverStatistics:
 
 
 @dataclass(frozen=True, slots=True)
-class Notes:
+class FolderWriter:
     """Callbacks that durably record node state in the data folder before they return. All may raise CorgiError."""
 
     memory_recovered: Callable[[], None]  # the memory groups have recovered from a power loss
@@ -73,7 +73,7 @@ class Notes:
     founders: Callable[[Iterable[NodeId]], None]  # the nodes that first hosted the groups
 
     @classmethod
-    def of(cls, folder: Folder) -> Notes:
+    def of(cls, folder: Folder) -> FolderWriter:
         """Return the callbacks of an open folder."""
         return cls(
             folder.mark_memory_recovered,
@@ -114,7 +114,7 @@ class Driver:
         port: int = 0,
         disk: DiskOptions | None = None,
         recovered: Callable[[], None] | None = None,
-        notes: Notes | None = None,
+        notes: FolderWriter | None = None,
         clock: Clock | None = None,
         random: Random | None = None,
         make_node: Callable[..., Node] = Node,
@@ -136,7 +136,7 @@ class Driver:
         self._make_node = make_node
         self._kafka_options = kafka or KafkaOptions()
         self._kafka_listen = kafka_listen or {}
-        self.kafka = KafkaSide(self._fact)
+        self.kafka = KafkaFrontend(self._deliver)
         self.port = 0
         self.failure: CorgiError | None = None
         self.node: Node
@@ -145,7 +145,7 @@ class Driver:
         self._spool: SpoolFolder
         self.peers: Peers
         self.listener: Listener | None = None
-        self.places: Places
+        self.client_limit: ClientLimit
         self._turn: Turn
         self._loop: asyncio.AbstractEventLoop
         self._ended: asyncio.Future[None]
@@ -169,7 +169,7 @@ class Driver:
         self._loop = asyncio.get_running_loop()
         self._ended = self._loop.create_future()
         self._turn = Turn(self._loop, self._work, self._finish)
-        self.places = Places()
+        self.client_limit = ClientLimit()
         scratch = Scratch()
         options = self._options
         self.peers = Peers(self, self._turn, scratch, options)
@@ -181,11 +181,11 @@ class Driver:
             cluster=options.cluster,
             node=options.node,
             software=options.software,
-            places=self.places,
+            client_limit=self.client_limit,
         )
         self.port = await listener.bind(self._host, self._wanted_port)
         self.listener = listener
-        await self.kafka.bind(self._kafka_listen, self._turn, scratch, self.places)
+        await self.kafka.bind(self._kafka_listen, self._turn, scratch, self.client_limit)
         return self.port
 
     async def start(self, addresses: Mapping[NodeId, tuple[str, int]] | None = None) -> int:
@@ -218,7 +218,7 @@ class Driver:
             self._stopped = asyncio.Event()
             self.listener.stop_listening()
             self.kafka.stop_listening()
-            self._fact(self.node.stop)
+            self._deliver(self.node.stop)
             try:
                 await asyncio.wait_for(self._stopped.wait(), timeout_s)
             except TimeoutError:
@@ -242,18 +242,18 @@ class Driver:
     # -- events ---------------------------------------------------------------------------------------------------
 
     def peer_connected(self, peer: NodeId, incarnation: bytes, version: int) -> None:
-        self._fact(self.node.peer_connected, peer, incarnation, version)
+        self._deliver(self.node.peer_connected, peer, incarnation, version)
 
     def peer_lost(self, peer: NodeId) -> None:
-        self._fact(self.node.peer_lost, peer)
+        self._deliver(self.node.peer_lost, peer)
 
     def peer_message(self, peer: NodeId, message: PeerMessage, payload: memoryview) -> None:
         """Raises CorgiError for an invalid message, which closes the link."""
-        self._fact(self.node.peer_message, peer, message, payload)
+        self._deliver(self.node.peer_message, peer, message, payload)
 
     def heartbeat(self, peer: NodeId, message: Heartbeat) -> None:
         """Deliver a heartbeat. Most contain nothing new and need no flush."""
-        self._hear(self._take_heartbeat, peer, message)
+        self._deliver_quietly(self._take_heartbeat, peer, message)
 
     def _take_heartbeat(self, peer: NodeId, message: Heartbeat) -> None:
         if self.node.heartbeat(peer, message):
@@ -269,7 +269,7 @@ class Driver:
         """
         if self.failure is not None or not self._started:
             return
-        self._turn.wake()  # _fact, inlined because this is the hottest path
+        self._turn.wake()  # _deliver, inlined because this is the hottest path
         try:
             self.node.client_request(session, correlation, message, payload)
         except InvariantError as error:
@@ -283,10 +283,10 @@ class Driver:
             session.fail(fault)
 
     def client_closed(self, session: ClientSession) -> None:
-        self._fact(self.node.client_closed, session)
+        self._deliver(self.node.client_closed, session)
 
     def client_drained(self, session: ClientSession) -> None:
-        self._fact(self.node.client_drained, session)
+        self._deliver(self.node.client_drained, session)
 
     def _log_synced(self, records: Sequence[LogRecord]) -> None:
         self._own(self.node.log_synced, records)
@@ -328,9 +328,9 @@ class Driver:
         self.node.levels.note = self._level_noted
         self.node.roster.met = self.peers.meet
         self.node.roster.gone = self.peers.forget
-        self.peers.knocked = lambda peer, address: self._fact(self.node.roster.knocked, peer, address)
+        self.peers.knocked = lambda peer, address: self._deliver(self.node.roster.knocked, peer, address)
         self.peers.displaced = self._fail
-        self.places.peers = self.node.detector.peers
+        self.client_limit.peers = self.node.detector.peers
         if self._note_founders is not None:
             self.node.roster.note_founders = self._note_founders
         if self._notes is not None:
@@ -439,15 +439,15 @@ class Driver:
 
     # -- the event loop iteration ---------------------------------------------------------------------------------
 
-    def _fact(self, tell: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
+    def _deliver(self, tell: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
         """Deliver an external event to the node. Raises the CorgiError with which the node rejects it."""
         if self.failure is not None or not self._started:
             return
         self._turn.wake()  # first, so that the flush precedes the callbacks this causes and the log writes once
-        self._hear(tell, *arguments, **named)
+        self._deliver_quietly(tell, *arguments, **named)
 
-    def _hear(self, tell: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
-        """Like ``_fact``, without scheduling a flush."""
+    def _deliver_quietly(self, tell: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
+        """Like ``_deliver``, without scheduling a flush."""
         if self.failure is not None or not self._started:
             return
         try:
@@ -460,9 +460,9 @@ class Driver:
             self._fail(fault_of(error))
 
     def _own(self, call: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
-        """Like ``_fact``, for an event of local origin: any error stops the node."""
+        """Like ``_deliver``, for an event of local origin: any error stops the node."""
         try:
-            self._fact(call, *arguments, **named)
+            self._deliver(call, *arguments, **named)
         except CorgiError as error:
             self._fail(error)
 
@@ -474,7 +474,7 @@ class Driver:
             self.node.flush()
         except CorgiError as error:
             self._fail(error)
-        except Exception as error:  # noqa: BLE001 - as in _fact
+        except Exception as error:  # noqa: BLE001 - as in _deliver
             self._fail(fault_of(error))
         else:
             if self.node.unflushed:

@@ -24,8 +24,8 @@ from corgi.base.ids import NodeId, next_boot
 from corgi.base.levels import Level
 from corgi.base.limits import SEGMENT_BYTES
 from corgi.log.record import DATA_FROM, LogIdentity
+from corgi.runtime.boot_id import kernel_boot_id
 from corgi.runtime.durable import UNFINISHED, make_folder, replace_file
-from corgi.runtime.power import kernel_boot_id
 from corgi.runtime.segments import NO_ROOM, make_segment, segment_numbers, segment_path
 
 FORMAT_OF_FIRST_LEVEL = 1  # readable by release 0.1.0
@@ -181,7 +181,7 @@ class Folder:
                     raise CorgiError(
                         "log-damaged", what, hint="restore the data folder, or start over with an empty one"
                     )
-                identity = _begin_anew(path, identity, segment_bytes)
+                identity = _new_incarnation(path, identity, segment_bytes)
             identity = _noticed(identity, kernel_boot_id() if kernel is None else kernel)
             identity = replace(identity, founders=identity.founders or tuple(sorted(founders)))
             return replace(identity, boot=next_boot(identity.boot, _wall_ms(), SystemRandom()))
@@ -333,9 +333,9 @@ class Folder:
             disk = (incarnation or os.urandom(16)).hex()
             boot = next_boot(0, _wall_ms(), SystemRandom())
             groups, memory_groups = counts
-            facts = (_format_of(level), cluster_id.hex(), node, disk, boot, groups, recovering)
+            events = (_format_of(level), cluster_id.hex(), node, disk, boot, groups, recovering)
             founders, members = told
-            return Identity(*facts, memory_groups, kernel_boot_id(), level=level, founders=founders, members=members)
+            return Identity(*events, memory_groups, kernel_boot_id(), level=level, founders=founders, members=members)
 
         try:
             make_folder(path)
@@ -374,7 +374,7 @@ def _noticed(identity: Identity, kernel: str) -> Identity:
     return replace(identity, kernel=kernel, clean=False, memory_lost=lost)
 
 
-def _begin_anew(path: Path, identity: Identity, segment_bytes: int) -> Identity:
+def _new_incarnation(path: Path, identity: Identity, segment_bytes: int) -> Identity:
     """Start a new incarnation after the log was lost, removing the old snapshots.
 
     ``recovering`` is durable before the new log exists, so a crash cannot leave a node that has lost votes and may

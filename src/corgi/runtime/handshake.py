@@ -16,7 +16,7 @@ PURPOSES = (DATA, BEAT)  # the two links to each peer
 KNOCK = "knock"  # a connection that only asks to be dialled
 
 
-def introduction(options: NodeOptions, purpose: str, level: Level = levels.FIRST) -> PeerHello:
+def make_hello(options: NodeOptions, purpose: str, level: Level = levels.FIRST) -> PeerHello:
     """Return this node's first frame on a connection for ``purpose``, at feature level ``level``."""
     return PeerHello(
         levels.PEER_VERSIONS[level],
@@ -31,7 +31,7 @@ def introduction(options: NodeOptions, purpose: str, level: Level = levels.FIRST
     )
 
 
-def check_introduction(
+def check_hello(
     options: NodeOptions,
     hello: PeerHello,
     *,

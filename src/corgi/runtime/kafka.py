@@ -21,10 +21,10 @@ from corgi.kafka import login
 from corgi.kafka.context import REQUEST_BYTES_MAX, KafkaContext
 from corgi.kafka.receiver import HEADER_BYTES_MIN, TOKEN_BYTES_MIN, KafkaReceiver
 from corgi.kafka.session import KafkaSession
+from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.connection import FrameConnection, Hold
-from corgi.runtime.listening import STALL_S, Listening, Unread
+from corgi.runtime.listening import STALL_S, Listening, StallTimer
 from corgi.runtime.password_worker import PasswordWorker
-from corgi.runtime.places import Places
 from corgi.runtime.turn import Turn
 from corgi.wire.frame import Frame
 from corgi.wire.receiver import Scratch
@@ -36,7 +36,7 @@ NONCE_BYTES = 24
 logger = logging.getLogger("corgi.kafka")
 
 
-class Facts(Protocol):
+class ClientEvents(Protocol):
     """Receives a listener's client events. Implemented by the driver; no method raises."""
 
     def kafka_request(self, session: KafkaSession, request: memoryview) -> None: ...
@@ -65,7 +65,7 @@ class KafkaPort:
     __slots__ = (
         "_begun_at",
         "_connection",
-        "_facts",
+        "_events",
         "_gone",
         "_heard_at",
         "_listener",
@@ -88,12 +88,12 @@ class KafkaPort:
         self._receiver = receiver
         self._begun_at = now
         self._listener = listener
-        self._facts = listener.facts
+        self._events = listener.events
         self._gone = False
         self._new = True  # no request received yet
         self._received = 0
         self._heard_at = now  # when it last sent data or had a request pending
-        self._unread = Unread()
+        self._unread = StallTimer()
         self.session = KafkaSession(context, self, listener.name)
         if self.session.login is not None:
             receiver.bytes_min, receiver.bytes_max = TOKEN_BYTES_MIN, login.REQUEST_BYTES_MAX
@@ -146,10 +146,10 @@ class KafkaPort:
         if self._new:
             self._new = False
             try:
-                self._listener.places.take(self._connection)
+                self._listener.client_limit.admit(self._connection)
             except CorgiError as error:
                 self.session.refusal = error
-        self._facts.kafka_request(self.session, frame.payload)
+        self._events.kafka_request(self.session, frame.payload)
 
     def protocol_failed(self, error: CorgiError) -> None:
         self.session.fail(error)
@@ -157,7 +157,7 @@ class KafkaPort:
     def output_drained(self) -> None:
         self._connection.release(Hold.OUTPUT)
         if not self._gone:
-            self._facts.kafka_drained(self.session)
+            self._events.kafka_drained(self.session)
 
     def output_overflowed(self) -> None:
         self._cut_off(f"has more than {CLIENT_OUTPUT_MAX} bytes of unread output")
@@ -184,7 +184,7 @@ class KafkaPort:
 
     def _later(self, call: Callable[[], None]) -> None:
         if not self._gone:
-            self._facts.kafka_later(self.session, call)
+            self._events.kafka_later(self.session, call)
 
     def _cut_off(self, why: str) -> None:
         self._listener.cut_off += 1
@@ -195,7 +195,7 @@ class KafkaPort:
         if not self._gone:
             self._gone = True
             self.session.lost()
-            self._facts.kafka_closed(self.session)
+            self._events.kafka_closed(self.session)
 
 
 class KafkaListener(Listening):
@@ -204,17 +204,17 @@ class KafkaListener(Listening):
     def __init__(
         self,
         name: str,
-        facts: Facts,
+        events: ClientEvents,
         turn: Turn,
         scratch: Scratch,
         password_worker: PasswordWorker,
         context: Callable[[], KafkaContext],
-        places: Places,
+        client_limit: ClientLimit,
     ) -> None:
-        super().__init__(turn, places)
+        super().__init__(turn, client_limit)
         self.password_worker = password_worker
         self.name = name
-        self.facts = facts
+        self.events = events
         self.cut_off = 0
         self._scratch = scratch
         self._context = context
@@ -243,7 +243,7 @@ class KafkaListener(Listening):
         """Schedule the delayed response to a failed login. A connection has at most one."""
         self._turn.loop.call_later(delay_s, call)
 
-    def look_at(self, connection: FrameConnection, now: float) -> None:
+    def check_connection(self, connection: FrameConnection, now: float) -> None:
         owner = connection.owner
         assert isinstance(owner, KafkaPort)
         owner.watch(now)

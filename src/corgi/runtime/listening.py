@@ -8,8 +8,8 @@ from abc import ABC, abstractmethod
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import CLIENT_OUTPUT_LOW
+from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.connection import FrameConnection
-from corgi.runtime.places import Places
 from corgi.runtime.turn import Turn
 
 SWEEP_S = 1.0
@@ -18,7 +18,7 @@ BACKLOG = 1024  # the kernel's accept queue
 WARNINGS_PER_SWEEP = 10  # rate limit on logging refused connections
 
 
-class Unread:
+class StallTimer:
     """Measures how long a client has read none of its pending output."""
 
     __slots__ = ("_sent", "_since")
@@ -38,12 +38,12 @@ class Unread:
 class Listening(ABC):
     """A listening socket and its open connections. ``accepted`` is the total number accepted."""
 
-    def __init__(self, turn: Turn, places: Places) -> None:
+    def __init__(self, turn: Turn, client_limit: ClientLimit) -> None:
         self.where = ("", 0)
         self.accepted = 0
         self.refused = 0
         self.connections: set[FrameConnection] = set()
-        self.places = places
+        self.client_limit = client_limit
         self._warned = 0  # since the last sweep
         self._turn = turn
         self._server: asyncio.Server | None = None
@@ -54,7 +54,7 @@ class Listening(ABC):
         """Create a newly accepted connection and its owner."""
 
     @abstractmethod
-    def look_at(self, connection: FrameConnection, now: float) -> None:
+    def check_connection(self, connection: FrameConnection, now: float) -> None:
         """Close the connection if it has stalled. Called once a second."""
 
     async def bind(self, host: str, port: int) -> int:
@@ -79,7 +79,7 @@ class Listening(ABC):
             await self._server.start_serving()
         except OSError as error:
             raise _no_port(*self.where, error) from error
-        self._sweep = self._turn.loop.call_later(SWEEP_S, self._look)
+        self._sweep = self._turn.loop.call_later(SWEEP_S, self._sweep_connections)
 
     def stop_listening(self) -> None:
         """Stop accepting connections. Open ones are not affected.
@@ -113,7 +113,7 @@ class Listening(ABC):
     def forget(self, connection: FrameConnection) -> None:
         """Unregister a connection that has closed or has been handed over."""
         self.connections.discard(connection)
-        self.places.leave(connection)
+        self.client_limit.closed(connection)
 
     def may_warn(self) -> bool:
         """Count a refusal, and return whether it may be logged."""
@@ -128,15 +128,15 @@ class Listening(ABC):
             return connection
         self.connections.add(connection)
         self.accepted += 1
-        self.places.come(connection)
+        self.client_limit.opened(connection)
         return connection
 
-    def _look(self) -> None:
+    def _sweep_connections(self) -> None:
         now = self._turn.loop.time()
         self._warned = 0
         for connection in list(self.connections):
-            self.look_at(connection, now)
-        self._sweep = self._turn.loop.call_later(SWEEP_S, self._look)
+            self.check_connection(connection, now)
+        self._sweep = self._turn.loop.call_later(SWEEP_S, self._sweep_connections)
 
 
 def _no_port(host: str, port: int, error: Exception) -> CorgiError:

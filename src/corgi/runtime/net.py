@@ -24,9 +24,9 @@ from corgi.base.limits import (
 )
 from corgi.base.ports import ClientSession, Message
 from corgi.paxos.messages import PeerHello
+from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.connection import FrameConnection, Hold
-from corgi.runtime.listening import STALL_S, Listening, Unread
-from corgi.runtime.places import Places
+from corgi.runtime.listening import STALL_S, Listening, StallTimer
 from corgi.runtime.turn import Turn
 from corgi.wire.frame import Frame
 from corgi.wire.messages import WireMessage
@@ -39,7 +39,7 @@ CLOSING_S = 0.2  # time for clients to read the final error at shutdown
 logger = logging.getLogger("corgi.net")
 
 
-class Facts(Protocol):
+class ClientEvents(Protocol):
     """Receives the listener's client events. Implemented by the driver; no method raises."""
 
     def client_request(
@@ -75,7 +75,7 @@ class ClientPort:
 
     __slots__ = (
         "_connection",
-        "_facts",
+        "_events",
         "_known",
         "_listener",
         "_pending",
@@ -88,13 +88,13 @@ class ClientPort:
     def __init__(self, connection: FrameConnection, listener: Listener) -> None:
         self._connection = connection
         self._listener = listener
-        self._facts = listener.facts
+        self._events = listener.events
         self._pending: dict[int, int] = {}  # payload size of each pending request, by correlation id
         self._pending_bytes = 0
         self.session = ServerSession(listener.cluster, listener.node, listener.software, connection.outbox)
         self._known = False  # the broker has received a request from it
         self.closed = False
-        self._unread = Unread()
+        self._unread = StallTimer()
 
     # Called by the broker
 
@@ -155,7 +155,7 @@ class ClientPort:
             if self._pending_bytes > CLIENT_PENDING_BYTES or len(self._pending) >= CLIENT_PENDING_REQUESTS:
                 self._connection.hold(Hold.PENDING)
         self._known = True
-        self._facts.client_request(self, correlation, message, payload)
+        self._events.client_request(self, correlation, message, payload)
 
     def protocol_failed(self, error: CorgiError) -> None:
         self._listener.count_refusal(self._connection, error)
@@ -164,7 +164,7 @@ class ClientPort:
     def output_drained(self) -> None:
         self._connection.release(Hold.OUTPUT)
         if self._known and not self.closed:
-            self._facts.client_drained(self)
+            self._events.client_drained(self)
 
     def output_overflowed(self) -> None:
         self._cut_off(f"has more than {CLIENT_OUTPUT_MAX} bytes of unread output")
@@ -195,10 +195,10 @@ class ClientPort:
         if not self.closed:
             self.closed = True
             if self._known:
-                self._facts.client_closed(self)
+                self._events.client_closed(self)
 
 
-class Stranger:
+class Unidentified:
     """The owner of a connection until its first frame arrives."""
 
     __slots__ = ("_connection", "_listener", "since")
@@ -215,7 +215,7 @@ class Stranger:
             self._listener.peers.accept(connection, frame)
             return
         try:
-            self._listener.places.take(connection)
+            self._listener.client_limit.admit(connection)
         except CorgiError as error:
             self.protocol_failed(error)
             return
@@ -241,7 +241,7 @@ class Listener(Listening):
 
     def __init__(
         self,
-        facts: Facts,
+        events: ClientEvents,
         peers: PeerAcceptor,
         turn: Turn,
         scratch: Scratch,
@@ -249,10 +249,10 @@ class Listener(Listening):
         cluster: bytes,
         node: NodeId,
         software: str = "corgi",
-        places: Places | None = None,
+        client_limit: ClientLimit | None = None,
     ) -> None:
-        super().__init__(turn, places or Places())
-        self.facts = facts
+        super().__init__(turn, client_limit or ClientLimit())
+        self.events = events
         self.peers = peers
         self.cluster = cluster
         self.node = node
@@ -302,12 +302,12 @@ class Listener(Listening):
 
     def make_connection(self) -> FrameConnection:
         connection = FrameConnection(self._turn, self._scratch, CLIENT_OUTPUT_MAX)
-        connection.owner = Stranger(connection, self, self._turn.loop.time())
+        connection.owner = Unidentified(connection, self, self._turn.loop.time())
         return connection
 
-    def look_at(self, connection: FrameConnection, now: float) -> None:
+    def check_connection(self, connection: FrameConnection, now: float) -> None:
         owner = connection.owner
         if isinstance(owner, ClientPort):
             owner.watch(now)
-        elif isinstance(owner, Stranger) and now - owner.since > HELLO_S:
+        elif isinstance(owner, Unidentified) and now - owner.since > HELLO_S:
             connection.abort()

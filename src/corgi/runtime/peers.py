@@ -39,7 +39,7 @@ from corgi.base.ports import Message
 from corgi.broker.options import NodeOptions
 from corgi.paxos.messages import PEER_TYPES, Gossip, Heartbeat, Knock, PeerHello, PeerMessage
 from corgi.runtime.connection import FrameConnection
-from corgi.runtime.handshake import DATA, KNOCK, PURPOSES, check_introduction, introduction, same_process
+from corgi.runtime.handshake import DATA, KNOCK, PURPOSES, check_hello, make_hello, same_process
 from corgi.runtime.turn import Turn
 from corgi.wire.codec import Codec
 from corgi.wire.frame import Frame, encode_frame
@@ -55,14 +55,14 @@ WATCH_S = 1.0
 SILENT_WATCHES = 5  # checks without a response, or without any pending output being read, before disconnecting
 OUTPUT_MAX = 2**62  # effectively unlimited: a peer that reads is never disconnected
 EAGER_BYTES = 4 * MIB  # a peer's frame is allocated in full up to this size
-TELL_AGAIN_S = 60.0  # a repeated refusal is logged at this interval
-TOLD_MAX = 1000
+LOG_AGAIN_S = 60.0  # a repeated refusal is logged at this interval
+LOGGED_MAX = 1000
 
 logger = logging.getLogger("corgi.peers")
 _CODEC: Codec[msgspec.Struct] = Codec({**PEER_TYPES, ErrorReply.TYPE: ErrorReply, Ping.TYPE: Ping, Pong.TYPE: Pong})
 
 
-class PeerFacts(Protocol):
+class PeerEvents(Protocol):
     """Receives peer events. Implemented by the driver."""
 
     def peer_connected(self, peer: NodeId, incarnation: bytes, version: int) -> None: ...
@@ -135,7 +135,7 @@ class PeerEnd:
         try:
             message = _CODEC.decode(frame)
             if type(message) is ErrorReply:
-                self._told(message)
+                self._on_refusal(message)
             elif self.up:
                 self._message(message, frame.payload)
             elif type(message) is Knock and self.hello is not None and self.purpose == KNOCK:
@@ -159,7 +159,7 @@ class PeerEnd:
 
     def output_overflowed(self) -> None: ...
 
-    def look(self) -> int:
+    def count_stalls(self) -> int:
         """Return the number of consecutive checks in which the peer read none of the pending output."""
         sent, before = self.connection.sent(), self._sent
         self._sent = sent
@@ -191,7 +191,7 @@ class PeerEnd:
         dialled = self.peer is not None
         self.hello = message
         level = self._peers.level
-        version = check_introduction(options, message, expected=self.peer, purpose=self.purpose, level=level)
+        version = check_hello(options, message, expected=self.peer, purpose=self.purpose, level=level)
         for link in self._peers.of_other_process(message):
             if not dialled:
                 link.contest(self)
@@ -199,7 +199,7 @@ class PeerEnd:
             link.connection.abort()  # another process now has its address
         self.peer, self.purpose = message.node, message.purpose
         if not dialled:
-            self.put(introduction(options, message.purpose, level))
+            self.put(make_hello(options, message.purpose, level))
         self.up = message.purpose != KNOCK
         if not self.greeted.done():
             self.greeted.set_result(None)
@@ -210,9 +210,9 @@ class PeerEnd:
         assert self.peer is not None
         self.asked, self.silent = False, 0
         if isinstance(message, Heartbeat):
-            self._peers.facts.heartbeat(self.peer, message)
+            self._peers.events.heartbeat(self.peer, message)
         elif isinstance(message, PeerMessage) and not isinstance(message, PeerHello):
-            self._peers.facts.peer_message(self.peer, message, payload)
+            self._peers.events.peer_message(self.peer, message, payload)
         elif type(message) is Ping:
             self.put(Pong())
         elif type(message) is Pong and self._rivals:
@@ -223,7 +223,7 @@ class PeerEnd:
         else:
             raise CorgiError("malformed-frame", "unexpected message after the handshake")
 
-    def _told(self, reply: ErrorReply) -> None:
+    def _on_refusal(self, reply: ErrorReply) -> None:
         """Handle a refusal from the peer, which then closes the connection."""
         error = error_from_number(reply.error, reply.message)
         self._peers.refused(self, error, by_other=True)
@@ -247,12 +247,12 @@ class Peers:
 
     def __init__(
         self,
-        facts: PeerFacts,
+        events: PeerEvents,
         turn: Turn,
         scratch: Scratch,
         options: NodeOptions,
     ) -> None:
-        self.facts = facts
+        self.events = events
         self.options = options
         self.level = options.level
         self.knocked: Callable[[NodeId, tuple[str, int]], None] = lambda *_: None  # raises CorgiError to refuse
@@ -266,7 +266,7 @@ class Peers:
         self._ends: set[PeerEnd] = set()
         self._dialling: dict[NodeId, list[asyncio.Task[None]]] = {}
         self._watching: asyncio.TimerHandle | None = None
-        self._told: dict[tuple[NodeId | None, str, bool], float] = {}
+        self._logged_until: dict[tuple[NodeId | None, str, bool], float] = {}
         self._connects: dict[NodeId, int] = {}
         self._dropped: dict[NodeId, int] = {}
         self._random = random.Random()
@@ -397,7 +397,7 @@ class Peers:
         self._connects[peer] = self._connects.get(peer, 0) + 1
         if end.purpose == DATA:
             logger.info("connected to node %d", peer)
-            self.facts.peer_connected(peer, hello.incarnation, version)
+            self.events.peer_connected(peer, hello.incarnation, version)
 
     def broken(self, end: PeerEnd) -> None:
         """Handle an established link going down."""
@@ -406,16 +406,16 @@ class Peers:
             del table[end.peer]
             if end.purpose == DATA:
                 logger.info("lost node %d", end.peer)
-                self.facts.peer_lost(end.peer)
+                self.events.peer_lost(end.peer)
 
     def refused(self, end: PeerEnd, error: CorgiError, *, by_other: bool = False) -> None:
-        """Log a refusal. Refused nodes retry quickly, so each reason is logged once per TELL_AGAIN_S."""
+        """Log a refusal. Refused nodes retry quickly, so each reason is logged once per LOG_AGAIN_S."""
         claimed = end.hello.node if end.hello is not None else end.peer
         key = (claimed, error.code, by_other)
         now = self._turn.loop.time()
-        if now < self._told.get(key, 0.0) or len(self._told) > TOLD_MAX:
+        if now < self._logged_until.get(key, 0.0) or len(self._logged_until) > LOGGED_MAX:
             return
-        self._told[key] = now + TELL_AGAIN_S
+        self._logged_until[key] = now + LOG_AGAIN_S
         who = f"node {claimed}" if claimed is not None else "a node"
         text = "%s at %s refused this node: %s [%s]" if by_other else "%s at %s was refused: %s [%s]"
         logger.warning(text, who, end.connection.remote, error.message, error.code)
@@ -467,7 +467,7 @@ class Peers:
             async with asyncio.timeout(CONNECT_S):
                 await self._turn.loop.create_connection(lambda: connection, host, port)
                 self._ends.add(end)
-                end.put(introduction(self.options, end.purpose, self.level))
+                end.put(make_hello(self.options, end.purpose, self.level))
                 return await end.greeted
         except (OSError, TimeoutError, UnicodeError) as error:  # UnicodeError: an invalid DNS name
             connection.abort()
@@ -497,7 +497,7 @@ class Peers:
                 if peer in self._data:
                     self._data[peer].connection.abort()
         for peer, end in list(self._data.items()):
-            if end.look() > SILENT_WATCHES:
+            if end.count_stalls() > SILENT_WATCHES:
                 logger.warning(
                     "node %d is not reading: closing its link with %d bytes unsent", peer, end.connection.waiting()
                 )

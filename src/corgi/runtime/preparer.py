@@ -20,7 +20,7 @@ from pathlib import Path
 
 from corgi.base.limits import KIB, MIB
 from corgi.log.record import DATA_FROM, LogIdentity
-from corgi.runtime.places import NO_FILES
+from corgi.runtime.client_limit import NO_FILES
 from corgi.runtime.segments import NO_ROOM, delete_segments, first_hole, make_segment, segment_path, write_zeros
 
 _PAGE = 4 * KIB

@@ -21,8 +21,8 @@ from pathlib import Path
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Position
 from corgi.base.limits import KIB, MIB
-from corgi.runtime.cached import CachedSegments
-from corgi.runtime.places import FILES_RETRY_S, NO_FILES
+from corgi.runtime.client_limit import FILES_RETRY_S, NO_FILES
+from corgi.runtime.page_cache import CachedSegments
 from corgi.runtime.segments import segment_path
 
 THREADS = 2
@@ -36,7 +36,7 @@ TURN_READS = 64  # the same by count, since small reads have a fixed cost
 GAP_BYTES = 8 * KIB  # reading through a gap this small is cheaper than a separate read
 SPAN_BYTES = 256 * KIB  # maximum size of a merged read
 
-Place = tuple[Position, int]  # position and length in bytes
+Extent = tuple[Position, int]  # position and length in bytes
 Done = Callable[[bytes | CorgiError], None]
 _Job = tuple[Callable[["_Files"], bytes | CorgiError], Done]
 
@@ -54,7 +54,7 @@ class Reads:
         self._freed: set[int] = set()
         self._cached = CachedSegments(folder, self._freed)
         self._wanted: deque[tuple[Position, int, Done]] = deque()  # reads to try from the page cache
-        self._looking = False  # a pass over ``_wanted`` is running or scheduled
+        self._reading_cached = False  # a pass over ``_wanted`` is running or scheduled
         self._ahead: set[int] = set()  # windows for which read-ahead was requested
         self.reads = 0
         self.bytes = 0
@@ -72,11 +72,11 @@ class Reads:
             self._read_in_thread(position, length, done)
             return
         self._wanted.append((position, length, done))
-        if not self._looking:
-            self._looking = True
-            self._loop.call_soon(self._look)
+        if not self._reading_cached:
+            self._reading_cached = True
+            self._loop.call_soon(self._read_cached)
 
-    def read_many(self, places: Sequence[Place], done: Callable[[list[bytes | CorgiError]], None]) -> None:
+    def read_many(self, places: Sequence[Extent], done: Callable[[list[bytes | CorgiError]], None]) -> None:
         """Read several ranges, merging nearby ones. The results are in the order of ``places``."""
         found: list[bytes | CorgiError] = []
 
@@ -109,7 +109,7 @@ class Reads:
         """Run other segment I/O on a reader thread. ``done`` is called later, on the loop."""
         self._submit(lambda _: work() or b"", lambda result: done(result if isinstance(result, CorgiError) else None))
 
-    def _look(self) -> None:
+    def _read_cached(self) -> None:
         """Serve reads from the page cache, up to the limits, and pass the misses to the threads."""
         reads, until = 0, self.bytes + TURN_BYTES
         try:
@@ -125,9 +125,9 @@ class Reads:
                     self._fetch(window)
                     self._answer(done, data)
         finally:  # even if a ``done`` callback raises
-            self._looking = bool(self._wanted)
-            if self._looking:
-                self._loop.call_soon(self._look)
+            self._reading_cached = bool(self._wanted)
+            if self._reading_cached:
+                self._loop.call_soon(self._read_cached)
 
     def _read_in_thread(self, position: Position, length: int, done: Done) -> None:
         def read(result: bytes | CorgiError) -> None:
@@ -206,7 +206,7 @@ class Reads:
             return CorgiError("record-damaged", f"{where} were expected, but only {len(data)} exist")
         return data
 
-    def _perform_span(self, files: _Files, span: Sequence[Place]) -> Sequence[bytes | CorgiError]:
+    def _perform_span(self, files: _Files, span: Sequence[Extent]) -> Sequence[bytes | CorgiError]:
         start = span[0][0]
         if len(span) > 1:
             data = self._perform(files, start, span[-1][0] + span[-1][1] - start)
@@ -221,9 +221,9 @@ class Reads:
         done(result)
 
 
-def _spans(places: Sequence[Place], segment_bytes: int) -> Iterator[list[Place]]:
+def _spans(places: Sequence[Extent], segment_bytes: int) -> Iterator[list[Extent]]:
     """Group ascending, nearby ranges of one segment into spans that are read together."""
-    span: list[Place] = []
+    span: list[Extent] = []
     end = 0
     for position, length in places:
         if span and not (

@@ -15,7 +15,7 @@ from corgi.base.limits import FOUNDERS_MAX, GROUPS_DEFAULT, MEMORY_GROUPS_DEFAUL
 from corgi.broker.options import NodeOptions
 from corgi.kafka.context import KafkaOptions
 from corgi.runtime.disk import DiskOptions
-from corgi.runtime.drive import Driver, Notes
+from corgi.runtime.drive import Driver, FolderWriter
 from corgi.runtime.folder import Folder
 from corgi.server.address import Address
 from corgi.server.config import ServerConfig
@@ -127,7 +127,7 @@ def assemble(
         port=listen.port,
         disk=disk,
         recovered=folder.mark_recovered,
-        notes=Notes.of(folder),
+        notes=FolderWriter.of(folder),
         kafka=KafkaOptions(
             {
                 name: {NodeId(node): address for node, address in told.items()}

@@ -1,7 +1,7 @@
 """The child process of `corgi server --processes`.
 
-It reads an ``Order`` from stdin and writes ``Report`` lines to stdout. It stops when stdin closes, which means that its
-parent has exited.
+It reads a ``ChildSpec`` from stdin and writes ``Report`` lines to stdout. It stops when stdin closes, which means
+that its parent has exited.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from corgi.server.config import ServerConfig
 from corgi.server.run import run_node
 
 
-class Order(msgspec.Struct, frozen=True):
+class ChildSpec(msgspec.Struct, frozen=True):
     """The arguments of ``run_node``."""
 
     config: ServerConfig
@@ -38,7 +38,7 @@ class Report(msgspec.Struct, frozen=True):
 
 
 def main() -> int:
-    order = msgspec.json.decode(sys.stdin.buffer.readline(), type=Order)
+    order = msgspec.json.decode(sys.stdin.buffer.readline(), type=ChildSpec)
     try:
         return run_node(
             order.config,

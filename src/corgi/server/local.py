@@ -35,12 +35,12 @@ from corgi.server.local_node import (
     STOP_TIMEOUT_S,
     LocalNode,
     close_pipes,
-    started_again,
+    restarted_pid,
     wait_or_kill,
     wait_until_ready,
 )
 from corgi.server.ports import Reservation, reserve_free, reserve_from
-from corgi.server.reach import was_removed
+from corgi.server.reachability import was_removed
 
 IDENTITY_FILE = "cluster.json"
 START_TIMEOUT_S = 30.0
@@ -303,7 +303,7 @@ class LocalCluster:
 
     def runs(self) -> bool:
         """Return whether any node is running, including one that was restarted manually."""
-        return any(node.pid or started_again(node) for node in self.nodes)
+        return any(node.pid or restarted_pid(node) for node in self.nodes)
 
     def stop(self, *, grace_s: float = STOP_TIMEOUT_S) -> None:
         """Send SIGTERM to all nodes, and SIGKILL after ``grace_s``. Safe to call twice.
@@ -312,7 +312,7 @@ class LocalCluster:
         ports.
         """
         running = [node.process for node in self.nodes if node.process is not None]
-        others = [pid for node in self.nodes if (pid := started_again(node))]
+        others = [pid for node in self.nodes if (pid := restarted_pid(node))]
         for pid in others:
             with contextlib.suppress(ProcessLookupError):
                 os.kill(pid, signal.SIGTERM)

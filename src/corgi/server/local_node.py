@@ -70,7 +70,7 @@ def wait_until_ready(node: LocalNode, deadline: float) -> None:
         raise _error_of(node)
 
 
-def started_again(node: LocalNode) -> int:
+def restarted_pid(node: LocalNode) -> int:
     """Return the id of the process that holds the folder lock of a node that exited, or 0."""
     if not node.ended:
         return 0

@@ -27,7 +27,7 @@ from corgi.runtime.folder import IDENTITY, joined
 from corgi.server import logs
 from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, parse_address
 from corgi.server.assemble import Loss, Mode
-from corgi.server.child import Order, Report
+from corgi.server.child import ChildSpec, Report
 from corgi.server.config import ServerConfig, check
 from corgi.server.joining import Entry, check_newcomer, join, own_member, remembered
 from corgi.server.kafka_listeners import parse_listeners
@@ -111,7 +111,7 @@ def run_processes(
     children = _Children(on_ready, stop_with_stdin=stop_with_stdin)
 
     def start(index: int, mode: Mode) -> None:
-        children.start(Order(machine.config(index), mode, software, accept_loss))
+        children.start(ChildSpec(machine.config(index), mode, software, accept_loss))
 
     with _interrupting(), contextlib.suppress(KeyboardInterrupt):
         try:
@@ -166,7 +166,7 @@ async def _invite(address: str, count: int) -> str:
 class _Child:
     """One child node. ``process`` is None while it awaits a restart."""
 
-    def __init__(self, order: Order) -> None:
+    def __init__(self, order: ChildSpec) -> None:
         self.order = order
         self.process: subprocess.Popen[bytes] | None = None
         self.listened = False
@@ -213,7 +213,7 @@ class _Children:
     def starting(self) -> bool:
         return not all(child.listened for child in self.running)
 
-    def start(self, order: Order) -> None:
+    def start(self, order: ChildSpec) -> None:
         self.running.append(_Child(order))
         self.running[-1].spawn()
 

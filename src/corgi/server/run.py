@@ -20,20 +20,20 @@ import uvloop
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
+from corgi.runtime.client_limit import raise_file_limit
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.drive import Driver
 from corgi.runtime.folder import Folder, joined
-from corgi.runtime.places import raise_file_limit
 from corgi.server import logs
 from corgi.server.address import Address
 from corgi.server.assemble import Loss, Mode, assemble, open_folder, peer_addresses
 from corgi.server.config import ServerConfig
 from corgi.server.kafka_listeners import parse_listeners
-from corgi.server.reach import alone, was_removed
+from corgi.server.reachability import alone, was_removed
 
 EVENTS_S = 0.05  # interval for copying the node's events to the log
 ALONE_S = 0.7  # time without any reachable peer before a warning
-LOOK_S = 0.1
+POLL_S = 0.1
 REMOVED_S = 1.0  # interval for checking that the node is still a member
 KILL_AFTER_S = 5.0  # added to stop_timeout_ms before a node that does not stop is killed
 
@@ -76,10 +76,10 @@ def run_node(
         open_folder(config, mode, disk.segment_bytes) as folder,
         asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
     ):
-        return runner.run(_Life(config, folder, software, on_ready, disk, accept_loss).run())
+        return runner.run(_NodeProcess(config, folder, software, on_ready, disk, accept_loss).run())
 
 
-class _Life:
+class _NodeProcess:
     """The lifecycle of one node, from assembly to shutdown."""
 
     def __init__(
@@ -140,18 +140,18 @@ class _Life:
                 took_s = time.monotonic() - began
                 logs.info("listening", node=config.node, address=config.listen, recovery_s=round(took_s, 4))
                 self._warn_of_listeners()
-                self._tell_ready()
-                looking = asyncio.create_task(self._look_around(driver))
+                self._report_ready()
+                looking = asyncio.create_task(self._warn_if_alone(driver))
                 stack.callback(looking.cancel)
                 stack.callback(asyncio.create_task(self._stop_if_removed(driver)).cancel)
                 await driver.wait()
 
-    async def _look_around(self, driver: Driver) -> None:
+    async def _warn_if_alone(self, driver: Driver) -> None:
         """Warn if no peer becomes reachable shortly after the start, allowing for nodes that start a little later."""
         loop = asyncio.get_running_loop()
         until = loop.time() + ALONE_S
         while (why := await alone(self._config)) and loop.time() < until:  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(LOOK_S)
+            await asyncio.sleep(POLL_S)
         if why and not any(link.data for link in driver.peers.statistics()):
             logs.warning("alone", node=self._config.node, message=f"none of the other nodes can be reached: {why}")
 
@@ -192,7 +192,7 @@ class _Life:
             what = f"other nodes have the Kafka listener {name!r}; its clients cannot reach this one: set kafka_listen"
             logs.warning("no-kafka-listener", node=self._config.node, message=what)
 
-    def _tell_ready(self) -> None:
+    def _report_ready(self) -> None:
         if self._on_ready is not None:
             config, folder = self._config, self._folder
             self._on_ready(

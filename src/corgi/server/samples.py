@@ -37,7 +37,7 @@ def _node(driver: Driver) -> Iterator[Sample]:
     yield Sample("loop_lag_seconds", statistics.lag_s)
     yield Sample("loop_lag_max_seconds", statistics.lag_max_s)
     yield Sample("client_connections", statistics.clients.clients)
-    yield Sample("clients_max", driver.places.most)
+    yield Sample("clients_max", driver.client_limit.limit)
     yield Sample("client_output_bytes", statistics.clients.output_bytes)
     yield Sample("client_connections_refused", statistics.clients.refused, counter=True)
     yield Sample("client_connections_cut_off", statistics.clients.cut_off, counter=True)

@@ -415,7 +415,7 @@ class SimWal:
             self.world.after(FULL_RETRY_S, self._prepare, journal)
             return
         self._tell_full(False)
-        number = journal.segment_wanted
+        number = journal.next_segment
         journal.prepared(number, self.disk.prepare(number))
         self._prepare_ahead()
         self._pump(False)

@@ -15,7 +15,7 @@ from typing import Any, Self
 from corgi.base.ids import NodeId
 from corgi.broker.options import NodeOptions
 from corgi.client.corgi import Connecting, Corgi, connect
-from corgi.runtime.drive import Driver, Notes
+from corgi.runtime.drive import Driver, FolderWriter
 from corgi.runtime.folder import Folder
 
 NODE = NodeId(1)
@@ -68,7 +68,7 @@ class Broker:
                 self._folder.path,
                 host=LOOPBACK,
                 recovered=self._folder.mark_recovered,
-                notes=Notes.of(self._folder),
+                notes=FolderWriter.of(self._folder),
                 kafka_listen={KAFKA: (LOOPBACK, 0)} if self._kafka else {},
             )
             port = await self._driver.start()

@@ -536,7 +536,7 @@ async def test_who_settles_nothing_is_told(
 async def test_a_member_whose_event_loop_stands_still_is_told(
     mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shell, "STILL_S", -1.0)  # as if every timer were late
+    monkeypatch.setattr(shell, "STALL_WARNING_S", -1.0)  # as if every timer were late
     await mq.topics.create(name)
     async with asyncio.timeout(20), mq.subscribe(name, group=name):
         while "the event loop was blocked for " not in caplog.text:

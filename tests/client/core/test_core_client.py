@@ -96,7 +96,7 @@ def test_a_node_of_another_cluster_is_not_used() -> None:
 def test_seeds_of_different_clusters_are_told_apart_whatever_number_their_nodes_have(number: int) -> None:
     cluster = ModelCluster(connect=False)
     told: list[bool] = []
-    cluster.client.when_seeds_told(lambda: told.append(True))
+    cluster.client.when_seeds_answered(lambda: told.append(True))
     cluster.connect(1)
     assert not told
     assert cluster.client.disagreement is None
@@ -107,7 +107,7 @@ def test_seeds_of_different_clusters_are_told_apart_whatever_number_their_nodes_
     assert error.code == "wrong-cluster"
     for part in (str(cluster.address(1)), "c" * 32, str(cluster.address(2)), "d" * 32):
         assert part in error.message
-    assert cluster.client.hopeless
+    assert cluster.client.connect_failed
     assert cluster.client.unreachable() is error
 
 
@@ -137,10 +137,10 @@ def test_without_patience_it_is_hopeless_once_nobody_is_at_any_address() -> None
     cluster = ModelCluster(connect=False, options=ClientOptions(patient=False))
     for client in (patient.client, cluster.client):
         for node in (1, 2):
-            assert not client.hopeless
+            assert not client.connect_failed
             client.dial_failed(cluster.address(node), CorgiError("unreachable", "refused"))
-    assert cluster.client.hopeless
-    assert not patient.client.hopeless
+    assert cluster.client.connect_failed
+    assert not patient.client.connect_failed
 
 
 def test_a_silent_link_is_asked_and_then_given_up() -> None:
@@ -245,7 +245,7 @@ def test_patience_follows_what_answers_take() -> None:
     for _ in range(200):
         times.note(0.5)
     assert 0.5 < times.patience_s < 1.0
-    times.lost_patience()
+    times.timed_out()
     assert times.patience_s > 1.0
     times.note(0.5)
     assert times.patience_s < 1.0
@@ -316,10 +316,10 @@ def test_after_being_cut_off_the_topics_in_use_are_asked_for_again() -> None:
 def test_a_topic_without_a_readable_limit_has_the_default() -> None:
     cluster = ModelCluster()
     cluster.config = {"max_batch_bytes": "many"}
-    cluster.client.topic_told(cluster.topic("t"))
+    cluster.client.topic_updated(cluster.topic("t"))
     assert cluster.client.routing.topics["t"].batch_bytes_max == 2**20
     cluster.config = {"max_batch_bytes": "5000"}
-    cluster.client.topic_told(cluster.topic("t"))
+    cluster.client.topic_updated(cluster.topic("t"))
     assert cluster.client.routing.topics["t"].batch_bytes_max == 5_000
 
 

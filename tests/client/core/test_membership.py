@@ -10,7 +10,7 @@ from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.membership import CUT_S, MemberOptions, Membership
-from corgi.client.core.options import PLACE_S
+from corgi.client.core.options import LIMIT_WAIT_S
 from corgi.wire.group_messages import Assigned, GroupChanged, GroupHeartbeat, GroupHeartbeatReply, Unit
 
 
@@ -223,7 +223,7 @@ def test_a_member_for_whom_there_is_no_place_waits_for_one_and_then_says_so() ->
         member.after(0.5)
     assert member.error is not None
     assert member.error.code == "too-many-members"
-    assert PLACE_S <= member.cluster.clock.time - began <= PLACE_S + 4
+    assert LIMIT_WAIT_S <= member.cluster.clock.time - began <= LIMIT_WAIT_S + 4
     late = Member()
     late.answer(error="too-many-members")
     late.after(1)

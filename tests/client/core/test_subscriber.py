@@ -16,7 +16,7 @@ from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.records import encode_batch
 from corgi.client.consume.subscription import messages_of
-from corgi.client.core.options import PLACE_S, ClientOptions
+from corgi.client.core.options import LIMIT_WAIT_S, ClientOptions
 from corgi.client.core.subscriber import Start, Subscription
 from corgi.state.compaction import NewestOffsets, survivors
 from corgi.wire import messages as m
@@ -113,7 +113,7 @@ def test_a_partition_for_which_no_connection_has_a_place_is_told_after_a_while()
         reader.cluster.pass_time(1.1)
     assert reader.subscription.error.code == "too-many-subscriptions"
     assert len(asked) > 1  # others may have had one
-    assert PLACE_S <= reader.cluster.clock.time - began <= PLACE_S + 4
+    assert LIMIT_WAIT_S <= reader.cluster.clock.time - began <= LIMIT_WAIT_S + 4
 
 
 def test_pushed_batches_are_read_in_order() -> None:

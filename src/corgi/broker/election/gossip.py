@@ -78,7 +78,7 @@ class GossipDriver:
         A former neighbour keeps the state that heartbeats showed.
         """
         detector = self._detector
-        self._membership.consist_of(others)
+        self._membership.set_members(others)
         for peer in others - neighbours - detector.distant:
             if detector.linked(peer):
                 self._membership.reached(peer)

@@ -67,7 +67,7 @@ class Witness:
             replica.proposer.saw(message.above)
             self._wanted[key] = (message.nonce, replica.proposer.highest_seen)
             if replica.tenure is not None:
-                replica.prepare_anew()
+                replica.prepare_fresh_ballot()
             else:
                 replica.want_leader()
         self.epoch_applied(message.group)
@@ -93,4 +93,4 @@ class Witness:
             if tenure.ballot > seen:
                 self._ctx.network.send(peer, Rejoined(group, nonce, tenure.ballot, tenure.epoch_slot))
             elif replica.proposing:
-                replica.prepare_anew()
+                replica.prepare_fresh_ballot()

@@ -130,7 +130,7 @@ class Asks:
     def advance(self, now: float) -> None:
         """Fail requests that are past their deadline, and resend those whose leader was replaced."""
         for ask in [ask for ask in (*self._waiting, *self._out) if ask.deadline <= now]:
-            self._finish(ask, self._time_is_up(ask), memoryview(b""))
+            self._finish(ask, self._timeout_error(ask), memoryview(b""))
         for ask in [ask for ask in self._out if self._hedge_at(ask) <= now]:
             ask.repeated = True
             del self._out[ask]
@@ -178,7 +178,7 @@ class Asks:
         self._out.pop(ask, None)
         ask.done(ask, answer, payload)
 
-    def _time_is_up(self, ask: Ask) -> CorgiError:
+    def _timeout_error(self, ask: Ask) -> CorgiError:
         told = ask.last_error
         if (told is None or told.code in _NO_LEADER) and (
             alone := self._routing.no_majority(ask.group, "the request timed out")

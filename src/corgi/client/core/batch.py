@@ -282,7 +282,7 @@ class GroupQueue:
         self.ready: dict[PartitionQueue, None] = {}  # queues that may have data, longest waiting first
 
 
-class Sending:
+class ProduceRequest:
     """One in-flight produce request."""
 
     __slots__ = ("abandoned", "attempts", "batches", "group", "node", "sent_at", "term")

@@ -102,7 +102,7 @@ class Client:
         return self._refusal is not None
 
     @property
-    def hopeless(self) -> bool:
+    def connect_failed(self) -> bool:
         """Whether connecting should fail now instead of at the timeout.
 
         That is so if all known nodes have failed and one error is permanent, if the seeds belong to different clusters,
@@ -118,14 +118,14 @@ class Client:
         return self._peers.disagreement
 
     def when_ready(self, callback: Callable[[], None]) -> None:
-        """Call ``callback`` once the client is ``ready`` or ``hopeless``."""
+        """Call ``callback`` once the client is ``ready`` or ``connect_failed``."""
         self._ready_waiters.append(callback)
-        self._tell_ready()
+        self._notify_ready()
 
-    def when_seeds_told(self, callback: Callable[[], None]) -> None:
+    def when_seeds_answered(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` once every seed has completed its handshake or failed."""
         self._seeds_waiters.append(callback)
-        self._tell_ready()
+        self._notify_ready()
 
     def ask(
         self,
@@ -158,7 +158,7 @@ class Client:
         self._topic_waiters.setdefault(name, []).append(callback)
         self.need_topic(name)
 
-    def topic_told(self, info: TopicInfo) -> None:
+    def topic_updated(self, info: TopicInfo) -> None:
         """Update the routing table with a topic returned by an admin request."""
         if self.routing.learn_topic(info):
             self._topic_changed(info.name, info.error)
@@ -180,18 +180,18 @@ class Client:
         """Handle a completed handshake."""
         first = not self.routing.links
         if not self._peers.link_up(link, hello, address):
-            self._tell_ready()
+            self._notify_ready()
             return
-        self._tell_ready()
+        self._notify_ready()
         names = tuple(self._topics_used) if first else ()
         asked_at = self.clock.now()
 
         def told(answer: Answer, payload: memoryview) -> None:
             self.routing.answered_s[hello.node] = self.clock.now() - asked_at
-            self._metadata_told(answer, payload)
+            self._on_metadata(answer, payload)
 
         link.request(Metadata(names, True), (), told)
-        self.producer.sender.stir()
+        self.producer.sender.unblock()
 
     def link_lost(self, link: Link, error: CorgiError) -> None:
         """Handle a broken connection. Its pending requests fail with "outcome-unknown" right after this call."""
@@ -200,15 +200,15 @@ class Client:
             self.consumer.link_lost(node)
             self.works.link_lost(node)
             self.memberships.link_lost()
-            self.producer.sender.stir()
+            self.producer.sender.unblock()
 
     def dial_failed(self, address: Address, error: CorgiError) -> None:
         self._peers.dial_failed(address, error)
-        self._tell_ready()
+        self._notify_ready()
 
     def link_drained(self, link: Link) -> None:
         """Handle a socket's send buffer draining."""
-        self.producer.sender.stir()
+        self.producer.sender.unblock()
 
     def pushed(self, link: Link, message: WireMessage, payload: memoryview) -> None:
         """Handle an unsolicited message from a node."""
@@ -222,9 +222,9 @@ class Client:
             elif isinstance(message, CheckBack):
                 self.on_check(message)
             elif isinstance(message, LeaderChanged):
-                self._leaders_told(message)
+                self._on_leader_changed(message)
             elif isinstance(message, TopicsChanged):
-                self._changes_told(link, message.names)
+                self._on_topics_changed(link, message.names)
         except CorgiError:
             link.close()  # a malformed push: the rest of this connection cannot be trusted
 
@@ -301,17 +301,17 @@ class Client:
         ):
             with contextlib.suppress(Exception):
                 end(error)
-        self._tell_ready()
+        self._notify_ready()
         with contextlib.suppress(Exception):
             self._peers.close()
 
     def _end_topics(self, error: CorgiError) -> None:
         for name in list(self._topic_waiters):
-            self._tell_topic(name, error.copy())
+            self._notify_topic(name, error.copy())
 
     # Metadata
 
-    def _metadata_told(self, answer: Answer, _: memoryview) -> None:
+    def _on_metadata(self, answer: Answer, _: memoryview) -> None:
         if not isinstance(answer, MetadataReply):
             return
         before, replicas = list(self.routing.leaders), list(self.routing.replicas)
@@ -323,11 +323,11 @@ class Client:
         for name in changed:
             self._topic_changed(name, 0)
         self._peers.advance(self.clock.now())
-        self._tell_ready()
+        self._notify_ready()
 
-    def _changes_told(self, link: Link, names: Sequence[str]) -> None:
+    def _on_topics_changed(self, link: Link, names: Sequence[str]) -> None:
         if SYSTEM_TOPIC_NAMES[META] in names:  # nodes or replica sets changed; other nodes may not know yet
-            link.request(Metadata((), False), (), self._metadata_told)
+            link.request(Metadata((), False), (), self._on_metadata)
         for name in names:
             if name in self._topics_used:
                 self.need_topic(name)
@@ -345,18 +345,18 @@ class Client:
         for name in names:
             self._topics_asked[name] = None
             self._topics_used[name] = None
-        self.asks.ask(Metadata(names, False), lambda ask, answer, _: self._topics_told(names, answer))
+        self.asks.ask(Metadata(names, False), lambda ask, answer, _: self._on_topic_metadata(names, answer))
 
-    def _topics_told(self, names: tuple[str, ...], answer: Answer) -> None:
+    def _on_topic_metadata(self, names: tuple[str, ...], answer: Answer) -> None:
         for name in names:
             self._topics_asked.pop(name, None)
         if isinstance(answer, CorgiError):
             for name in names:
                 if name not in self.routing.topics:
-                    self._topic_unheard(name, answer)
+                    self._topic_lookup_failed(name, answer)
             return
         known = {name: self.routing.topics.get(name) for name in names}
-        self._metadata_told(answer, memoryview(b""))
+        self._on_metadata(answer, memoryview(b""))
         if not isinstance(answer, MetadataReply):
             return
         told = {info.name: info for info in answer.topics}
@@ -374,11 +374,11 @@ class Client:
         if name in self.routing.topics:
             self.producer.topic_known(name)
             self.consumer.topic_known(name)
-            self._tell_topic(name, None)
+            self._notify_topic(name, None)
         else:
             self._topic_missing(name, CorgiError("unknown-topic", f"the topic {name!r} does not exist"))
 
-    def _topic_unheard(self, name: str, error: CorgiError) -> None:
+    def _topic_lookup_failed(self, name: str, error: CorgiError) -> None:
         """Handle a failed metadata request.
 
         After a retryable error, records keep waiting until their deadlines, and subscriptions indefinitely.
@@ -386,7 +386,7 @@ class Client:
         if self.closed or not error.retryable:
             self._topic_missing(name, error)
             return
-        self._tell_topic(name, error)
+        self._notify_topic(name, error)
         if self.producer.waits_for(name, error) or self.consumer.waits_for(name):
             self.need_topic(name)
 
@@ -394,25 +394,25 @@ class Client:
         self._topics_used.pop(name, None)
         self.producer.topic_failed(name, error)
         self.consumer.topic_failed(name, error)
-        self._tell_topic(name, error)
+        self._notify_topic(name, error)
 
-    def _tell_topic(self, name: str, error: CorgiError | None) -> None:
+    def _notify_topic(self, name: str, error: CorgiError | None) -> None:
         for callback in self._topic_waiters.pop(name, ()):
             callback(error)
 
-    def _tell_ready(self) -> None:
-        if self._ready_waiters and (self.ready or self.hopeless):
+    def _notify_ready(self) -> None:
+        if self._ready_waiters and (self.ready or self.connect_failed):
             waiters, self._ready_waiters = self._ready_waiters, []
             for callback in waiters:
                 callback()
-        if self._seeds_waiters and self._peers.seeds_told():
+        if self._seeds_waiters and self._peers.seeds_answered():
             waiters, self._seeds_waiters = self._seeds_waiters, []
             for callback in waiters:
                 callback()
 
     # Leaders and identities
 
-    def _leaders_told(self, message: LeaderChanged) -> None:
+    def _on_leader_changed(self, message: LeaderChanged) -> None:
         before = list(self.routing.leaders)
         for group, leader, term in message.leaders:
             self.routing.leader_changed(group, leader, term)
@@ -422,17 +422,17 @@ class Client:
         moved = {group for group, leader in enumerate(before) if leader != self.routing.leaders[group]}
         if moved:
             self.consumer.leaders_changed(moved)
-            self.producer.sender.stir()
+            self.producer.sender.unblock()
 
     def _need_identity(self) -> None:
         if not self._identity_wanted:
             self._identity_wanted = True
-            self.asks.ask(InitProducer(self.name), self._identity_told)
+            self.asks.ask(InitProducer(self.name), self._on_producer_id)
             self._wake()
 
-    def _identity_told(self, _: Ask, answer: Answer, __: memoryview) -> None:
+    def _on_producer_id(self, _: Ask, answer: Answer, __: memoryview) -> None:
         self._identity_wanted = False
         if isinstance(answer, InitProducerReply):
             self.producer.identity_known(Identity(answer.producer_id, answer.producer_epoch))
         else:
-            self.producer.sender.stir()  # batches that still need an identity will request it again
+            self.producer.sender.unblock()  # batches that still need an identity will request it again

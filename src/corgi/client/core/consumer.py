@@ -11,7 +11,7 @@ from corgi.client.core.asks import Ask, Asks
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.links import Answer, Chance, Clock, Link
 from corgi.client.core.names import name_error
-from corgi.client.core.options import PLACE_S, ClientOptions
+from corgi.client.core.options import LIMIT_WAIT_S, ClientOptions
 from corgi.client.core.routing import NO_NODE, Routing, TopicRoute
 from corgi.client.core.subscriber import Start, Stream, StreamState, Subscription
 from corgi.wire.messages import (
@@ -29,7 +29,7 @@ from corgi.wire.messages import (
 START, END = -2, -1  # special timestamps of ListOffsets
 GRANTS_MAX = 500  # per Credit message
 OFFSETS_AT_ONCE = 500  # partitions per ListOffsets request
-LOOK_AGAIN_S = 1.0  # retry interval when a connection is at its subscription limit
+LIMIT_RETRY_S = 1.0  # retry interval when a connection is at its subscription limit
 _FROM_THE_START = Start("earliest")
 
 
@@ -287,7 +287,7 @@ class Consumer:
         again = lags or error.retryable or error.code in ("outcome-unknown", "closed")
         if again and not (full and self._gives_up(stream)):
             stream.detach(node)
-            stream.retry_at = self._clock.now() + (LOOK_AGAIN_S if full else stream.backoff.next())
+            stream.retry_at = self._clock.now() + (LIMIT_RETRY_S if full else stream.backoff.next())
             return
         self._end(stream)
         stream.subscription.fail(error)
@@ -299,7 +299,7 @@ class Consumer:
         now = self._clock.now()
         if stream.full_at < 0:
             stream.full_at = now
-        return now - stream.full_at >= PLACE_S or stream.subscription.error is not None
+        return now - stream.full_at >= LIMIT_WAIT_S or stream.subscription.error is not None
 
     def _leave(self, stream: Stream) -> None:
         """Unsubscribe the stream from its node and detach it."""

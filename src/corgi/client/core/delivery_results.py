@@ -106,7 +106,7 @@ class DeliveryResults:
             self._doubt_topic(queue.topic_name)  # if the topic was deleted, the next rejection is final
             queue.stale = True
         else:
-            self._refuse_for_good(batch, error)
+            self._reject(batch, error)
 
     def _sequence_trouble(self, batch: OutgoingBatch, error: CorgiError) -> None:
         """Handle a sequence gap: usually the previous batch was lost and will be resent, or the producer id expired."""
@@ -118,11 +118,11 @@ class DeliveryResults:
         if batch.refusals < REFUSALS_MAX:
             return
         if batch.unknown:
-            self._refuse_for_good(batch, error)
+            self._reject(batch, error)
         else:
             self._hold_from(queue, 0)
 
-    def _refuse_for_good(self, batch: OutgoingBatch, error: CorgiError) -> None:
+    def _reject(self, batch: OutgoingBatch, error: CorgiError) -> None:
         queue = batch.queue
         if queue.safe and not queue.spooling:  # a spool accepts later batches despite the gap
             self._hold_from(queue, queue.in_flight.index(batch) + 1)
@@ -193,7 +193,7 @@ class DeliveryResults:
         for batch in queue.unfinished():
             if batch.done or batch.deadline > now:
                 continue
-            error = self._time_is_up(queue, batch)
+            error = self._timeout_error(queue, batch)
             if batch.attempt and queue.safe:
                 batch.fail(error)
             else:
@@ -201,7 +201,7 @@ class DeliveryResults:
         if not queue:
             self.active.pop(queue, None)
 
-    def _time_is_up(self, queue: PartitionQueue, batch: OutgoingBatch) -> CorgiError:
+    def _timeout_error(self, queue: PartitionQueue, batch: OutgoingBatch) -> CorgiError:
         told = queue.last_error
         if told is not None and told.kind.number == OUTCOME_UNKNOWN:
             told = None

@@ -32,7 +32,7 @@ class ResponseTimes:
         self._doublings = 0
         self._update()
 
-    def lost_patience(self) -> None:
+    def timed_out(self) -> None:
         self._doublings = min(_DOUBLINGS_MAX, self._doublings + 1)
         self._update()
 

@@ -21,7 +21,7 @@ from corgi.base.errors import CorgiError, error_from_number
 from corgi.client.core.asks import Asks
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.links import Answer, Clock
-from corgi.client.core.options import PLACE_S
+from corgi.client.core.options import LIMIT_WAIT_S
 from corgi.client.core.routing import Routing
 from corgi.wire.group_messages import Assigned, GroupChanged, GroupHeartbeat, GroupHeartbeatReply, Unit
 from corgi.wire.messages import WireMessage
@@ -163,7 +163,7 @@ class Membership:
         if self.ended:
             return
         if self.joined and now >= self._fenced_at:
-            self._begin_anew()
+            self._rejoin()
         if self._next_at is not None and now >= self._next_at and not self._asking:
             self._ask(now)
 
@@ -257,7 +257,7 @@ class Membership:
                     CorgiError("consumer-fenced", f"another consumer has taken over instance {self.options.instance!r}")
                 )
                 return
-            self._begin_anew()
+            self._rejoin()
         elif error.code == FULL and self._gives_up(asked_at):
             self.end(error)
         elif error.retryable or error.code == "outcome-unknown":
@@ -270,7 +270,7 @@ class Membership:
         """Return whether the group has been at its member limit for too long."""
         if self._full_at is None:
             self._full_at = asked_at
-        return self._clock.now() - self._full_at >= PLACE_S
+        return self._clock.now() - self._full_at >= LIMIT_WAIT_S
 
     def end(self, error: CorgiError) -> None:
         """End the membership with an error. All held units are lost."""
@@ -280,7 +280,7 @@ class Membership:
         self._lose_all()
         self._listener.failed(error)
 
-    def _begin_anew(self) -> None:
+    def _rejoin(self) -> None:
         """Rejoin with a new member id, so that in-flight messages for the old one are ignored."""
         self.member = self._name()
         self.lives += 1

@@ -11,7 +11,7 @@ from corgi.base.limits import BATCH_BYTES_MAX, KIB, MIB, PRODUCER_WINDOW, VALUE_
 
 ACKS: dict[str, int] = {"none": 0, "leader": 1, "quorum": 2}
 QUORUM = ACKS["quorum"]
-PLACE_S = 5.0  # how long a consumer retries at a member or subscription limit, in case another is just leaving
+LIMIT_WAIT_S = 5.0  # how long a consumer retries at a member or subscription limit, in case another is just leaving
 BATCH_BYTES = 256 * KIB
 BUFFER_BYTES = 32 * MIB
 BUFFER_BYTES_MIN = 256 * KIB  # unless batches are smaller; a batch never exceeds the buffer

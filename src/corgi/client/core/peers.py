@@ -36,7 +36,7 @@ class Peer:
         self.error: CorgiError | None = None
 
 
-class Watch:
+class LinkMonitor:
     """Liveness state of an open link: when it was last pinged, and which suspicion was last followed up."""
 
     __slots__ = ("asked_at", "node", "peer", "suspected_at")
@@ -58,7 +58,7 @@ class Peers:
         self._chance = chance
         self._dialer = dialer
         self._peers: dict[Address, Peer] = {}
-        self._links: dict[Link, Watch] = {}
+        self._links: dict[Link, LinkMonitor] = {}
         self._advanced_at = clock.now()
         self._cluster = options.cluster
         self._closed = False
@@ -106,7 +106,7 @@ class Peers:
         self._cluster = hello.cluster
         if peer is not None:
             peer.backoff.reset()
-        self._links[link] = Watch(hello.node, peer)
+        self._links[link] = LinkMonitor(hello.node, peer)
         self._routing.links[hello.node] = link
         self._routing.suspected.pop(hello.node, None)
         self._routing.unreachable.discard(hello.node)
@@ -114,16 +114,16 @@ class Peers:
 
     def link_lost(self, link: Link, error: CorgiError) -> NodeId:
         """Handle a broken link. Return its node, or NO_NODE if the link was not in use."""
-        watch = self._links.pop(link, None)
-        if watch is None:
+        monitor = self._links.pop(link, None)
+        if monitor is None:
             return NO_NODE
-        self._routing.links.pop(watch.node, None)
-        self._routing.suspected.pop(watch.node, None)
-        self._routing.unreachable.add(watch.node)
-        if watch.peer is not None:
-            watch.peer.error = error
-            watch.peer.dial_at = self._clock.now() + watch.peer.backoff.next()
-        return watch.node
+        self._routing.links.pop(monitor.node, None)
+        self._routing.suspected.pop(monitor.node, None)
+        self._routing.unreachable.add(monitor.node)
+        if monitor.peer is not None:
+            monitor.peer.error = error
+            monitor.peer.dial_at = self._clock.now() + monitor.peer.backoff.next()
+        return monitor.node
 
     def dial_failed(self, address: Address, error: CorgiError) -> None:
         peer = self._peers.get(address)
@@ -143,8 +143,8 @@ class Peers:
                 self._dialer.dial(peer.address)
         lagged = now - self._advanced_at > LAG_S + self._options.ping_s
         self._advanced_at = now
-        for link, watch in list(self._links.items()):
-            self._listen(link, watch, now, lagged)
+        for link, monitor in list(self._links.items()):
+            self._listen(link, monitor, now, lagged)
 
     def next_deadline(self) -> float | None:
         if self._closed:
@@ -172,7 +172,7 @@ class Peers:
         errors = [peer.error for peer in self._peers.values()]
         return all(error is not None and error.code == "unreachable" for error in errors)
 
-    def seeds_told(self) -> bool:
+    def seeds_answered(self) -> bool:
         """Return whether every seed has completed a handshake or failed."""
         return all(peer.cluster or peer.error is not None for peer in self._peers.values() if peer.seed)
 
@@ -196,19 +196,19 @@ class Peers:
                 hint="give the addresses of one cluster only",
             )
 
-    def _listen(self, link: Link, watch: Watch, now: float, lagged: bool) -> None:
+    def _listen(self, link: Link, monitor: LinkMonitor, now: float, lagged: bool) -> None:
         silent = now - link.heard_at()
-        suspected_at = self._routing.suspected.get(watch.node)
-        if suspected_at is not None and suspected_at > watch.suspected_at:
-            watch.suspected_at = suspected_at
+        suspected_at = self._routing.suspected.get(monitor.node)
+        if suspected_at is not None and suspected_at > monitor.suspected_at:
+            monitor.suspected_at = suspected_at
             # Ping now: it may be the next leader, and only traffic clears a suspicion.
             link.request(Ping(), (), _ignore)
         if silent < self._options.ping_s:
-            watch.asked_at = -1.0
-        elif watch.asked_at < 0.0 or lagged:
-            watch.asked_at = now
+            monitor.asked_at = -1.0
+        elif monitor.asked_at < 0.0 or lagged:
+            monitor.asked_at = now
             link.request(Ping(), (), _ignore)
-        elif now - watch.asked_at >= self._options.silence_s - self._options.ping_s:
+        elif now - monitor.asked_at >= self._options.silence_s - self._options.ping_s:
             link.close()
 
 

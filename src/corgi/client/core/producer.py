@@ -70,7 +70,7 @@ class Producer:
         self._wake = wake
         self._lanes: tuple[dict[str, Lane], dict[str, Lane], dict[str, Lane]] = ({}, {}, {})
         self._deferred: dict[str, list[Deferred]] = {}
-        self._room_wanted: list[Callable[[], None]] = []
+        self._space_waiters: list[Callable[[], None]] = []
         self._refusal = CorgiError("closed")
         self._batch_bytes = min(options.batch_bytes, options.buffer_bytes)
         self._buffer_bytes = options.buffer_bytes
@@ -274,8 +274,8 @@ class Producer:
 
     def when_room(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` once half of the buffer is free."""
-        self._room_wanted.append(callback)
-        self._tell_room()
+        self._space_waiters.append(callback)
+        self._notify_space()
 
     def unfinished(self) -> list[Outcome]:
         """Return all pending outcomes."""
@@ -306,8 +306,8 @@ class Producer:
             else:
                 text = f"{told.message} (the publish timed out: it was never sent)"
                 record.fail(CorgiError(told.code, text, hint=told.hint))
-        if self._room_wanted:
-            self._tell_room()
+        if self._space_waiters:
+            self._notify_space()
 
     def next_deadline(self) -> float | None:
         deadlines = [record.deadline for records in self._deferred.values() for record in records]
@@ -323,7 +323,7 @@ class Producer:
         self.sender.close()
         for name in list(self._deferred):
             self.topic_failed(name, CorgiError("closed", "the client was closed before this was sent"))
-        self._tell_room()
+        self._notify_space()
 
     def fail(self, error: CorgiError) -> None:
         """Like ``close`` after an internal error: fail every outcome with ``error``, running as little code as
@@ -334,7 +334,7 @@ class Producer:
         for outcome in self.unfinished():
             outcome.fail(error.copy())
         self.sender.forget()
-        self._tell_room()
+        self._notify_space()
 
     # Lanes
 
@@ -410,13 +410,13 @@ class Producer:
 
     def _removed(self, batch: OutgoingBatch) -> None:
         self.buffered -= batch.bytes
-        if self._room_wanted:
-            self._tell_room()
+        if self._space_waiters:
+            self._notify_space()
 
-    def _tell_room(self) -> None:
+    def _notify_space(self) -> None:
         if self.buffered * 2 > self._buffer_bytes != CLOSED:
             return
-        wanted, self._room_wanted = self._room_wanted, []
+        wanted, self._space_waiters = self._space_waiters, []
         for callback in wanted:
             callback()
 

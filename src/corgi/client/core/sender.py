@@ -31,7 +31,7 @@ from corgi.client.core.batch import (
     Identity,
     OutgoingBatch,
     PartitionQueue,
-    Sending,
+    ProduceRequest,
 )
 from corgi.client.core.delivery_results import OUTCOME_UNKNOWN, DeliveryResults, SenderCounters
 from corgi.client.core.hedge import ResponseTimes
@@ -43,7 +43,7 @@ from corgi.client.core.spooling import ANSWER_S, Spooling, SpoolQueue
 from corgi.wire.messages import Produce, ProduceReply
 from corgi.wire.spool_messages import Spool, SpoolReply
 
-LOOK_S = 0.025  # interval between checks for late requests
+HEDGE_CHECK_S = 0.025  # interval between checks for late requests
 SCAN_S = 0.25  # precision of batch deadlines
 REQUEST_BATCHES = 256  # per request; a node accepts 512
 NODE_TIMEOUT_MS = 5_000  # node-side timeout of a request; the client retries until the batch's deadline
@@ -73,12 +73,12 @@ class Sender:
         self._queues: dict[tuple[int, int, int], PartitionQueue] = {}
         self._groups: dict[tuple[int, int], GroupQueue] = {}
         self._dirty: dict[GroupQueue, None] = {}
-        self._out: dict[Sending, None] = {}  # oldest first
+        self._out: dict[ProduceRequest, None] = {}  # oldest first
         self._times = ResponseTimes(options.hedge_s)
         self._pace = Pace(options.requests_in_flight)
         self._spooling = Spooling(routing)
         self._scan_at = 0.0
-        self._looked_at = 0.0
+        self._checked_at = 0.0
 
     # Producer calls
 
@@ -110,9 +110,9 @@ class Sender:
 
     def identity_known(self, identity: Identity) -> None:
         self.identity = identity
-        self.stir()
+        self.unblock()
 
-    def stir(self) -> None:
+    def unblock(self) -> None:
         """Retry sending after a change that may unblock batches: a new link, a new leader or a drained socket."""
         for group in (*self._groups.values(), *self._spooling.groups.values()):
             if group.ready:
@@ -123,7 +123,7 @@ class Sender:
         self._results.advance(now)
         self._dirty |= self._pace.due(now)
         if self._out and next(iter(self._out)).sent_at + self._options.hedge_s <= now:
-            self._look_at_the_late(now)
+            self._hedge_late_requests(now)
         if self._results.active and now >= self._scan_at:
             self._scan_at = now + SCAN_S
             for queue in list(self._results.active):
@@ -138,7 +138,9 @@ class Sender:
         if self._results.active:
             deadlines.append(self._scan_at)
         if self._out:
-            deadlines.append(max(next(iter(self._out)).sent_at + self._options.hedge_s, self._looked_at + LOOK_S))
+            deadlines.append(
+                max(next(iter(self._out)).sent_at + self._options.hedge_s, self._checked_at + HEDGE_CHECK_S)
+            )
         return min(deadlines, default=None)
 
     def close(self) -> None:
@@ -289,7 +291,7 @@ class Sender:
                 self._results.succeed(batch, UNKNOWN_OFFSET, -1)
                 self._results.settle(batch.queue, now)
             return
-        sending = Sending(group, node, batches, now, self._routing.term(group.group))
+        sending = ProduceRequest(group, node, batches, now, self._routing.term(group.group))
         self._out[sending] = None
         group.requests += 1
         group.sent_at = now
@@ -301,7 +303,7 @@ class Sender:
 
     # Responses
 
-    def _answered(self, sending: Sending, answer: Answer, _: memoryview) -> None:
+    def _answered(self, sending: ProduceRequest, answer: Answer, _: memoryview) -> None:
         now = self._clock.now()
         if not sending.abandoned:
             if self._out.pop(sending, self) is self:
@@ -326,7 +328,9 @@ class Sender:
         for queue in {batch.queue: None for batch in sending.batches}:
             self._results.settle(queue, now)
 
-    def _read(self, sending: Sending, answer: Answer, now: float) -> tuple[tuple[tuple[int, int, int], ...], str]:
+    def _read(
+        self, sending: ProduceRequest, answer: Answer, now: float
+    ) -> tuple[tuple[tuple[int, int, int], ...], str]:
         """Return (error number, offset, timestamp) for each batch, and the error message."""
         if isinstance(answer, ProduceReply) and len(answer.results) == len(sending.batches):
             self._times.note(now - sending.sent_at)
@@ -344,7 +348,7 @@ class Sender:
 
     # Timers
 
-    def _look_at_the_late(self, now: float) -> None:
+    def _hedge_late_requests(self, now: float) -> None:
         """Hedge requests to a node that has been silent for unusually long or is no longer the preferred node.
 
         If that node was itself a fallback after a refusal, the next one is tried: it may be partitioned and answer only
@@ -354,7 +358,7 @@ class Sender:
         The adaptive timeout is seconds long after an outage, because it includes the answers that the outage delayed.
         If the cluster has replaced the node as leader, the minimum timeout applies instead.
         """
-        self._looked_at = now
+        self._checked_at = now
         silent: set[NodeId] = set()
         left: set[NodeId] = set()
         for sending in self._out:
@@ -380,7 +384,7 @@ class Sender:
             for sending in late:
                 if sending.node in left and sending.group.refused_by:
                     sending.group.refused_by.add(sending.node)
-            self._times.lost_patience()
+            self._times.timed_out()
             self._routing.suspected |= dict.fromkeys(silent, now)
             self._hedge(late, now)
 
@@ -390,10 +394,10 @@ class Sender:
             sending.group.refused_by.add(sending.node)
         self._hedge(late, now)
 
-    def _misplaced(self, sending: Sending) -> bool:
+    def _misplaced(self, sending: ProduceRequest) -> bool:
         return self._routing.preferred(sending.group.group) != sending.node
 
-    def _hedge(self, late: list[Sending], now: float) -> None:
+    def _hedge(self, late: list[ProduceRequest], now: float) -> None:
         """Resend the batches of these requests to another node. The first successful response wins."""
         self.counters.hedges += len(late)
         touched: dict[PartitionQueue, None] = {}

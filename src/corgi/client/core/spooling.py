@@ -14,7 +14,7 @@ from collections.abc import Iterable
 
 from corgi.base.errors import BY_CODE, OVERLOADED
 from corgi.base.ids import NodeId
-from corgi.client.core.batch import GroupQueue, OutgoingBatch, PartitionQueue, Sending
+from corgi.client.core.batch import GroupQueue, OutgoingBatch, PartitionQueue, ProduceRequest
 from corgi.client.core.options import QUORUM
 from corgi.client.core.routing import NO_NODE, Routing
 
@@ -93,7 +93,7 @@ class Spooling:
     def answered(
         self,
         group: SpoolQueue,
-        sending: Sending,
+        sending: ProduceRequest,
         results: Iterable[tuple[int, int, int]],
         now: float,
         *,

@@ -30,7 +30,7 @@ def lead_on_with_the_old_set() -> tuple[object, str, Callable[..., Any]]:
         if self.proposer.tenure is not None:
             self.proposer.tenure.changing = False
 
-    return Replica, "_begin_again", unmoved
+    return Replica, "_end_ballot", unmoved
 
 
 def forget_who_votes() -> tuple[object, str, Callable[..., Any]]:

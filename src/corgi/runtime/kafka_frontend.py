@@ -16,39 +16,43 @@ from corgi.broker.node import Node
 from corgi.kafka.context import KafkaContext, KafkaOptions
 from corgi.kafka.session import KafkaSession
 from corgi.kafka.table import APIS
+from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.fault import fault_of
 from corgi.runtime.kafka import KafkaListener, KafkaStatistics
 from corgi.runtime.password_worker import PasswordWorker
-from corgi.runtime.places import Places
 from corgi.runtime.turn import Turn
 from corgi.wire.receiver import Scratch
 
 logger = logging.getLogger("corgi.kafka")
 
 
-class Fact(Protocol):
+class DeliverEvent(Protocol):
     """Delivers an event to the node. Raises the CorgiError with which the node rejects it."""
 
     def __call__(self, tell: Callable[[], None], /) -> None: ...
 
 
-class KafkaSide:
+class KafkaFrontend:
     """All Kafka listeners of a node. Does nothing if there are none."""
 
-    def __init__(self, fact: Fact) -> None:
-        self._fact = fact
+    def __init__(self, fact: DeliverEvent) -> None:
+        self._deliver = fact
         self._listeners: list[KafkaListener] = []
         self._context: KafkaContext
         self._password_worker: PasswordWorker | None = None
         self.ports: dict[str, int] = {}  # by listener
 
-    async def bind(self, listen: Mapping[str, tuple[str, int]], turn: Turn, scratch: Scratch, places: Places) -> None:
+    async def bind(
+        self, listen: Mapping[str, tuple[str, int]], turn: Turn, scratch: Scratch, client_limit: ClientLimit
+    ) -> None:
         """Bind the ports. Raises CorgiError "port-in-use" or "invalid-configuration"."""
         if listen:
             self._password_worker = PasswordWorker(turn.loop)
         for name, (host, port) in listen.items():
             assert self._password_worker is not None
-            listener = KafkaListener(name, self, turn, scratch, self._password_worker, lambda: self._context, places)
+            listener = KafkaListener(
+                name, self, turn, scratch, self._password_worker, lambda: self._context, client_limit
+            )
             self.ports[name] = await listener.bind(host, port)
             self._listeners.append(listener)
 
@@ -79,19 +83,19 @@ class KafkaSide:
 
     def kafka_request(self, session: KafkaSession, request: memoryview) -> None:
         try:
-            self._fact(lambda: self._guard(session, lambda: session.received(request)))
+            self._deliver(lambda: self._guard(session, lambda: session.received(request)))
         except CorgiError as error:
             session.fail(error)
 
     def kafka_closed(self, session: KafkaSession) -> None:
-        self._fact(lambda: self._context.node.client_closed(session))
+        self._deliver(lambda: self._context.node.client_closed(session))
 
     def kafka_drained(self, session: KafkaSession) -> None:
-        self._fact(lambda: self._context.node.client_drained(session))
+        self._deliver(lambda: self._context.node.client_drained(session))
 
     def kafka_later(self, session: KafkaSession, call: Callable[[], None]) -> None:
         try:
-            self._fact(lambda: self._guard(session, call))
+            self._deliver(lambda: self._guard(session, call))
         except CorgiError as error:
             session.fail(error)
 

@@ -21,9 +21,9 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.log.record import DATA_FROM, LogIdentity
 from corgi.paxos.messages import PeerHello
-from corgi.runtime import places as places_module
+from corgi.runtime import client_limit as limit_module
+from corgi.runtime.client_limit import ClientLimit, raise_file_limit
 from corgi.runtime.net import Listener
-from corgi.runtime.places import Places, raise_file_limit
 from corgi.runtime.preparer import Preparer
 from corgi.runtime.segments import segment_numbers
 from corgi.runtime.turn import Turn
@@ -32,7 +32,7 @@ from corgi.wire.frame import encode_frame
 from corgi.wire.receiver import Scratch
 
 
-class Guest:
+class Abortable:
     def __init__(self) -> None:
         self.aborted = False
 
@@ -40,10 +40,10 @@ class Guest:
         self.aborted = True
 
 
-def few(most: int) -> Places:
-    places = Places(files=1024)
-    places._free = 4 * most
-    return places
+def few(limit: int) -> ClientLimit:
+    client_limit = ClientLimit(files=1024)
+    client_limit._free = 4 * limit
+    return client_limit
 
 
 @contextlib.contextmanager
@@ -63,32 +63,32 @@ def no_files_left() -> Iterator[None]:
 
 def test_places_are_what_the_files_allow() -> None:
     opened = len(os.listdir("/proc/self/fd"))
-    assert 700 <= Places(files=1024 + opened).most <= 768 + 1
-    assert Places(files=200 + opened).most == 50, "also where there are few, some are kept"
-    places = Places(files=1024 + opened)
-    before, places.peers = places.most, range(132)
-    assert places.most == before - 200, "the links of a large cluster come first"
+    assert 700 <= ClientLimit(files=1024 + opened).limit <= 768 + 1
+    assert ClientLimit(files=200 + opened).limit == 50, "also where there are few, some are kept"
+    client_limit = ClientLimit(files=1024 + opened)
+    before, client_limit.peers = client_limit.limit, range(132)
+    assert client_limit.limit == before - 200, "the links of a large cluster come first"
 
 
 def test_the_oldest_newcomer_goes_when_there_are_many() -> None:
-    places = few(most=10)
-    guests = [Guest() for _ in range(places_module.NEWCOMERS_MAX + 2)]
-    for guest in guests:
-        places.come(guest)
-    assert [guest.aborted for guest in guests[:4]] == [True, True, False, False]
-    places.take(guests[-1])
-    places.leave(guests[-1])
-    assert places.taken == 0
+    client_limit = few(limit=10)
+    guests = [Abortable() for _ in range(limit_module.NEWCOMERS_MAX + 2)]
+    for connection in guests:
+        client_limit.opened(connection)
+    assert [connection.aborted for connection in guests[:4]] == [True, True, False, False]
+    client_limit.admit(guests[-1])
+    client_limit.closed(guests[-1])
+    assert client_limit.taken == 0
 
 
 def test_people_are_warned_before_the_last_place_is_taken(caplog: pytest.LogCaptureFixture) -> None:
-    places = few(most=10)
-    guests = [Guest() for _ in range(10)]
-    for guest in guests[:7]:
-        places.take(guest)
+    client_limit = few(limit=10)
+    guests = [Abortable() for _ in range(10)]
+    for connection in guests[:7]:
+        client_limit.admit(connection)
     assert not caplog.records
-    for guest in guests[7:]:
-        places.take(guest)
+    for connection in guests[7:]:
+        client_limit.admit(connection)
     (record,) = caplog.records
     assert "1024 open files" in record.getMessage()
 
@@ -106,7 +106,7 @@ def test_a_process_takes_the_files_that_it_may_have() -> None:
 async def test_a_client_too_many_is_told_why_and_a_node_still_comes_in() -> None:
     peers = PeerWitness()
     turn = Turn(asyncio.get_running_loop(), lambda: None)
-    listener = Listener(Witness(), peers, turn, Scratch(), cluster=CLUSTER, node=NodeId(1), places=few(most=2))
+    listener = Listener(Witness(), peers, turn, Scratch(), cluster=CLUSTER, node=NodeId(1), client_limit=few(limit=2))
     port = await listener.bind(HOST, 0)
     await listener.listen()
     try:
@@ -121,7 +121,7 @@ async def test_a_client_too_many_is_told_why_and_a_node_still_comes_in() -> None
         await until(lambda: bool(peers.frames))
         writer.close()
         await inside.pop().close()
-        await until(lambda: listener.places.taken == 1)
+        await until(lambda: listener.client_limit.taken == 1)
         await (await Probe.connect(port)).close()
         await inside.pop().close()
     finally:
@@ -130,7 +130,7 @@ async def test_a_client_too_many_is_told_why_and_a_node_still_comes_in() -> None
 
 async def test_a_kafka_client_too_many_is_told_why() -> None:
     async with asyncio.timeout(30), Broker(kafka=True) as broker:
-        broker._driver.places._free = 0
+        broker._driver.client_limit._free = 0
         host, _, port = broker.kafka_servers.partition(":")
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(struct.pack(">ihhih", 10, 18, 0, 7, -1))  # ApiVersions

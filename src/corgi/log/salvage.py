@@ -16,9 +16,9 @@ from corgi.log.record import (
     FORMAT_VERSION,
     RECORD_HEADER_BYTES,
     Damage,
+    decode_intact,
     decode_record,
     decode_record_header,
-    decode_sound,
 )
 
 _KIND_AT = 8  # offset in a record header; the version follows
@@ -27,7 +27,7 @@ _WITH_VALUE = (RecordKind.ACCEPT, RecordKind.LEARNED, RecordKind.STORE)
 _ZEROS = bytes(1 << 16)
 
 
-class Stretch(NamedTuple):
+class SalvagedRange(NamedTuple):
     """The ``items`` of a range in order, without CLOSE records. ``sound``: no corruption. ``known``: no holes."""
 
     items: list[LogRecord | Hole]
@@ -36,14 +36,14 @@ class Stretch(NamedTuple):
     known: bool
 
 
-def read_stretch(
+def salvage_range(
     view: memoryview, start: int, end: int, seed: int, segment: int, base: int, *, open_end: bool = False
-) -> Stretch:
+) -> SalvagedRange:
     """Read all records in [start, end) of a segment. With ``open_end``, they may end early, followed by zeros.
 
     ``base`` is the log position of the segment's first byte. Raises CorgiError "unsupported-version".
     """
-    found, place = decode_sound(view, start, end, seed, base)
+    found, place = decode_intact(view, start, end, seed, base)
     items: list[LogRecord | Hole] = [record for record in found if record.kind is not RecordKind.CLOSE]
     records, sound, known = len(found), True, True
     stop = content_end(view, start, end) if open_end else end
@@ -66,7 +66,7 @@ def read_stretch(
             elif record.kind is not RecordKind.CLOSE:
                 items.append(record)
         place = after
-    return Stretch(items, records, sound, known)
+    return SalvagedRange(items, records, sound, known)
 
 
 def content_end(view: memoryview, start: int, end: int) -> int:

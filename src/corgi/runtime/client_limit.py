@@ -27,7 +27,7 @@ WARN_ABOVE = 0.8  # share of the limit
 logger = logging.getLogger("corgi.net")
 
 
-class Guest(Protocol):
+class Abortable(Protocol):
     """A connection."""
 
     def abort(self) -> None: ...
@@ -40,7 +40,7 @@ def raise_file_limit() -> None:
         resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
 
 
-class Places:
+class ClientLimit:
     """Counts the clients of all of a node's listeners against one limit."""
 
     def __init__(self, files: int | None = None) -> None:
@@ -48,12 +48,12 @@ class Places:
         self.files = resource.getrlimit(resource.RLIMIT_NOFILE)[0] if files is None else files
         self.peers: Sized = ()  # each has two links
         self._free = self.files - len(os.listdir("/proc/self/fd"))
-        self._clients: set[Guest] = set()
-        self._newcomers: dict[Guest, None] = {}  # unidentified or refused connections, oldest first
+        self._clients: set[Abortable] = set()
+        self._newcomers: dict[Abortable, None] = {}  # unidentified or refused connections, oldest first
         self._warned = False
 
     @property
-    def most(self) -> int:
+    def limit(self) -> int:
         free = max(self._free - 2 * max(len(self.peers) - PEERS_KEPT, 0), 0)
         return max(free - FILES_KEPT, free // 4)
 
@@ -61,37 +61,37 @@ class Places:
     def taken(self) -> int:
         return len(self._clients)
 
-    def come(self, guest: Guest) -> None:
+    def opened(self, connection: Abortable) -> None:
         """Register a new, unidentified connection."""
-        self._newcomers[guest] = None
-        if len(self._newcomers) > NEWCOMERS_MAX and len(self._clients) + len(self._newcomers) > self.most:
+        self._newcomers[connection] = None
+        if len(self._newcomers) > NEWCOMERS_MAX and len(self._clients) + len(self._newcomers) > self.limit:
             oldest = next(iter(self._newcomers))
             del self._newcomers[oldest]
             oldest.abort()
 
-    def take(self, guest: Guest) -> None:
+    def admit(self, connection: Abortable) -> None:
         """Admit a connection as a client. Raises CorgiError "overloaded" at the limit."""
-        if len(self._clients) >= self.most:
+        if len(self._clients) >= self.limit:
             raise CorgiError(
                 "overloaded",
-                f"the node accepts at most {self.most} clients, because it is limited to {self.files} open files",
+                f"the node accepts at most {self.limit} clients, because it is limited to {self.files} open files",
             )
-        self._newcomers.pop(guest, None)
-        self._clients.add(guest)
+        self._newcomers.pop(connection, None)
+        self._clients.add(connection)
         self._warn()
 
-    def leave(self, guest: Guest) -> None:
+    def closed(self, connection: Abortable) -> None:
         """Unregister a connection that has closed or is a peer link."""
-        self._newcomers.pop(guest, None)
-        self._clients.discard(guest)
+        self._newcomers.pop(connection, None)
+        self._clients.discard(connection)
 
     def _warn(self) -> None:
         """Warn once each time the client count approaches the limit."""
-        if len(self._clients) < self.most * WARN_ABOVE:
-            self._warned = self._warned and len(self._clients) > self.most * WARN_ABOVE / 2
+        if len(self._clients) < self.limit * WARN_ABOVE:
+            self._warned = self._warned and len(self._clients) > self.limit * WARN_ABOVE / 2
         elif not self._warned:
             self._warned = True
             logger.warning(
                 "%d of at most %d clients are connected; the limit results from this process's limit of %d "
-"open files: raise it with ulimit -n or LimitNOFILE=", len(self._clients), self.most, self.files
+"open files: raise it with ulimit -n or LimitNOFILE=", len(self._clients), self.limit, self.files
             )  # fmt: skip
