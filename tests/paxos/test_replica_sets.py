@@ -377,7 +377,7 @@ def test_who_lacks_values_is_no_copy() -> None:
     for node in nodes_of(3, 4):
         cluster.nodes[node].values.absent(G, last)
     cluster.run(0.2)
-    with pytest.raises(CorgiError, match="hold all"):
+    with pytest.raises(CorgiError, match="have all data"):
         change(cluster, 1, 3, 4)
     cluster.filter = lambda *_: True
     cluster.run(1.0)

@@ -48,7 +48,7 @@ def test_a_machine_joins_and_another_one_leaves(tmp_path: Path) -> None:
         with server("--join", cluster.native, "--word", word, "--listen", place, "--data", data) as told:
             assert told["node"] == 4
             wait_until(lambda: any(one.node == 4 and one.groups and not one.coming for one in mq.nodes.list()))
-            with pytest.raises(CorgiError, match="nobody was invited"), connect(cluster.native) as other:
+            with pytest.raises(CorgiError, match="join token is unknown"), connect(cluster.native) as other:
                 join_again(other, word)
             mq.nodes.drain(2)
             wait_until(lambda: not next(one for one in mq.nodes.list() if one.node == 2).groups)
