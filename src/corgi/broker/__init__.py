@@ -1,1 +1,1 @@
-"""One node, still pure: it joins consensus, log, state machine and delivery, and does no I/O."""
+"""One broker node. It combines consensus, log, state machine and delivery, and does no I/O."""

@@ -1,9 +1,15 @@
-"""One node: facts come in, the groups, the log and the clients are told. Still pure: ports do all input and output.
+"""One broker node: builds its parts and routes events to them. It does no I/O itself; the ports do.
 
-The way of a write: ``client_request`` → requests validate → ``submit`` → at the end of the loop turn ``flush`` merges
-what waits into one value per group → replica: own disk and the peers at once → ``log_synced`` and Accepted messages
-count votes → ``chosen`` applies → the origin's waiter answers its client. ``runtime`` and the simulator drive the same
-object; nothing here blocks or starts a task.
+The path of a write:
+
+1. ``client_request`` passes it to a service, which validates it and calls ``submit``.
+2. At the end of the event loop iteration, ``flush`` merges the waiting commands into one value per group.
+3. The replica sends the value to its own disk and to its peers at the same time.
+4. ``log_synced`` and Accepted messages deliver the votes.
+5. The chosen value is applied, and the origin's callback answers the client.
+
+``runtime`` and the simulator drive this same object. Nothing here blocks or starts a task, and no module of the broker
+imports this one.
 """
 
 from __future__ import annotations
@@ -294,7 +300,7 @@ class Node(NodeContext):
         return group
 
     def add_groups(self, count: int) -> None:
-        """Have so many groups at least: `__meta`, a snapshot or the log tells of further ones."""
+        """Grow to at least ``count`` groups, because `__meta`, a snapshot or the log refers to added ones."""
         for number in map(GroupId, range(len(self.groups), count)):
             self.options = replace(self.options, further_groups=self.options.further_groups + 1)
             self.values.add_group()
@@ -306,10 +312,10 @@ class Node(NodeContext):
             self.count("groups_added")
             self.group_added(self.groups[number])
 
-    # -- recovery -------------------------------------------------------------------------------------------------
+    # -- startup -------------------------------------------------------------------------------------------------------
 
     def recover(self, record: LogRecord | Hole) -> None:
-        """Take what the disk scan finds, in order, before ``start``. Raises CorgiError "log-damaged"."""
+        """Process the records of the startup scan, in order, before ``start``. Raises CorgiError "log-damaged"."""
         if isinstance(record, Hole):
             self.identity.recover_hole(record)
             return
@@ -322,7 +328,7 @@ class Node(NodeContext):
             if len(self.groups) <= record.group < GROUPS_MAX and self.options.level >= levels.REPLICA_SETS:
                 self.add_groups(record.group + 1)
             if not 0 <= record.group < len(self.groups):
-                what = f"the log tells of group {record.group}, this node has {len(self.groups)}"
+                what = f"the log refers to Paxos group {record.group}, but this node has only {len(self.groups)}"
                 raise CorgiError("log-damaged", what)
             if self.groups[record.group].absent or 0 <= record.position < self.snapshots.void_before[record.group]:
                 self.groups[record.group].replica.recover_promise(record)
@@ -335,7 +341,7 @@ class Node(NodeContext):
             self.groups[record.group].replica.recover(record)
 
     def start(self) -> None:
-        """The scan is over: begin to take part."""
+        """Finish the startup scan and start taking part in the cluster."""
         self.applier.scanning = False
         self.apply_queue.flush()
         for group in self.groups:
@@ -356,16 +362,16 @@ class Node(NodeContext):
         self._wake = self.clock.now()
 
     def group_states(self) -> list[LogRecord]:
-        """What a new WAL segment has to know: a state record per group, and what the node knows of disks."""
+        """Return the records that a new WAL segment starts with: each group's state, and what is known about disks."""
         states = [group.replica.state_record() for group in self.groups]
         return [*states, *self.identity.records(), *self.meta_sync.records()]
 
-    # -- facts ----------------------------------------------------------------------------------------------------
+    # -- events --------------------------------------------------------------------------------------------------------
 
     def peer_connected(self, peer: NodeId, incarnation: bytes, version: int = PEER_VERSION) -> None:
-        """The data connection to ``peer`` is up; ``version`` is what both speak."""
+        """Handle a new data connection to ``peer``. ``version`` is the negotiated protocol version."""
         if peer not in self.detector.peers:
-            return  # it was removed just now
+            return  # it has just been removed
         self.incarnations[peer] = incarnation
         self.detector.connected(peer)
         self.announcements.send_to(peer)
@@ -380,7 +386,7 @@ class Node(NodeContext):
         self.heartbeat_soon()
 
     def peer_lost(self, peer: NodeId) -> None:
-        """The data connection to ``peer`` broke."""
+        """Handle the loss of the data connection to ``peer``."""
         if peer not in self.detector.peers:
             return
         self.note("peer-lost", GroupId(0), f"node {peer}")
@@ -392,14 +398,14 @@ class Node(NodeContext):
         self.services.questions.peer_lost(peer)
 
     def peer_message(self, peer: NodeId, message: PeerMessage, payload: memoryview) -> None:
-        """A message on the data connection. Raises CorgiError "malformed-frame" if it makes no sense: drop the link."""
+        """Handle a message on a data connection. On CorgiError "malformed-frame", the driver drops the connection."""
         if peer not in self.detector.peers:
             return
         self.detector.heard(peer)
         self.dispatch.received(peer, message, payload)
 
     def log_synced(self, records: Sequence[LogRecord]) -> None:
-        """These records are durable, and what was written before: their messages leave, their votes count."""
+        """Send the replies and count the votes of these records, which are durable along with all earlier ones."""
         self.durable_to = max(self.durable_to, self._written_to)
         for record in records:
             if record.kind is RecordKind.NODE:
@@ -412,7 +418,7 @@ class Node(NodeContext):
             self._record_written(record)
 
     def log_written(self, records: Sequence[LogRecord]) -> None:
-        """These lazy records are written, and not yet durable: votes in memory groups, which count."""
+        """Count these lazy records, which are written but not synced. That is enough for votes in memory groups."""
         for record in records:
             self._written_to = record.position
             self._record_written(record)
@@ -420,7 +426,7 @@ class Node(NodeContext):
     def _record_written(self, record: LogRecord) -> None:
         if record.group in self.snapshots.unmarked:
             self.groups[record.group].replica.acceptor.durable(record)
-            return  # it is of before the group was given up
+            return  # it was written before the group was dropped
         if self.values.placed(record):
             self.snapshots.moved(record.group)
         if record.release is not None:
@@ -429,14 +435,14 @@ class Node(NodeContext):
         self.groups[record.group].replica.durable(record)
 
     def log_full(self, full: bool) -> None:
-        """The disk has no room for the next segment (or has again)."""
+        """Record whether the disk is too full for the next segment."""
         self.disk_space.full = full
         self.disk_space.refresh()
         self.heartbeat_soon()
         self.note("disk-full" if full else "disk-has-room", GroupId(0))
 
     def loop_lag(self, seconds: float) -> None:
-        """The driver's loop stood still that long; silence of the peers in that time proves nothing."""
+        """Record a stall of the driver's event loop. The peers' silence during it means nothing."""
         self.detector.loop_lagged(seconds)
 
     def client_request(self, session: ClientSession, correlation: int, message: Message, payload: memoryview) -> None:
@@ -448,10 +454,10 @@ class Node(NodeContext):
     def client_drained(self, session: ClientSession) -> None:
         self.requests.session_drained(session)
 
-    # -- time -----------------------------------------------------------------------------------------------------
+    # -- timers --------------------------------------------------------------------------------------------------------
 
     def next_deadline(self) -> float | None:
-        """When ``advance`` must be called at the latest (monotonic seconds)."""
+        """Return the latest time at which ``advance`` must be called (monotonic seconds)."""
         request_deadline = self.requests.next_deadline()
         deadline = min(
             self._wake, self._heartbeats.at, self.scrubber.next_deadline(), self.outgoing.due, self.backfill.due
@@ -463,7 +469,7 @@ class Node(NodeContext):
         return deadline
 
     def advance(self) -> None:
-        """Run what is due."""
+        """Run the timers that are due."""
         now = self._advanced_at = self.clock.now()
         self.detector.own_disk(self.wal.unsynced_age())
         if now >= self._heartbeats.at:
@@ -495,13 +501,13 @@ class Node(NodeContext):
         self.scrubber.advance(now)
 
     def heartbeat_soon(self, apart_s: float = 0.0) -> None:
-        """Let the next heartbeat leave now, or when the last one was sent so long ago."""
+        """Send the next heartbeat as soon as possible, but at least ``apart_s`` after the last one."""
         self._heartbeats.soon(apart_s)
 
-    # -- the end of a turn ----------------------------------------------------------------------------------------
+    # -- the end of an iteration ---------------------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """Propose or forward what waits, tell what became chosen, answer and push."""
+        """Propose or forward the waiting commands, apply chosen values, and send replies and deliveries."""
         self.turns_ended += 1
         self.flush_again = False
         if self.submitter.shared:
@@ -512,7 +518,7 @@ class Node(NodeContext):
             if group.awaited_to:
                 self.outgoing.notify_origins(group)
         if self.apply_queue.waiting:
-            self.flush_again = True  # who waited for that goes out in the next turn
+            self.flush_again = True  # commands held back by the apply queue go out in the next iteration
         self.apply_queue.flush()
         if self.spread:
             self._send_remote_outcomes()
@@ -529,7 +535,7 @@ class Node(NodeContext):
         self._maintenance_left = self.maintenance.flush()
 
     def _send_remote_outcomes(self) -> None:
-        """What became of commands of nodes that do not hold their groups."""
+        """Send outcomes to the origins that do not host the group."""
         for group in self.local_groups.here:
             if group.remote:
                 for peer, told in group.remote.take(group.id, group.machine):
@@ -537,25 +543,25 @@ class Node(NodeContext):
 
     @property
     def unflushed(self) -> bool:
-        """Whether ``flush`` itself caused work that only the next ``flush`` does: call it again in the next turn."""
+        """Whether ``flush`` must be called again in the next iteration, because it has left or caused more work."""
         return self.flush_again or self._maintenance_left or bool(self._later or self.apply_queue.waiting)
 
-    # -- what the broker's parts use ------------------------------------------------------------------------------
+    # -- for services and drivers --------------------------------------------------------------------------------------
 
     def group_of(self, topic: TopicId, partition: int) -> GroupId:
-        """The group of a partition. Raises CorgiError "unknown-topic" or "unknown-partition"."""
+        """Return a partition's group. Raises CorgiError "unknown-topic" or "unknown-partition"."""
         return self.meta.topics.group_of(topic, partition)
 
     def status(self) -> StatusReply:
-        """One look at the node for people, and counters for programs."""
+        """Return the node's status and counters."""
         return status_reply(self, self.clock.now() - self._started_at, self.requests.counters())
 
     def peer_status(self) -> list[tuple[NodeId, bool, float, float]]:
-        """(node, connected, silent for seconds, clock offset in ms) of every peer."""
+        """Return (node, connected, seconds of silence, clock offset in ms) for each peer."""
         return self.detector.status()
 
     def stop(self) -> None:
-        """Begin a graceful stop: lead no more; ``stopped`` turns True when everything is handed over (3 s at most)."""
+        """Start a graceful shutdown. ``stopped`` becomes True once all groups are handed over, or after 3 s."""
         self.stopping = True
         self.leadership.stop()
         self.requests.stopping()

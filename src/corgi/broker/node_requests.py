@@ -1,4 +1,4 @@
-"""What clients ask about the node itself: how it is, which feature level it is at, whether it is there."""
+"""Requests about the node itself: status, ping and raising the feature level."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from corgi.wire.messages import Ping, Pong, RaiseLevel, RaiseLevelReply, Status,
 
 
 class NodeRequests(Service):
-    """``status`` is the node's, ``raise_level`` begins to raise the feature level and tells the one reached."""
+    """``status`` returns the node's status. ``raise_level`` starts raising the level and returns the recorded one."""
 
     def __init__(self, status: Callable[[], StatusReply], raise_level: Callable[[tuple[NodeId, ...]], int]) -> None:
         self._status = status

@@ -1,7 +1,8 @@
-"""Notices deadlines that stay in the past: somebody has not cleared them, and the node wakes up for them without end.
+"""Detection of deadlines that stay in the past because their owner did not clear them, which makes the node spin.
 
-That is a fault of ours which costs nothing but time, so it is told and not fatal. Invariant: one such deadline is told
-once, and none that an ``advance`` has not had the chance to clear.
+That is our bug, but it only costs CPU time, so it is logged and not fatal.
+
+Invariant: each such deadline is reported once, and only after an ``advance`` has had the chance to clear it.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ from corgi.broker.context import NodeContext
 
 
 class OverdueDeadlines:
-    """Looks at deadlines that lie before the node's last ``advance``."""
+    """Checks the deadlines that are earlier than the node's last ``advance``."""
 
     __slots__ = ("_ctx", "_deadline", "_owner_of", "_seen_at")
 
@@ -21,10 +22,12 @@ class OverdueDeadlines:
         self._ctx = ctx
         self._owner_of = owner_of
         self._deadline = float("-inf")
-        self._seen_at = 0.0  # when the node had advanced last as this deadline was first seen
+        self._seen_at = 0.0  # the time of the last ``advance`` when this deadline was first seen
 
     def check(self, deadline: float, advanced_at: float) -> None:
-        """``deadline`` is the node's next one, before ``advanced_at``: what came up since then has another turn."""
+        """Check a next deadline that is before ``advanced_at``. A new one gets one more ``advance`` before it is
+        reported.
+        """
         if deadline != self._deadline:
             self._deadline, self._seen_at = deadline, advanced_at
         elif advanced_at > self._seen_at:

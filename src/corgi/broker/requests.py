@@ -1,8 +1,8 @@
-"""The way of clients' requests to the services of a node, and of its facts, its time and the ends of its turns.
+"""Dispatch of client requests, events and timers to the services of a node.
 
-A request that fails as a whole is answered with an ErrorReply and leaves the connection as it is; a fault of our own
-(InvariantError) goes up and stops the node. What was applied in a turn leaves in the same turn: ``applied`` wakes those
-who wait for it, ``flush`` serves them.
+A request that fails as a whole gets an ErrorReply, and the connection stays open. An InvariantError is our own bug: it
+propagates and stops the node. Messages applied in an event loop iteration are delivered in that iteration: ``applied``
+wakes the waiting readers, and ``flush`` serves them.
 """
 
 from __future__ import annotations
@@ -16,17 +16,20 @@ from corgi.broker.service.service import Handler, Service, own
 from corgi.state.catalog import Catalog
 from corgi.wire import messages as m
 
-COUNT_INTERVAL_S = 0.25  # how late the node's counters may tell of requests; no wake-up of its own
+COUNT_INTERVAL_S = 0.25  # how far the node's counters may lag behind requests; this sets no timer
 
 
 class Requests:
-    """Everything that clients ask of a node."""
+    """Routes each request to its handler, and each event to the services that override it."""
 
     def __init__(
         self, services: Sequence[Service], meta: Catalog, count: Callable[[str], None], counters: dict[str, float]
     ) -> None:
-        """``services``: those that others build upon come first. A turn ends the other way round, so that what one
-        hands down is served in it. ``counters`` are the node's, ``count`` adds to them."""
+        """``services`` lists each service before those that build on it.
+
+        ``flush`` runs in reverse order, so that work passed down is served in the same iteration. ``counters`` are the
+        node's, and ``count`` adds to them.
+        """
         self._services = services
         self._meta = meta
         self._count = count
@@ -45,15 +48,15 @@ class Requests:
         self._deadlines = own(services, Service.next_deadline)
         self._flush = own(services[::-1], Service.flush)
 
-    # -- facts --------------------------------------------------------------------------------------------------------
+    # -- events --------------------------------------------------------------------------------------------------------
 
     def received(self, session: ClientSession, correlation: int, message: Message, payload: memoryview) -> None:
-        """One request of a client. Raises InvariantError only."""
+        """Handle a client's request. Raises only InvariantError."""
         kind = type(message)
         handler = self._handlers.get(kind)
         try:
             if handler is None:
-                raise CorgiError("invalid-argument", f"a {kind.__name__} is not a request that a node answers")
+                raise CorgiError("invalid-argument", f"{kind.__name__} is not a request type")
             self._counts[kind] = self._counts.get(kind, 0) + 1
             handler(session, correlation, message, payload)
         except InvariantError:
@@ -62,17 +65,17 @@ class Requests:
             self._fail(session, correlation, message, error)
 
     def session_closed(self, session: ClientSession) -> None:
-        """The client is gone: nothing of it stays, except writes under way."""
+        """Release everything that belongs to a client, except for writes in progress."""
         for closed in self._closed:
             closed(session)
 
     def session_drained(self, session: ClientSession) -> None:
-        """The client takes bytes again."""
+        """Resume sending to a client whose buffer has drained."""
         for drained in self._drained:
             drained(session)
 
     def applied(self, group: PaxosGroup) -> None:
-        """Values were applied in ``group`` in this turn."""
+        """Notify the services that values were applied in ``group`` during this iteration."""
         if group.id == 0:
             names = self._meta.take_topic_changes()
             if names:
@@ -86,19 +89,19 @@ class Requests:
             changed(group)
 
     def stopping(self) -> None:
-        """The node stops: subscribers and polls go elsewhere; writes under way are still answered."""
+        """Send subscribers and polls to other nodes. Writes in progress are still answered."""
         for service in self._services:
             service.stopping()
 
-    # -- time ---------------------------------------------------------------------------------------------------------
+    # -- timers --------------------------------------------------------------------------------------------------------
 
     def flush(self) -> None:
-        """End of a turn: serve who waits, within the turn's bounds, and tell the watchers."""
+        """Finish an iteration: serve the waiting readers within its limits, and notify metadata watchers."""
         for flush in self._flush:
             flush()
 
     def advance(self, now: float) -> None:
-        """Run what is due."""
+        """Run the timers that are due."""
         for advance in self._advance:
             advance(now)
         if now >= self._counted_next:
@@ -106,7 +109,7 @@ class Requests:
             self._counters.update(self.sums())
 
     def next_deadline(self) -> float | None:
-        """When ``advance`` and ``flush`` must be called at the latest (monotonic seconds)."""
+        """Return the latest time at which ``advance`` and ``flush`` must be called (monotonic seconds)."""
         soonest = None
         for next_deadline in self._deadlines:
             deadline = next_deadline()
@@ -115,7 +118,7 @@ class Requests:
         return soonest
 
     def owner_of(self, deadline: float) -> str:
-        """The service that has this deadline, for who looks for a fault."""
+        """Return the name of the service that has this deadline, for diagnostics."""
         for service in self._services:
             if service.next_deadline() == deadline:
                 return type(service).__name__
@@ -124,13 +127,13 @@ class Requests:
     # -- counters -----------------------------------------------------------------------------------------------------
 
     def counters(self) -> dict[str, float]:
-        """Sums since the start and how things stand now."""
+        """Return the totals since startup and the current gauges."""
         return {**self.sums(), **self.gauges()}
 
     def sums(self) -> dict[str, float]:
-        """What only grows; also among the node's own counters, a moment late.
+        """Return the monotonic counters. The node's own counters include them after a short delay.
 
-        ``client_requests`` against ``delivered_batches`` tells whether consumers are pushed to or ask.
+        Comparing ``client_requests`` with ``delivered_batches`` shows whether consumers receive pushes or poll.
         """
         found: dict[str, float] = {"client_requests": sum(self._counts.values())}
         for service in self._services:
@@ -140,14 +143,14 @@ class Requests:
         return found
 
     def gauges(self) -> dict[str, float]:
-        """How things stand."""
+        """Return the current gauges of all services."""
         found: dict[str, float] = {}
         for service in self._services:
             found.update(service.gauges())
         return found
 
     def _fail(self, session: ClientSession, correlation: int, message: Message, error: CorgiError) -> None:
-        """Answer a request that failed as a whole; those that are never answered fail silently."""
+        """Reply to a request that failed as a whole, unless its type is never answered."""
         silent = isinstance(message, m.Credit) or (isinstance(message, m.Produce) and message.acks == 0)
         self._count("client_requests_failed")
         if not silent and not session.closed:

@@ -1,4 +1,4 @@
-"""The services of one node. A new one is made and registered here, and nowhere else."""
+"""Construction and registration of a node's services. A new service is added here and nowhere else."""
 
 from __future__ import annotations
 
@@ -66,7 +66,7 @@ from corgi.broker.transactions.requests import TransactionRequests
 from corgi.paxos.messages import PeerMessage
 from corgi.wire.messages import StatusReply
 
-# What nodes ask each other.
+# The kinds of queries that nodes send to each other.
 KINDS: tuple[Kind[Any, Any], ...] = (
     *consumers.KINDS,
     *transactions.KINDS,
@@ -100,7 +100,7 @@ class NodeParts(ServiceHost, Protocol):
 
 
 class Services:
-    """By name, for each other and for the protocols; ``registered`` are all."""
+    """The services by name, for each other and for the protocols. ``registered`` lists all of them in call order."""
 
     def __init__(self, node: NodeParts) -> None:
         self.router = PartitionRouter(node)

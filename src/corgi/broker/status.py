@@ -1,4 +1,4 @@
-"""Status: one look at a node for people, counters for programs."""
+"""The reply to a Status request: the state of a node's groups and peers, and its counters."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ class StatusSource(Protocol):
 
 
 def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]) -> StatusReply:
-    """What the node knows of itself; ``counters`` are those of its requests and join the node's own."""
+    """Build a node's status. ``counters`` are those of its services, and are merged with the node's own."""
     options = node.options
     groups = tuple([group_status(group) for group in node.groups])
     process = {"process_id": float(options.process_id)} if options.process_id else {}
@@ -67,7 +67,7 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
 
 
 def placement_gauges(node: StatusSource) -> dict[str, float]:
-    """How many groups lie here and are on their way here, and how many of those that it leads miss a replica."""
+    """Return how many groups are hosted here or moving here, and how many of those led here lack a replica."""
     view, movers = node.meta.nodes.view, node.services.movers
     others = [group for group in node.groups if not group.held]
     coming = [group for group in others if group.id in view.places and node.options.node in view.places[group.id].nodes]
@@ -83,8 +83,8 @@ def placement_gauges(node: StatusSource) -> dict[str, float]:
 
 
 def memory_gauges(node: StatusSource) -> dict[str, float]:
-    """Of memory groups, if there are any: whether they are in doubt, how many topics that concerns, and how many bytes
-    of the log are held for nothing else."""
+    """Return the gauges of the memory groups, if any: groups in doubt, their topics, and the log bytes that
+    they pin."""
     options, topics = node.options, node.meta.topics
     if not options.memory_groups:
         return {}

@@ -133,7 +133,7 @@ def test_nothing_of_a_transaction_is_delayed() -> None:
     assert batch[22] & ATTRIBUTE_TRANSACTIONAL
     assert world.send(bytes(batch))[0] == errors.INVALID_RECORD
     place = world.node.services.router.to_write(world.topic, 0)
-    with pytest.raises(CorgiError, match="nothing of a transaction can be delayed"):
+    with pytest.raises(CorgiError, match="in a transaction cannot be delayed"):
         check_writable(place, memoryview(world.batch(None, HOUR_MS)))
     check_writable(place, memoryview(world.batch(None, 0)))  # it was delayed before, perhaps, and is put back
 
@@ -174,6 +174,6 @@ def test_headers_tell_when(name: str) -> None:
     ],
 )
 def test_others_are_refused(headers: list[Header]) -> None:
-    with pytest.raises(CorgiError, match=r"header corgi-del|one header") as caught:
+    with pytest.raises(CorgiError, match=r"header corgi-del|only one corgi-del") as caught:
         due_ms(headers, 1000)
     assert caught.value.code == "invalid-record"

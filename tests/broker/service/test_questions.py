@@ -207,7 +207,7 @@ def test_a_client_takes_its_questions_along_and_has_so_many_at_most() -> None:
     questions = node.services.questions
     for _ in range(ASKED_MAX):
         questions.ask(client, NAMES, {GroupId(1): ALL}, 5.0, found.append)
-    with pytest.raises(CorgiError, match="questions about groups open") as refused:
+    with pytest.raises(CorgiError, match="pending queries") as refused:
         questions.ask(client, NAMES, {GroupId(1): ALL}, 5.0, found.append)
     assert refused.value.code == "overloaded"
     client.close()

@@ -1,1 +1,1 @@
-"""Messages: published, fetched and pushed."""
+"""Producing, fetching and subscribing to messages."""

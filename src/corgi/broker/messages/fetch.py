@@ -1,7 +1,7 @@
-"""Fetch: a long poll over partitions, answered from what is applied here.
+"""Fetch: a long poll over partitions, answered from the local replica.
 
-An offset beyond the applied end may be right, if this node is behind: then the group's end is confirmed through the log
-before the poll begins, and only an offset beyond that is "out of range".
+An offset beyond the applied end may be valid if this node lags. In that case a barrier confirms the end before the poll
+starts, and only an offset beyond the confirmed end is out of range.
 """
 
 from __future__ import annotations
@@ -22,13 +22,13 @@ from corgi.delivery.polls import Answer, Part, PartAnswer, Polls
 from corgi.wire.messages import Fetch, FetchReply
 
 WAIT_S_MAX = 300.0
-CONFIRM_S_MIN = 1.0  # to confirm an end through the log, also for a poll that waits less
+CONFIRM_S_MIN = 1.0  # timeout for confirming an end, even if the poll's own wait is shorter
 CONFIRM_S_MAX = 10.0
-BYTES_MAX = 2**31 - 1  # told by a client; one answer has at most POLL_BYTES_MAX
+BYTES_MAX = 2**31 - 1  # the largest that a client may send; a reply has at most POLL_BYTES_MAX
 
 
 class Fetches(Service):
-    """Begins polls; ``delivery`` does the rest."""
+    """Starts long polls, which ``delivery`` then serves."""
 
     __slots__ = ("_barriers", "_host", "_polls", "_router")
 
@@ -42,7 +42,7 @@ class Fetches(Service):
         return {Fetch: plain(self.received)}
 
     def received(self, client: ClientSession, correlation: int, message: Fetch) -> None:
-        """Raises CorgiError "invalid-argument", "overloaded"."""
+        """Start a poll. Raises CorgiError "invalid-argument" or "overloaded"."""
         check_range("wait_ms", message.wait_ms, 0, TIMEOUT_MS_MAX)
         check_range("bytes_min", message.bytes_min, 0, BYTES_MAX)
         check_range("bytes_max", message.bytes_max, 1, BYTES_MAX)
@@ -66,7 +66,7 @@ class Fetches(Service):
     def part(
         self, topic: TopicId, partition: int, offset: Offset, wanted: int, *, committed: bool, raw: bool = False
     ) -> Part:
-        """One partition of a poll; whatever is wrong with it is told in its answer."""
+        """Build one partition of a poll. A problem with the partition becomes the error in its reply."""
         try:
             group, log = self._router.to_read(topic, partition)
         except CorgiError as error:
@@ -76,7 +76,7 @@ class Fetches(Service):
     def begin(
         self, client: ClientSession, parts: list[Part], wait_ms: int, bytes_min: int, bytes_max: int, answer: Answer
     ) -> None:
-        """Answer when ``bytes_min`` are there, when a part has an error or when time is up. Raises "overloaded"."""
+        """Reply once ``bytes_min`` are available, a partition has an error, or the wait ends. Raises "overloaded"."""
         self._polls.admit(client)
         ahead = [part for part in parts if part.log is not None and part.offset > part.log.end]
         deadline = self._host.clock.now() + min(wait_ms / 1000, WAIT_S_MAX)

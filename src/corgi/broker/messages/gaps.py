@@ -1,13 +1,14 @@
-"""Telling a gap that this node made from one that the producer made, and making none that nobody would notice.
+"""Sequence gaps of idempotent producers: recognising those that this node caused, and preventing undetectable ones.
 
-A batch of an idempotent producer that was refused here for a while (overloaded, no quorum, time-out) leaves a gap in
-front of the batches that the client had sent behind it. Those are refused at apply as "out of order", which would make
-the client give up. To it they are answered as "unsettled" instead, which it retries, in order.
+A batch that is rejected temporarily (overloaded, no quorum, timeout) leaves a gap before the batches that the client
+sent after it. Applying those fails with "out of order", which would make the client give up. They are answered with
+"unsettled" instead, which the client retries in order.
 
-Of a producer below the mark of expired ones apply takes any sequence in a partition where it has no state: it may have
-been forgotten. So its first batch goes alone, and what the client has sent behind it is "unsettled" until there is one:
-else the second could be stored without the first, which would then be refused for good. A node without the
-partition knows neither mark nor state, and treats every producer so until it has seen a batch of it stored.
+For a producer id below the expiry mark, a partition without state for it accepts any sequence number, because the state
+may have expired. So the producer's first batch is submitted alone, and later ones get "unsettled" until it has an
+outcome. Otherwise the second batch could be stored without the first, which would then be rejected permanently. A node
+that does not host the partition knows neither the mark nor the state. It treats every producer this way until it has
+seen one of its batches stored.
 """
 
 from __future__ import annotations
@@ -17,14 +18,16 @@ from corgi.base.errors import BY_NUMBER, OK, OUT_OF_ORDER_SEQUENCE, UNSETTLED, C
 from corgi.base.ids import TopicId
 from corgi.base.ports import ClientSession
 
-GAPS_MAX = 10_000  # remembered; the oldest is forgotten first
+GAPS_MAX = 10_000  # beyond this, the oldest is forgotten
 
 _Key = tuple[ClientSession, TopicId, int, int]
 
 
 class SequenceGaps:
-    """The lowest sequence number refused for a while, by client, partition and producer. ``first``: those of first
-    batches that are on their way, by partition and producer."""
+    """The lowest temporarily rejected sequence number, by client, partition and producer.
+
+    ``first`` has the sequence numbers of first batches in flight, by partition and producer.
+    """
 
     __slots__ = ("_lowest", "first")
 
@@ -36,23 +39,25 @@ class SequenceGaps:
         return bool(self._lowest)
 
     def begin(self, client: ClientSession, topic: TopicId, partition: int, header: BatchHeader) -> None:
-        """The batch of a producer without state, below the mark, is about to go out; ``ended`` when it has its outcome.
-        Raises CorgiError "unsettled" if it has to wait for the one before."""
+        """Register the first batch of a producer without state. Call ``ended`` when it has an outcome.
+
+        Raises CorgiError "unsettled" if it must wait for an earlier batch.
+        """
         producer, sequence = header.producer_id, header.base_sequence
         first = self.first.get((topic, partition, producer), sequence)
         lowest = self._lowest.get((client, topic, partition, producer), sequence)
         if first != sequence or lowest < sequence:
-            raise CorgiError("unsettled", "the batch before it is not stored yet")
+            raise CorgiError("unsettled", "the producer's previous batch is not stored yet")
         self.first[topic, partition, producer] = sequence
 
     def ended(self, topic: TopicId, partition: int, header: BatchHeader) -> None:
-        """A batch has its outcome."""
+        """Record that a batch has an outcome."""
         key = (topic, partition, header.producer_id)
         if self.first.get(key) == header.base_sequence:
             del self.first[key]
 
     def answer(self, client: ClientSession, topic: TopicId, partition: int, header: BatchHeader, error: int) -> int:
-        """The error to tell the client for what became of its batch, which is remembered."""
+        """Record a batch's result, and return the error to report to the client."""
         key = (client, topic, partition, header.producer_id)
         lowest = self._lowest.get(key)
         if error == OK:

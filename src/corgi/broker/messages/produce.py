@@ -1,14 +1,15 @@
-"""Produce: batches in, one command per Paxos group, one answer when all groups have answered.
+"""Produce: validates batches, submits one command per Paxos group, and replies when all groups have answered.
 
-    acks 0   never answered, whatever becomes of it
-    acks 1   answered when it is on this node's disk, if this node leads; otherwise when applied. No offsets
-    acks 2   answered when chosen and applied here, with offsets
+- acks 0: never answered, whatever the result.
+- acks 1: answered when the batch is on this node's disk if this node leads, otherwise when applied. No offsets.
+- acks 2: answered when chosen and applied here, with offsets.
 
-Every batch has a result of its own, in the order of the request; a refused batch does not touch its neighbours and
-never ends the connection. One of which something is to be published later has a command of its own, and no offset.
-Unfinished bytes are bounded: per group by the node ("overloaded" comes back through
-``submit``), per node here, per connection by the connection, which counts its unanswered requests; and requests without
-an answer by ``pause`` and ``resume``, which a session may offer.
+Each batch has its own result, in request order. A rejected batch does not affect the others, and never closes the
+connection. A batch with delayed records gets its own command, and no offset.
+
+Backpressure bounds the unfinished bytes at three levels: per group in ``submit``, which reports "overloaded"; per node
+here; and per connection by the connection, which counts its unanswered requests. Requests with acks 0 are throttled
+with ``pause`` and ``resume``, if the session supports them.
 """
 
 from __future__ import annotations
@@ -55,13 +56,13 @@ NO_TIME = -1
 _Result = tuple[int, Offset, int]
 _STORED: _Result = (OK, NO_OFFSET, NO_TIME)
 _FIRST = [0]
-WHOLE = [guard_producer_at(0, 0)]  # all of a command or nothing
+WHOLE = [guard_producer_at(0, 0)]  # makes the command all-or-nothing
 _Append = tuple[TopicId, int, memoryview]
 
 
 @runtime_checkable
 class Pausable(Protocol):
-    """What a session may offer beyond ``ClientSession``: not to take requests for a while."""
+    """An optional extension of ``ClientSession`` that stops reading requests for a while."""
 
     def pause(self) -> None: ...
 
@@ -69,7 +70,7 @@ class Pausable(Protocol):
 
 
 class ProduceCounters:
-    """Sums since the start. ``silent_dropped``: batches with acks 0 that were refused and nobody heard of it."""
+    """Totals since startup. ``silent_dropped`` counts rejected batches with acks 0, which are never reported."""
 
     __slots__ = ("batches", "bytes", "refused", "silent_dropped")
 
@@ -81,7 +82,7 @@ class ProduceCounters:
 
 
 class _Request:
-    """One Produce. ``results`` fill up while ``waiting`` commands come back; ``detail`` tells of the first refusal."""
+    """One Produce. ``waiting`` counts its pending commands, and ``detail`` describes the first rejection."""
 
     __slots__ = (
         "answered",
@@ -108,17 +109,17 @@ class _Request:
         self.waiting = 0
         self.answered = False
         self.detail = ""
-        self.divided: dict[int, list[Append]] | None = None  # batches of which something is to be published later
+        self.divided: dict[int, list[Append]] | None = None  # the replacement appends of batches with delayed records
         self.headers: list[BatchHeader | None] = [None] * len(message.batches)
         self.results: list[_Result] = [_STORED] * len(message.batches)
 
     def appended(self, outcome: Outcome, at: int) -> None:
-        """Of a request with one small batch."""
+        """Receive the outcome of a request with one small batch."""
         self.produces.appended(self, outcome, at)
 
 
 class _Part:
-    """What one command carries of a request: the places of its batches."""
+    """The part of a request that one command carries, as indexes of its batches."""
 
     __slots__ = ("acknowledged", "indexes", "request")
 
@@ -128,7 +129,7 @@ class _Part:
         self.acknowledged = False
 
     def on_leader_disk(self) -> None:
-        """Acks 1: good enough."""
+        """Acknowledge the part for acks 1."""
         if not self.acknowledged:
             self.acknowledged = True
             self.request.produces.part_done(self.request)
@@ -145,7 +146,7 @@ class _Part:
 
 
 class _DividedPart(_Part):
-    """One batch, stored in several parts, whose records have no offset to tell."""
+    """One batch that is stored as several appends, so its records have no offset to report."""
 
     __slots__ = ()
 
@@ -163,9 +164,9 @@ class Produces(Service):
     def __init__(self, host: ServiceHost, router: PartitionRouter) -> None:
         self._host = host
         self._router = router
-        self._silent: dict[ClientSession, int] = {}  # bytes in flight without an answer
+        self._silent: dict[ClientSession, int] = {}  # unfinished bytes with acks 0
         self.gaps = SequenceGaps()
-        # Producers that a partition has stored something of, and cannot have forgotten since.
+        # Producers with a batch stored in a partition so recently that their state cannot have expired.
         self._known: Recent[tuple[TopicId, int, int], bool] = Recent(host.clock, host.options.producer_idle_s / 2)
         self.bytes_in_flight = 0
         self.counters = ProduceCounters()
@@ -175,11 +176,11 @@ class Produces(Service):
 
     @property
     def busy(self) -> bool:
-        """The node takes no more for now."""
+        """Whether the node is rejecting further produce requests for now."""
         return self.bytes_in_flight >= NODE_PRODUCE_BYTES_MAX
 
     def received(self, client: ClientSession, correlation: int, message: Produce, payload: memoryview) -> None:
-        """Raises CorgiError "invalid-argument" when the request as a whole makes no sense."""
+        """Handle a Produce. Raises CorgiError "invalid-argument" if the request as a whole is invalid."""
         patience_s = _check(message, payload)
         size = len(payload)
         counters = self.counters
@@ -200,7 +201,7 @@ class Produces(Service):
         self._silent.pop(client, None)
 
     def take_outcome(self, request: _Request, indexes: list[int], outcome: Outcome, first: int = 0) -> None:
-        """Note what became of the batches at ``places``; the outcome has them from ``first`` on."""
+        """Record the results of the batches at ``indexes``, which start at index ``first`` of the outcome."""
         appends = outcome.appends
         results = request.results
         with_offset = request.message.acks == ACKS_QUORUM
@@ -215,7 +216,7 @@ class Produces(Service):
                 results[i] = (OK, offset, outcome.timestamp_ms)
 
     def first_ended(self, request: _Request, indexes: list[int], outcome: Outcome, first: int = 0) -> None:
-        """What was the first batch of a producer may be followed by others, whatever became of it."""
+        """Allow further batches after a producer's first one has an outcome, whatever it is."""
         for k, i in enumerate(indexes, first):
             topic, partition, _ = request.message.batches[i]
             header = request.headers[i]
@@ -225,14 +226,14 @@ class Produces(Service):
                     self._known.put((topic, partition, header.producer_id), True)
 
     def appended(self, request: _Request, outcome: Outcome, at: int) -> None:
-        """The only batch of a request has its outcome, which is at this place in its command's."""
+        """Finish a single-batch request, whose result is at index ``at`` of a shared command."""
         if self.gaps.first:
             self.first_ended(request, _FIRST, outcome, at)
         self.take_outcome(request, _FIRST, outcome, at)
         self.part_done(request)
 
     def part_done(self, request: _Request) -> None:
-        """One of the request's commands has its answer."""
+        """Count one answered command, and reply after the last."""
         request.waiting -= 1
         if not request.waiting:
             size = request.size
@@ -252,10 +253,10 @@ class Produces(Service):
     def gauges(self) -> dict[str, float]:
         return {"produce_bytes_in_flight": self.bytes_in_flight}
 
-    # -- on the way in ------------------------------------------------------------------------------------------------
+    # -- admission -----------------------------------------------------------------------------------------------------
 
     def _over_limit(self, request: _Request) -> bool:
-        """Has the node, or a client that waits for no answers, too much unfinished? One request is always taken."""
+        """Return whether the node, or a client with acks 0, has too many unfinished bytes. One request always fits."""
         size = request.size
         if self.bytes_in_flight and self.bytes_in_flight + size > NODE_PRODUCE_BYTES_MAX:
             return True
@@ -270,7 +271,7 @@ class Produces(Service):
         return False
 
     def _submit(self, request: _Request, payload: memoryview, patience_s: float) -> None:
-        """Check each batch and give those that hold to their groups."""
+        """Validate each batch, and submit the valid ones to their groups."""
         commands = self._split(request, payload)
         request.waiting = len(commands) + 1
         for group, indexes, appends in commands:
@@ -278,10 +279,10 @@ class Produces(Service):
                 self._submit_divided(request, indexes[0], group, patience_s)
             else:
                 self._submit_part(_Part(request, indexes), group, encode_data(appends), patience_s)
-        self.part_done(request)  # a request of which nothing was worth submitting is answered here
+        self.part_done(request)  # replies now if no batch was submitted
 
     def _submit_one(self, request: _Request, batch: memoryview, patience_s: float) -> None:
-        """As ``_submit`` for a request of one batch, which most are."""
+        """Like ``_submit``, for the common case of a single batch."""
         request.waiting = 1
         topic, partition, _ = request.message.batches[0]
         group = self._admit(request, 0, topic, partition, batch)
@@ -303,7 +304,7 @@ class Produces(Service):
         self._host.submit(group, CommandKind.DATA, body, part.applied, timeout_s=patience_s, leader_ack=leader_ack)
 
     def _split(self, request: _Request, payload: memoryview) -> list[tuple[GroupId, list[int], list[_Append]]]:
-        """(group, places, batches) per command, in the order of the request within each group."""
+        """Return (group, indexes, batches) for each command, keeping the request's order within each group."""
         commands: list[tuple[GroupId, list[int], list[_Append]]] = []
         open_commands: dict[GroupId, tuple[list[int], list[_Append], list[int]]] = {}
         at = 0
@@ -315,7 +316,7 @@ class Produces(Service):
                 continue
             if request.divided and i in request.divided:
                 commands.append((group, [i], []))
-                open_commands.pop(group, None)  # what follows goes behind it
+                open_commands.pop(group, None)  # later batches must follow it
                 continue
             command = open_commands.get(group)
             if command is None or command[2][0] + length > COMMAND_FILL_MAX:
@@ -327,7 +328,7 @@ class Produces(Service):
         return commands
 
     def _admit(self, request: _Request, i: int, topic: TopicId, partition: int, batch: memoryview) -> GroupId | None:
-        """The group that takes the batch; None, and its result noted, if it is refused here."""
+        """Return the group for a valid batch. For an invalid one, record the error and return None."""
         try:
             header = request.headers[i] = check_batch(batch)
             route = self._router.to_write(topic, partition)
@@ -352,7 +353,7 @@ class Produces(Service):
     def _keep_divided(self, request: _Request, i: int, group: GroupId, parts: list[Append]) -> None:
         """Remember the appends that replace a batch with delayed records."""
         if self._host.groups[group].level < levels.DELAYS:
-            raise CorgiError("unsettled", "the cluster is rising to the feature level that this needs")
+            raise CorgiError("unsettled", "the cluster is still being raised to the feature level that this needs")
         if request.divided is None:
             request.divided = {}
         request.divided[i] = parts
@@ -360,10 +361,10 @@ class Produces(Service):
     def _timer_id(self) -> bytes:
         return self._host.random.getrandbits(96).to_bytes(12, "big")
 
-    # -- on the way out -----------------------------------------------------------------------------------------------
+    # -- replies -------------------------------------------------------------------------------------------------------
 
     def _refuse_all(self, request: _Request, payload: memoryview) -> None:
-        """There is no room: nothing of the request is taken."""
+        """Reject the whole request as overloaded."""
         at = 0
         for i, (_, _, length) in enumerate(request.message.batches):
             if length >= HEADER_BYTES:
@@ -407,7 +408,7 @@ class Produces(Service):
 
 
 def _check(message: Produce, payload: memoryview) -> float:
-    """The time to wait, in seconds. Raises CorgiError "invalid-argument" when the request makes no sense as a whole."""
+    """Return the timeout in seconds. Raises CorgiError "invalid-argument" if the request as a whole is invalid."""
     if not 0 <= message.acks <= ACKS_QUORUM:
         check_range("acks", message.acks, 0, ACKS_QUORUM)
     batches = message.batches
@@ -416,9 +417,9 @@ def _check(message: Produce, payload: memoryview) -> float:
     size = 0
     for _, _, length in batches:
         if length <= 0:
-            raise CorgiError("invalid-argument", f"a batch of {length} bytes in a Produce")
+            raise CorgiError("invalid-argument", f"a Produce names a batch of {length} bytes")
         size += length
     if size != len(payload):
-        raise CorgiError("invalid-argument", f"batches of {size} bytes are named, {len(payload)} bytes are there")
+        raise CorgiError("invalid-argument", f"a Produce names {size} bytes of batches, but carries {len(payload)}")
     timeout_ms = message.timeout_ms
     return timeout_ms / 1000 if 0 < timeout_ms <= TIMEOUT_S_MAX * 1000 else timeout_s(timeout_ms)

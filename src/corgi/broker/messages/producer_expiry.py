@@ -1,15 +1,21 @@
-"""Idempotent producers that stored nothing for long are forgotten: whoever leads a group proposes it.
+"""Expiry of the state of idle idempotent producers, proposed by each group's leader.
 
-One that comes back goes on where it was, as with Kafka: a producer without state may then begin at any sequence. The
-mark that allows this is below an id, and ids grow with time, so it also holds for older producers that are new in a
-partition; there the nodes that take batches keep the order themselves (``gaps``). Nodes of release 0.1.0 do not, so
-nothing is proposed before the group has the rules of the next one.
+As in Kafka, an expired producer can continue where it stopped: without state, it may start at any sequence number. The
+mark that allows this is an upper bound on ids, and ids grow with time, so it also covers old producers that are new to
+a partition. For those, the node that accepts the batches keeps them in order (``gaps``). Release 0.1.0 does not, so
+nothing is proposed below feature level 2.
 
-How a repetition could be stored twice, as a story: (1) all clocks of a cluster are a day behind; (2) a batch is stored,
-and its answer lost; (3) the clocks are set right; (4) the producer seems to be idle for a day, is forgotten, and (5)
-sends the batch again. So nothing is proposed until the clock went evenly for longer than anybody repeats anything.
+How a retry could be stored twice:
 
-Invariant: at most one command per group is in flight from here, and it forgets a bounded number of producers.
+1. All of a cluster's clocks are a day behind.
+2. A batch is stored, and the reply is lost.
+3. The clocks are corrected.
+4. The producer seems to have been idle for a day, and expires.
+5. It sends the batch again.
+
+So nothing is proposed until the clock has run steadily for longer than any retry lasts.
+
+Invariant: this node has at most one such command per group in flight, and it expires a bounded number of producers.
 """
 
 from __future__ import annotations
@@ -28,18 +34,18 @@ from corgi.state.index import PartitionLog
 from corgi.state.outcomes import Outcome
 
 LEVEL = Level(2)
-SCANS_PER_IDLE = 1_000  # how much finer than the time of idling is looked: every 86 seconds
-EVEN_PART = 0.01  # of the time of idling for which the clock has to go evenly: a quarter of an hour
-FORGOTTEN_MAX = 1_000  # by one command
-MORE_S = 1.0  # until the next one
+SCANS_PER_IDLE = 1_000  # scans per idle period: one every 86 seconds by default
+EVEN_PART = 0.01  # the fraction of the idle period for which the clock must run steadily: about 15 minutes
+FORGOTTEN_MAX = 1_000  # per command
+MORE_S = 1.0  # delay before the next command if more are left
 SUBMIT_TIMEOUT_S = 5.0
-PRODUCERS_PER_ITEM = 16  # that are only looked at
+PRODUCERS_PER_ITEM = 16  # scanning this many producers counts as one item of a step
 
-assert EVEN_PART * PRODUCER_IDLE_S > 600  # the longest that a node or a client tries again
+assert EVEN_PART * PRODUCER_IDLE_S > 600  # the longest that a node or a client retries
 
 
 class ProducerExpiry(Service):
-    """Drives the groups that this node leads."""
+    """Expires producers in the groups that this node leads."""
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
@@ -49,7 +55,7 @@ class ProducerExpiry(Service):
         self._ahead_ms = self._ahead()
 
     def advance(self, now: float) -> None:
-        """Look for producers that are idle for too long, in steps."""
+        """Start a stepwise scan for idle producers."""
         if now < self._check_at:
             return
         idle_s = self._host.options.producer_idle_s
@@ -66,11 +72,11 @@ class ProducerExpiry(Service):
                 self._host.steps.run(self._scan(group))
 
     def _ahead(self) -> float:
-        """What time it is against the monotonic clock; an even clock never changes that."""
+        """Return the wall clock's offset from the monotonic clock, which is constant while it runs steadily."""
         return self._host.wall_ms() - self._host.clock.now() * 1000
 
     def _scan(self, group: PaxosGroup) -> Iterator[None]:
-        """Propose to forget those with the lowest ids, FORGOTTEN_MAX at most, each partition of theirs counted."""
+        """Propose to expire the idle producers with the lowest ids: at most FORGOTTEN_MAX, counted per partition."""
         now_ms, machine = self._host.wall_ms(), group.machine
         idle_since_ms = now_ms - int(self._host.options.producer_idle_s * 1000)
         silent: list[int] = []

@@ -1,4 +1,4 @@
-"""New producer ids for clients; who asks when a millisecond has none left is answered in the next."""
+"""InitProducer requests. If a millisecond's ids are used up, the request is answered in the next millisecond."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ NEXT_MILLISECOND_S = 0.001
 
 
 class ProducerRequests(Service):
-    """Gives them out."""
+    """Issues producer ids to clients."""
 
     def __init__(self, host: ServiceHost, producers: NewProducers, names: NameNotes) -> None:
         self._host = host

@@ -1,7 +1,7 @@
-"""Subscribe, Credit, Unsubscribe: from a client's words to delivery sessions.
+"""Subscribe, Credit and Unsubscribe: the requests that control delivery sessions.
 
-Any node serves any partition that it has applied, whoever leads the group. An offset beyond the applied end is
-confirmed through the log before the subscription begins, as for Fetch; credit that comes meanwhile is kept for it.
+Any node serves any partition that it has applied, whichever node leads the group. As for Fetch, a barrier confirms an
+offset beyond the applied end before the subscription starts. Credit that arrives meanwhile is kept.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ NO_OFFSET = Offset(-1)
 
 
 class _Starting:
-    """A subscription that waits for its group's end."""
+    """A subscription that waits for its barrier."""
 
     __slots__ = ("barrier", "correlation", "credit")
 
@@ -37,7 +37,7 @@ class _Starting:
 
 
 class Subscriptions(Service):
-    """Begins and ends delivery sessions for clients."""
+    """Starts and ends delivery sessions for clients."""
 
     __slots__ = ("_barriers", "_host", "_pushes", "_router", "_starting")
 
@@ -52,7 +52,10 @@ class Subscriptions(Service):
         return {Subscribe: plain(self.subscribe), Credit: plain(self.credit), Unsubscribe: plain(self.unsubscribe)}
 
     def subscribe(self, client: ClientSession, correlation: int, message: Subscribe) -> None:
-        """Answers with an error of the partition; raises CorgiError "invalid-argument" for one of the request."""
+        """Start a subscription.
+
+        A partition's error goes into the reply; an invalid request raises "invalid-argument".
+        """
         number = message.subscription
         check_range("subscription", number, 0, UINT32_MAX)
         check_range("offset", message.offset, 0, INT64_MAX)
@@ -75,7 +78,7 @@ class Subscriptions(Service):
             self._confirm(client, correlation, message, group, log)
 
     def credit(self, client: ClientSession, correlation: int, message: Credit) -> None:
-        """Never answered; a grant that makes no sense ends its subscription, more than there can be the connection."""
+        """Add credit, without a reply. An invalid grant ends its subscription; too many grants close the connection."""
         if len(message.grants) > SUBSCRIPTIONS_MAX:
             client.fail(CorgiError("invalid-argument", f"a Credit has at most {SUBSCRIPTIONS_MAX} grants"))
             return
@@ -87,12 +90,12 @@ class Subscriptions(Service):
                 self._pushes.grant(client, number, credit)
 
     def unsubscribe(self, client: ClientSession, correlation: int, message: Unsubscribe) -> None:
-        """Answered also when there was no such subscription: it may just have ended."""
+        """End a subscription. An unknown one is acknowledged too, because it may just have ended."""
         starting = self._starting.get(client, {}).get(message.subscription)
         if starting is not None and starting.barrier is not None:
             starting.barrier.cancel()
             self._started(client, message.subscription)
-            text = "the subscription was ended before it began"
+            text = "the subscription was cancelled before it started"
             client.reply(starting.correlation, SubscribeReply(UNSETTLED, NO_OFFSET, NO_OFFSET, text))
         else:
             self._pushes.unsubscribe(client, message.subscription)

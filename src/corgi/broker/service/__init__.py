@@ -1,1 +1,1 @@
-"""What every service of a node stands on."""
+"""The ServiceHost port, the Service base class, and helpers shared by services."""

@@ -1,4 +1,4 @@
-"""Several commands that belong together: when all have their outcome, the first failure is told, or success."""
+"""Waiting for several related commands. Once all have an outcome, the first failure is reported, or success."""
 
 from __future__ import annotations
 
@@ -7,11 +7,11 @@ from collections.abc import Callable
 from corgi.base.errors import BY_NUMBER, OK
 from corgi.state.outcomes import Outcome
 
-Done = Callable[[int, str], None]  # error number (0 ok), what was wrong
+Done = Callable[[int, str], None]  # receives an error number (0 for success) and a message
 
 
 class AllOf:
-    """Give ``ended`` to each of so many commands; with none, ``done`` is called at once."""
+    """Pass ``ended`` as the callback of each command. With no commands, ``done`` is called immediately."""
 
     __slots__ = ("_done", "_failure", "_left")
 
@@ -26,7 +26,7 @@ class AllOf:
         self.told(outcome.error, outcome.detail)
 
     def told(self, error: int, text: str = "") -> None:
-        """As ``ended``, of one whose outcome somebody else heard."""
+        """Like ``ended``, for a command whose outcome was received elsewhere."""
         if error and not self._failure[0]:
             self._failure = (error, text or BY_NUMBER[error].meaning)
         self._left -= 1

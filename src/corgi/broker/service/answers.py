@@ -1,10 +1,10 @@
-"""What this node tells of the state of a Paxos group: to its own services, and to other nodes while it leads the group.
+"""The answering side of queries about a Paxos group's state, for local services and, on the leader, for other nodes.
 
-A ``Kind`` of question reads the state of a group and answers in rows. What has to be current is read behind a barrier
-in the group's log: what is applied here when that is contains all that was acknowledged anywhere before the question
-came, whoever leads by then. Questions of one turn share a barrier.
+Each ``Kind`` of query reads a group's state and yields rows. A query that must be current runs after a barrier in the
+group's log. Once the barrier is applied here, the local state contains everything that was acknowledged anywhere before
+the query arrived, whichever node leads by then. Queries in the same event loop iteration share a barrier.
 
-Invariant: a question changes nothing, and is answered only from a group that lay here all the while.
+Invariant: a query changes nothing, and is answered only from a group that was hosted here throughout.
 """
 
 from __future__ import annotations
@@ -26,10 +26,10 @@ from corgi.broker.service.steps import STEP
 from corgi.paxos.messages import Answer, PeerMessage, Question
 from corgi.state.outcomes import Outcome
 
-ANSWERING_MAX = 1_000  # questions of one other node that are being answered
-LATE_S = 0.1  # a question shares a barrier that fails at most so much later than its own would
-PART_BYTES = 64 * KIB  # of an answer, after which another part begins: decoding one takes half a millisecond
-ANSWER_BYTES_MAX = 64 * MIB  # of all its parts
+ANSWERING_MAX = 1_000  # concurrent queries per peer
+LATE_S = 0.1  # a query shares a barrier that times out at most this much later than its own would
+PART_BYTES = 64 * KIB  # per part of an answer; decoding one takes half a millisecond
+ANSWER_BYTES_MAX = 64 * MIB  # all parts together
 UNSUPPORTED = BY_CODE["unsupported-version"].number
 
 Send = Callable[[NodeId, PeerMessage, Buffer], None]
@@ -37,14 +37,14 @@ Q = TypeVar("Q")
 R = TypeVar("R")
 
 _encode = msgspec.msgpack.Encoder().encode
-_ARRAY = b"\xdd"  # msgpack's sign of an array whose length follows in four bytes
+_ARRAY = b"\xdd"  # the msgpack marker of an array with a four-byte length
 
 
 class Kind(Generic[Q, R]):
-    """One kind of question: its ``number`` between nodes, what is asked and what a row says.
+    """One kind of query: its ``number`` on the wire, and the types of the query and of a row.
 
-    ``rows`` reads them, a few microseconds each; other values are applied meanwhile, so it walks through copies. None
-    among them is work that led to no row.
+    ``rows`` yields the rows, taking a few microseconds for each. Values are applied in between, so it must iterate over
+    copies. It yields None for work that produced no row.
     """
 
     __slots__ = ("_question", "_rows", "number", "rows")
@@ -61,22 +61,22 @@ class Kind(Generic[Q, R]):
         return _encode(question)
 
     def decode(self, payload: memoryview) -> Q:
-        """What a node asks. Raises CorgiError "malformed-frame"."""
+        """Decode a query. Raises CorgiError "malformed-frame"."""
         try:
             return self._question.decode(payload)
         except (msgspec.DecodeError, UnicodeDecodeError):
-            raise CorgiError("malformed-frame", f"a question of kind {self.number} does not decode") from None
+            raise CorgiError("malformed-frame", f"a query of kind {self.number} is malformed") from None
 
     def decode_rows(self, payload: memoryview) -> list[R]:
-        """What a node tells. Raises CorgiError "malformed-frame"."""
+        """Decode the rows of an answer. Raises CorgiError "malformed-frame"."""
         try:
             return self._rows.decode(payload)
         except (msgspec.DecodeError, UnicodeDecodeError):
-            raise CorgiError("malformed-frame", f"an answer of kind {self.number} does not decode") from None
+            raise CorgiError("malformed-frame", f"an answer of kind {self.number} is malformed") from None
 
 
 class _Barrier:
-    """What was asked in one turn of one group."""
+    """The barrier shared by one iteration's queries to one group."""
 
     __slots__ = ("_waiting", "over", "timeout_s", "turn")
 
@@ -97,17 +97,17 @@ class _Barrier:
 
 
 class Answers:
-    """Reads the groups of this node."""
+    """Runs queries against the groups hosted on this node."""
 
     __slots__ = ("_answering", "_barriers", "_host", "_kinds", "_send")
 
     def __init__(self, host: ServiceHost, send: Send, kinds: Iterable[Kind[Any, Any]]) -> None:
-        """``send``: to another node, with a payload. ``kinds``: all that other nodes may ask."""
+        """``send`` sends a message and a payload to a peer. ``kinds`` are the queries that peers may send."""
         self._host = host
         self._send = send
         self._kinds = {kind.number: kind for kind in kinds}
         self._answering: Counter[NodeId] = Counter()
-        self._barriers: dict[GroupId, _Barrier] = {}  # the last one of each group
+        self._barriers: dict[GroupId, _Barrier] = {}  # the latest of each group
 
     def read(
         self,
@@ -118,8 +118,10 @@ class Answers:
         take: Callable[[R], bool],
         done: Callable[[int], None],
     ) -> None:
-        """Give each row to ``take``, until that returns False; then call ``done`` with an error number or 0.
-        ``timeout_s`` None: what this node has applied will do, and nothing is waited for."""
+        """Pass each row to ``take`` until it returns False, then call ``done`` with an error number or 0.
+
+        If ``timeout_s`` is None, the locally applied state is read without a barrier.
+        """
 
         def passed(error: int) -> None:
             if error:
@@ -133,8 +135,9 @@ class Answers:
             self.confirm(group, timeout_s, passed)
 
     def confirm(self, group: GroupId, timeout_s: float, then: Callable[[int], None]) -> None:
-        """Call ``then`` when this node has applied all of the group that was acknowledged before now, or with the error
-        number of why it cannot know."""
+        """Call ``then`` with 0 once everything acknowledged in the group so far is applied here, or with an error
+        number.
+        """
         turn = self._host.turns_ended
         barrier = self._barriers.get(group)
         if barrier is None or barrier.over or barrier.turn != turn or not 0 <= barrier.timeout_s - timeout_s <= LATE_S:
@@ -155,12 +158,13 @@ class Answers:
                     break
         done(OK if source.held else NOT_LEADER)
 
-    # -- other nodes --------------------------------------------------------------------------------------------------
+    # -- queries from peers --------------------------------------------------------------------------------------------
 
     def on_question(self, sender: NodeId, message: Question, payload: memoryview) -> None:
-        """Another node takes this one for the leader of a group, or has neither a leader nor a copy to ask.
+        """Answer a peer that takes this node for the leader, or that has neither a leader nor its own copy to ask.
 
-        Raises CorgiError "malformed-frame"."""
+        Raises CorgiError "malformed-frame".
+        """
         kind = self._kinds.get(message.kind)
         group = self._host.groups[message.group]
         replica = group.replica
@@ -188,7 +192,7 @@ class Answers:
 
 
 class _AnswerStream:
-    """An answer on its way to another node, in parts."""
+    """An answer that is being sent to a peer in parts."""
 
     __slots__ = ("_bytes", "_number", "_part", "_rows", "_send", "_sent")
 
@@ -196,7 +200,7 @@ class _AnswerStream:
         self._send = send
         self._number = number
         self._rows: list[bytes] = []
-        self._bytes = 0  # of those
+        self._bytes = 0  # of the rows not yet sent
         self._part = 0
         self._sent = 0  # bytes
 

@@ -1,8 +1,8 @@
-"""What this node serves from its own copy of a Paxos group is made current by a BARRIER in the group's log.
+"""Linearizable reads from a local replica, by means of a BARRIER command in the group's log.
 
-What this node has applied when its barrier is applied contains everything that was acknowledged anywhere before the
-question came. A client that goes away takes its questions along. Memory groups without topics are not asked: they may
-stand still, and nothing is in them.
+Once the barrier is applied here, the local state contains everything that was acknowledged anywhere before the request
+arrived. The barriers of a client are cancelled when it disconnects. Memory groups without topics are skipped, because
+they are empty and may be stalled.
 """
 
 from __future__ import annotations
@@ -17,20 +17,20 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.outcomes import Outcome
 
-META_GROUP = GroupId(0)  # behind a barrier there `__meta` is current on every node
-BARRIERS_PER_CLIENT = 1024  # questions of one connection that wait for the log
+META_GROUP = GroupId(0)  # after a barrier in this group, `__meta` is current on any node
+BARRIERS_PER_CLIENT = 1024  # requests of one connection that wait for a barrier
 
-Confirmed = Callable[[dict[GroupId, int]], None]  # error number per group that could not be confirmed
+Confirmed = Callable[[dict[GroupId, int]], None]  # receives the error number of each group that failed
 
 
 def memory_in_use(host: ServiceHost) -> list[GroupId]:
-    """The memory groups, if a topic is kept in them as far as this host knows."""
+    """Return the memory groups if this node knows of a topic in them, otherwise nothing."""
     memory = host.options.memory
     return list(memory) if memory and host.meta.topics.any_in(memory[0]) else []
 
 
 class Barrier:
-    """One question and the groups that it waits for."""
+    """One request and the groups that it waits for."""
 
     __slots__ = ("_barriers", "_client", "_done", "_errors", "_waiting")
 
@@ -42,7 +42,7 @@ class Barrier:
         self._errors: dict[GroupId, int] = {}
 
     def cancel(self) -> None:
-        """Nobody wants to know any more."""
+        """Stop waiting; ``done`` is not called."""
         self._done = None
         self._barriers.forget(self._client, self)
 
@@ -50,7 +50,7 @@ class Barrier:
         if outcome.error:
             self._errors[group] = outcome.error
         elif group != META_GROUP and not self._barriers.holds(group):
-            self._errors[group] = NOT_LEADER  # what was confirmed lies on other nodes
+            self._errors[group] = NOT_LEADER  # the group is hosted elsewhere, so there is no local state to read
         self._waiting -= 1
         if not self._waiting and self._done is not None:
             self._barriers.forget(self._client, self)
@@ -58,7 +58,7 @@ class Barrier:
 
 
 class Barriers(Service):
-    """All questions that wait for the log, by client."""
+    """All requests that wait for barriers, by client."""
 
     __slots__ = ("_by_client", "_host")
 
@@ -69,16 +69,18 @@ class Barriers(Service):
     def confirm(
         self, client: ClientSession, groups: Collection[GroupId], timeout_s: float, done: Confirmed
     ) -> Barrier | None:
-        """Call ``done`` when this node is current in ``groups``; at once, returning None, if there are none.
+        """Call ``done`` when this node is current in ``groups``. With no groups, call it at once and return None.
 
-        Raises CorgiError "overloaded" when the client has too many such questions open.
+        Raises CorgiError "overloaded" if the client has too many such requests pending.
         """
         if not groups:
             done({})
             return None
         waiting = self._by_client.setdefault(client, {})
         if len(waiting) >= BARRIERS_PER_CLIENT:
-            raise CorgiError("overloaded", f"a connection has at most {BARRIERS_PER_CLIENT} questions about ends open")
+            raise CorgiError(
+                "overloaded", f"a connection may have at most {BARRIERS_PER_CLIENT} pending requests for end offsets"
+            )
         barrier = Barrier(self, client, len(groups), done)
         waiting[barrier] = None
         for group in groups:

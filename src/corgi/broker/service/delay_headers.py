@@ -1,12 +1,12 @@
-"""Headers by which any client delays a message, on topics with ``delays``: Kafka's clients have nothing else for it.
+"""Headers with which any client can delay a message on a topic with ``delays``. Kafka clients have no other way.
 
-    corgi-deliver-at   milliseconds since 1970
-    corgi-delay-ms     milliseconds from the moment at which a node takes the message
+- ``corgi-deliver-at``: milliseconds since 1970.
+- ``corgi-delay-ms``: milliseconds from the time at which a node accepts the message.
 
-Both are decimal text, and taken off a message that they have delayed: who copies it does not delay it again.
+Both are decimal text. They are removed from a delayed message, so that a copy of it is not delayed again.
 
-A batch of mixed times is divided: what is due stays a batch, and of each later time the records become a timer. The
-parts are appended in one command, behind a claim in the name of the whole batch.
+A batch with mixed times is split. The records that are due stay a batch, and those of each later time become a timer.
+All parts are appended in one command, after a claim that stands for the whole batch.
 """
 
 from __future__ import annotations
@@ -25,33 +25,33 @@ from corgi.state.timers import timer_record
 
 DELIVER_AT = "corgi-deliver-at"
 DELAY_MS = "corgi-delay-ms"
-TIMES_MAX = 2_000  # in one batch: dividing it takes 20 ms
-TIMERS_TOGETHER = 50  # in one batch of `__delay`, which is read for each of them when it is due
-_MARK = b"corgi-del"  # in both names
-_DIGITS_MAX = 15  # any time that a date can name
+TIMES_MAX = 2_000  # distinct times per batch; splitting this many takes 20 ms
+TIMERS_TOGETHER = 50  # per batch of `__delay`, which is read again whenever one of its timers fires
+_MARK = b"corgi-del"  # the common prefix of both names
+_DIGITS_MAX = 15  # enough for any representable date
 _DELAY_MS_MAX = 10 * 366 * 24 * 3600 * 1000
 
 Append = tuple[TopicId, int, Buffer]
 
 
 def due_ms(headers: Iterable[Header], now_ms: int) -> int:
-    """When a record is to be published, in ms since 1970; 0: it does not say. Raises CorgiError "invalid-record"."""
+    """Return when a record is due, in ms since 1970, or 0 without a header. Raises CorgiError "invalid-record"."""
     due = 0
     for name, value in headers:
         if name not in (DELIVER_AT, DELAY_MS):
             continue
         if due:
-            raise CorgiError("invalid-record", f"a record has one header {DELIVER_AT} or {DELAY_MS}, not several")
+            raise CorgiError("invalid-record", f"a record may have only one {DELIVER_AT} or {DELAY_MS} header")
         text = value or b""
         if not text.isdigit() or len(text) > _DIGITS_MAX or (name == DELAY_MS and int(text) > _DELAY_MS_MAX):
-            what = "milliseconds since 1970" if name == DELIVER_AT else "milliseconds, of ten years at most,"
-            raise CorgiError("invalid-record", f"the header {name} is {what} as decimal text, not {text[:40]!r}")
+            what = "milliseconds since 1970" if name == DELIVER_AT else "milliseconds (at most ten years)"
+            raise CorgiError("invalid-record", f"the header {name} must be {what} as decimal text, not {text[:40]!r}")
         due = max(1, int(text) if name == DELIVER_AT else now_ms + int(text))
     return due
 
 
 def is_sound(headers: Iterable[Header]) -> bool:
-    """Whether they say when a record is to be published, or nothing of it."""
+    """Return whether the delay headers are valid or absent."""
     try:
         due_ms(headers, 0)
     except CorgiError:
@@ -60,22 +60,24 @@ def is_sound(headers: Iterable[Header]) -> bool:
 
 
 def may_delay(batch: Buffer, header: BatchHeader) -> bool:
-    """Whether a record may have one of the headers: where they are compressed, it is not seen from outside."""
+    """Return whether a record may have a delay header. A compressed batch always may."""
     return bool(header.attributes & ATTRIBUTE_CODEC) or _MARK in bytes(batch)
 
 
 def check_undelayed(
     batch: Buffer, header: BatchHeader, now_ms: int, records: list[DecodedRecord] | None = None
 ) -> None:
-    """Raises CorgiError "invalid-record" for a record that is to come later: what belongs to a transaction or a
-    checkpoint is stored at once."""
+    """Raise CorgiError "invalid-record" for a delayed record, since transactions and checkpoints are stored at once.
+
+    ``records`` are the batch's records, if the caller has decoded them already.
+    """
     if not may_delay(batch, header):
         return
     if any(due_ms(record.headers, now_ms) > now_ms for record in records or read_batch(batch, checked=True)):
         raise CorgiError(
             "invalid-record",
-            f"nothing of a transaction can be delayed: leave the header {DELIVER_AT} or {DELAY_MS} away, or publish the"
-            " message outside of it",
+            f"a message in a transaction cannot be delayed: remove the header {DELIVER_AT} or {DELAY_MS}, or publish"
+            " the message outside the transaction",
         )
 
 
@@ -87,9 +89,10 @@ def divide(
     new_id: Callable[[], bytes],
     records: list[DecodedRecord] | None = None,
 ) -> list[Append] | None:
-    """What is appended instead of a sound batch, or None if all of it is due.
+    """Return the appends that replace a verified batch, or None if all its records are due.
 
-    Raises CorgiError "invalid-record", and "record-too-large" for a batch that clients had better send in parts.
+    ``records`` are the batch's records, if the caller has decoded them already. Raises CorgiError "invalid-record", or
+    "record-too-large" if the client should send smaller batches.
     """
     if not may_delay(batch, header):
         return None
@@ -110,7 +113,7 @@ def divide(
     if len(by_time) > TIMES_MAX:
         raise CorgiError(
             "record-too-large",
-            f"a batch of messages for {len(by_time)} different times, {TIMES_MAX} are taken: have the client make"
+            f"the batch has {len(by_time)} different times, but the limit is {TIMES_MAX}: configure the client to send"
             f" smaller batches (librdkafka: batch.num.messages={TIMES_MAX})",
         )
     codec = CODEC_NAMES[header.attributes & ATTRIBUTE_CODEC]
@@ -126,7 +129,9 @@ def divide(
     ]
     appends += [(DELAY, int(group), encode_batch(some)) for some in _portions(timers)]
     if sum(len(part) for _, _, part in appends) > 2 * BATCH_BYTES_MAX:
-        raise CorgiError("record-too-large", f"divided by its times, a batch has more than {2 * BATCH_BYTES_MAX} bytes")
+        raise CorgiError(
+            "record-too-large", f"after splitting by delivery time, the batch exceeds {2 * BATCH_BYTES_MAX} bytes"
+        )
     return appends
 
 
@@ -134,7 +139,7 @@ _Timer = tuple[bytes, bytes, tuple[()], int]
 
 
 def _portions(records: list[_Timer]) -> Iterator[list[_Timer]]:
-    """What is stored as one batch."""
+    """Yield the timer records in groups that are each stored as one batch."""
     some: list[_Timer] = []
     size = 0
     for record in records:

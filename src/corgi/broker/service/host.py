@@ -1,4 +1,4 @@
-"""The port through which services see the node that they are parts of: nothing else of it concerns them."""
+"""``ServiceHost``, the port through which services use their node. They see nothing else of it."""
 
 from __future__ import annotations
 
@@ -19,15 +19,15 @@ from corgi.state.outcomes import Outcome
 
 
 class Taker(Protocol):
-    """Who wants to know what became of a batch that shares a command with others."""
+    """The receiver of the result for a batch that shares a command with others."""
 
     def appended(self, outcome: Outcome, at: int) -> None:
-        """Of the batch at this place in the command; an outcome without appends is that of all."""
+        """Receive the outcome; ``at`` is the batch's index in it. An outcome without appends applies to all batches."""
         ...
 
 
 class Leadership(Protocol):
-    """Who leads a Paxos group, as this node knows."""
+    """This node's view of who leads a Paxos group."""
 
     @property
     def leading(self) -> bool: ...
@@ -45,30 +45,30 @@ class Leadership(Protocol):
 
 
 class Slots(Protocol):
-    """What this node knows of the values of a Paxos group."""
+    """This node's information about the values of a Paxos group."""
 
     def length(self, slot: Slot) -> int: ...
 
 
 class PaxosGroup(Protocol):
-    """One Paxos group as services see it: its state, and who leads it."""
+    """A Paxos group as services see it: its state and its leader."""
 
     @property
     def id(self) -> GroupId: ...
 
     @property
     def held(self) -> bool:
-        """Whether it lies on this node. Else its state is empty here."""
+        """Whether this node hosts the group. If not, ``machine`` is empty."""
         ...
 
     @property
     def level(self) -> Level:
-        """Its feature level, wherever it lies."""
+        """The group's feature level, wherever it is hosted."""
         ...
 
     @property
     def epoch(self) -> LeaderEpoch:
-        """Its leader epoch: as applied here, or as its leader has told."""
+        """The leader epoch, as applied here or as announced by the leader."""
         ...
 
     @property
@@ -85,7 +85,7 @@ class PaxosGroup(Protocol):
 
 
 class ServiceHost(Protocol):
-    """A node as its services need it. The members are described where they are: ``corgi.broker.node``."""
+    """The node as services use it. ``broker.context``, ``broker.node`` and ``Submitter`` document the members."""
 
     @property
     def options(self) -> NodeOptions: ...
@@ -140,17 +140,17 @@ class ServiceHost(Protocol):
 
 
 def log_in(group: PaxosGroup, topic: TopicId, partition: int) -> PartitionLog | None:
-    """The applied log of a partition, if its group lies on this node and has opened it."""
+    """Return a partition's applied log, if its group is hosted here and has opened it."""
     return group.machine.partitions.get((topic, partition)) if group.held else None
 
 
 def replicas_of(group: PaxosGroup) -> tuple[NodeId, ...]:
-    """On whom a group lies, in the order in which they lead it; nobody while this node has yet to hear."""
+    """Return the nodes that host a group, in order of leader preference; empty if not known yet."""
     if group.held:
         return group.replica.replicas
     return group.newest_set.nodes or tuple(filter(None, group.replica.replicas))
 
 
 def awaits_topics(host: ServiceHost) -> bool:
-    """A node without group 0 knows no topic after a start, until another one has told it."""
+    """Return whether this node is still waiting for the topics. Without group 0, it gets them from a peer."""
     return not host.groups[0].held and not host.meta.topics.end

@@ -1,7 +1,7 @@
-"""New producer ids, for every service that gives some out: above all that earlier lives of this node may have given.
+"""Allocation of producer ids for all services, above any id that this node may have issued before a restart.
 
-The log times of all Paxos groups tell those (see ``producer_ids``), so their leaders are asked once, before the first
-id. From then on the last one tells enough.
+The log times of the Paxos groups bound those earlier ids (see ``producer_ids``). So their leaders are queried once,
+before the first id. After that, the last issued id is enough.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ LOG_TIME = Kind(6, type(None), int, _log_time)
 
 
 class NewProducers:
-    """See the module."""
+    """Issues producer ids once the log times are known."""
 
     __slots__ = ("_host", "_ids", "_log_time_ms", "_questions", "_waiting")
 
@@ -32,16 +32,16 @@ class NewProducers:
         self._host = host
         self._questions = questions
         self._ids = ProducerIds(host.options.node, host.options.boot)
-        self._log_time_ms: int | None = None  # the highest of all groups, at some time since the start
+        self._log_time_ms: int | None = None  # the highest of all groups, read after startup
         self._waiting: list[Callable[[], None]] = []
 
     @property
     def ready(self) -> bool:
-        """Whether ``next`` can be asked; ``prepare`` sees to it."""
+        """Whether ``next`` may be called. If not, call ``prepare``."""
         return self._log_time_ms is not None
 
     def prepare(self, then: Callable[[], None]) -> None:
-        """Call ``then`` when this is ready."""
+        """Fetch the log times, and call ``then`` when ready."""
 
         def told(found: Told[int]) -> None:
             self._log_time_ms = max(found.all(), default=0)
@@ -56,5 +56,5 @@ class NewProducers:
         self._questions.ask(None, LOG_TIME, everywhere, LEARN_S, told, current=False)
 
     def next(self) -> int | None:
-        """An id, or None if this millisecond has none left: ask again in the next."""
+        """Return an id, or None if this millisecond's ids are used up; retry in the next."""
         return self._ids.next(self._host.wall_ms(), (self._log_time_ms or 0,))

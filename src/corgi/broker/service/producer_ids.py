@@ -1,13 +1,14 @@
-"""Producer ids that are never given twice, made without asking anybody.
+"""Unique producer ids, generated without coordination.
 
     milliseconds since 2020 (41 bits) | node (16 bits) | counter (6 bits): a positive 64-bit number until 2089
 
-Ids grow with time, so that "every producer below this one has expired" can be said of old ones. The clock is the
-highest of the wall clock, this node's last id, and the log times of its groups: a wall clock that was set back, also
-across a restart, does not lead into a time whose ids have been used by whoever wrote anything with them. (One that
-shows a time beyond 2089 is wrong; ids then begin anew, rather than to be none.) While the wall
-clock is behind, log times stand still, and every start would begin at the same one: so each begins at a distance of its
-own, which follows from its boot counter.
+Ids grow with time, so "every producer below this id has expired" can describe the old ones. The time is the maximum of
+the wall clock, this node's last id and the log times of the groups. So a wall clock that was set back, even across a
+restart, does not reuse an id that has stored anything. A clock beyond 2089 is wrong, and ids then wrap around instead
+of running out.
+
+While the wall clock is behind, log times do not advance, and every restart would begin at the same time. So each start
+adds its own offset, derived from the boot counter.
 """
 
 from __future__ import annotations
@@ -23,16 +24,16 @@ NODE_BITS = 16
 COUNTER_BITS = 6
 IDS_PER_MS = 1 << COUNTER_BITS
 SPAN_MS = 1 << 41
-LIVES_MS = 1 << 20  # 17 minutes: as far apart do starts begin behind one log time; expiry counts in days
+LIVES_MS = 1 << 20  # 17 minutes: the range of that offset; producers expire after days
 
 
 class ProducerIds:
-    """Makes the ids of one node."""
+    """Generates the ids of one node."""
 
     __slots__ = ("_ahead_ms", "_counter", "_last_ms", "_node")
 
     def __init__(self, node: NodeId, boot: int = 0) -> None:
-        """``boot``: another one for each start."""
+        """``boot`` must be different for each start."""
         check(0 <= node < 1 << NODE_BITS, "a node id has 16 bits")
         self._node = node
         self._ahead_ms = crc32(boot.to_bytes(8, "big")) % LIVES_MS
@@ -40,7 +41,7 @@ class ProducerIds:
         self._counter = 0
 
     def next(self, wall_ms: int, log_times_ms: Iterable[int]) -> int | None:
-        """An id, or None if this millisecond has none left: ask again in the next."""
+        """Return an id, or None if this millisecond's ids are used up; retry in the next."""
         now_ms = max(wall_ms, EPOCH_MS + 1)
         logged_ms = max(log_times_ms, default=0)
         behind = logged_ms >= now_ms
@@ -52,7 +53,7 @@ class ProducerIds:
         elif self._counter >= IDS_PER_MS:
             if now_ms == self._last_ms and not behind:
                 return None
-            self._last_ms += 1  # the wall clock is behind what was used: count on without it
+            self._last_ms += 1  # the wall clock is behind the ids already issued, so count on without it
             self._counter = 0
         number = ((self._last_ms - EPOCH_MS) % SPAN_MS << NODE_BITS | self._node) << COUNTER_BITS | self._counter
         self._counter += 1

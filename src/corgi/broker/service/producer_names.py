@@ -1,6 +1,6 @@
-"""Notes in the log under which name people know a producer, once for each producer id and epoch.
+"""Human-readable producer names, logged once per producer id and epoch.
 
-Nobody waits for it: a name holds up no message, and one whose producer's name was lost is as good as any.
+Nothing waits for the record. A name never delays a message, and a message is valid even if its producer's name is lost.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ PRODUCER_NAME = Kind(13, tuple[int, int], str, _name)  # by id and epoch
 
 
 class NameNotes:
-    """Writes names down, and finds them."""
+    """Records and looks up producer names."""
 
     __slots__ = ("_host", "_questions")
 
@@ -37,18 +37,18 @@ class NameNotes:
         self._host = host
 
     def note(self, producer_id: int, epoch: int, name: str) -> None:
-        """This producer begins; an empty name tells nothing."""
+        """Record the name of a new producer, unless it is empty."""
         if name and self._host.meta.level >= levels.PRODUCER_NAMES:
             batch = encode_name(producer_id, epoch, name, self._host.wall_ms())
             self._host.append(GROUP, EVENTS, int(GROUP), memoryview(batch), self, timeout_s=PATIENCE_S)
 
     def find(self, producer_id: int, epoch: int, then: Callable[[str], None]) -> None:
-        """Tell the name; empty if it is not known."""
+        """Call ``then`` with the name, or with "" if it is unknown."""
         self._questions.ask_one(
             PRODUCER_NAME, GROUP, (producer_id, epoch), FIND_S, lambda _, name: then(name or ""), current=False
         )
 
     def appended(self, outcome: Outcome, at: int) -> None:
-        """What became of a note."""
+        """Count a name that could not be stored."""
         if outcome.error or outcome.appends[at].error:
             self._host.count("producer_names_lost")

@@ -1,15 +1,18 @@
-"""Questions about the state of Paxos groups: whoever needs what another group knows asks that group's leader.
+"""Queries about the state of Paxos groups. A service that needs another group's state asks that group's leader.
 
-A group that this node leads is asked here, without the wire, and in the same way: behind a barrier in its log. So is
-one without a leader that can be reached, which has somebody take over, and one whose leader runs a release that does
-not know questions. Otherwise the question follows the leader, and is asked again when the leader changes, its link
-breaks or nothing of an answer comes. Where the group does not lie here, one of its replicas reads in this node's place.
+The query runs locally, after a barrier in the group's log, in three cases: this node leads the group; the group has no
+reachable leader, in which case the barrier triggers a takeover; or the leader runs a release without queries. Otherwise
+it is sent to the leader, and sent again if the leader changes, the connection breaks or no answer arrives. If the group
+is not hosted here, one of its replicas runs the query in this node's place.
 
-As a story: (1) node 1 asks node 2, which led a moment ago; (2) node 2 says that node 3 leads, as far as it knows; (3)
-node 3 has yet to hear that it won, and refuses; (4) node 1 puts a barrier into the group's log, which finds the leader
-whoever it is, and reads what it has applied itself.
+During a leader change:
 
-Invariant: ``done`` is called once, in time, unless the client that wanted to know is gone.
+1. Node 1 asks node 2, which led a moment ago.
+2. Node 2 replies that node 3 leads, as far as it knows.
+3. Node 3 does not know yet that it has won, and refuses.
+4. Node 1 submits a barrier, which reaches whichever node leads, and then reads its own replica.
+
+Invariant: ``done`` is called exactly once, by the deadline, unless the requesting client has disconnected.
 """
 
 from __future__ import annotations
@@ -36,15 +39,15 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
 from corgi.broker.service.service import Service
 from corgi.paxos.messages import Answer, Question
 
-SINCE_VERSION = 4  # between nodes: older ones do not know questions
-ASKED_MAX = 1_024  # by one client at a time
-SENT_MAX = 20_000  # to other nodes, without an answer
-COUNT_BITS = 16  # of a question's number; the others tell the life of its node
-CHECK_S = 0.050  # how late it is noticed that a question leads nowhere
-AGAIN_S = 0.250  # until it is sent again; each time twice as long
+SINCE_VERSION = 4  # the first peer protocol version with queries
+ASKED_MAX = 1_024  # concurrent queries per client
+SENT_MAX = 20_000  # unanswered queries to peers
+COUNT_BITS = 16  # the low bits of a query's number; the others are the node's boot number
+CHECK_S = 0.050  # interval between checks for timeouts
+AGAIN_S = 0.250  # delay before a query is resent; doubles each time
 AGAIN_MAX_S = 4.0
-NOBODY_S = 0.5  # for which what need not be current waits for somebody to ask
-REFUSALS_MAX = 2  # by nodes that do not lead, one after the other
+NOBODY_S = 0.5  # how long a query that need not be current waits for a node to ask
+REFUSALS_MAX = 2  # consecutive refusals by non-leaders before the query runs locally
 META = GroupId(0)
 
 Q = TypeVar("Q")
@@ -52,7 +55,7 @@ R = TypeVar("R")
 
 
 class Told(Generic[R]):
-    """The rows of each Paxos group that answered, and the error number of each that did not."""
+    """The rows from each Paxos group that answered, and the error number of each that did not."""
 
     __slots__ = ("errors", "rows")
 
@@ -62,22 +65,22 @@ class Told(Generic[R]):
 
     @property
     def error(self) -> int:
-        """That of the first group that failed; 0 if none did."""
+        """The error of the first group that failed, or 0."""
         return next(iter(self.errors.values()), OK)
 
     def check(self) -> None:
-        """Raises the error of the first group that failed."""
+        """Raise the error of the first group that failed."""
         for error in self.errors.values():
             raise error_from_number(error)
 
     def all(self) -> Iterable[R]:
-        """Every row, group by group."""
+        """Yield all rows, in group order."""
         for _, rows in sorted(self.rows.items()):
             yield from rows
 
 
 class Asking:
-    """What one caller wants to know, and how many groups have yet to answer."""
+    """One caller's query, and the number of groups that have not answered yet."""
 
     __slots__ = ("_done", "forget", "left", "over", "told")
 
@@ -98,7 +101,7 @@ class Asking:
         self.passed()
 
     def passed(self) -> None:
-        """One thing less to wait for."""
+        """Count one awaited event, and finish after the last."""
         self.left -= 1
         if not self.left and not self.over:
             self.over = True
@@ -108,7 +111,7 @@ class Asking:
 
 
 class _Sent:
-    """The part of it that concerns one group; ``peer`` was asked last, under ``number``."""
+    """The part of a query that concerns one group. It was last sent to ``peer``, as ``number``."""
 
     __slots__ = (
         "again_at", "again_s", "asking", "current", "deadline", "group", "kind", "number", "parts", "peer", "question",
@@ -137,17 +140,17 @@ class _Sent:
         self.again_s = AGAIN_S
         self.again_at = 0.0
         self.parts: dict[int, list[Any]] = {}
-        self.wanted = -1  # how many parts there are
+        self.wanted = -1  # the number of parts, once known
 
     def sent(self, peer: NodeId, number: int, now: float) -> None:
-        """It leaves, perhaps once more."""
+        """Record that the query is being sent or resent."""
         self.peer, self.number = peer, number
         self.parts, self.wanted = {}, -1
         self.again_at = now + self.again_s
         self.again_s = min(2 * self.again_s, AGAIN_MAX_S)
 
     def take(self, number: int, rows: list[Any], *, last: bool) -> list[Any] | None:
-        """One part, in any order; all rows when it was the last that was missing."""
+        """Add a part, in any order. Return all rows once no part is missing."""
         self.parts[number] = rows
         if last:
             self.wanted = number + 1
@@ -157,7 +160,7 @@ class _Sent:
 
 
 class Questions(Service):
-    """All questions of this node."""
+    """All pending queries of this node."""
 
     __slots__ = ("_able", "_answers", "_by_client", "_check_at", "_host", "_number", "_send", "_sent")
 
@@ -165,13 +168,13 @@ class Questions(Service):
         self._host = host
         self._send = send
         self._answers = answers
-        self._able: set[NodeId] = set()  # connected peers that know questions
+        self._able: set[NodeId] = set()  # connected peers that support queries
         self._by_client: dict[ClientSession, dict[Asking, None]] = {}
         self._sent: dict[int, _Sent] = {}
-        self._number = host.options.boot << COUNT_BITS  # an answer to an earlier life of this node may yet come
+        self._number = host.options.boot << COUNT_BITS  # answers to a previous process may still arrive
         self._check_at = 0.0
 
-    # -- asking -------------------------------------------------------------------------------------------------------
+    # -- sending -------------------------------------------------------------------------------------------------------
 
     def ask(
         self,
@@ -184,12 +187,13 @@ class Questions(Service):
         current: bool = True,
         topics: bool = False,
     ) -> None:
-        """Ask each of these groups, and call ``done`` with what they tell; at once if there are none. A ``client`` that
-        goes away takes its questions along. Not ``current``: what a leader has applied will do, or else this node; then
-        no group is waited for that stands still, and ``done`` may be called at once. ``topics``: when it is answered,
-        this node knows all topics that were made before.
+        """Query each of these groups and call ``done`` with the results; immediately if there are no groups.
 
-        Raises CorgiError "overloaded" when the client has too many questions open.
+        The query is cancelled if ``client`` disconnects. If not ``current``, the applied state of the leader or of this
+        node is good enough: a stalled group causes no wait, and ``done`` may be called immediately. With ``topics``,
+        this node knows all previously created topics by the time ``done`` is called.
+
+        Raises CorgiError "overloaded" if the client has too many pending queries.
         """
         if not asked:
             done(Told())
@@ -219,7 +223,7 @@ class Questions(Service):
         *,
         current: bool = True,
     ) -> None:
-        """Ask one group for one row; ``done`` hears an error number or 0, and the row if there is one."""
+        """Query one group for one row. ``done`` receives an error number or 0, and the row if there is one."""
 
         def told(found: Told[R]) -> None:
             done(found.error, next(iter(found.all()), None))
@@ -234,13 +238,12 @@ class Questions(Service):
         timeout_s: float,
         done: Callable[[Told[R]], None],
     ) -> None:
-        """As ``ask``, every group in which there may be something. When it is answered, this node knows all topics that
-        were made before."""
+        """Like ``ask`` with ``topics``, for every group that may hold data."""
         host = self._host
         until = host.clock.now() + timeout_s
 
         def told(found: Told[R]) -> None:
-            used = [group for group in self.everywhere() if group not in durable]  # known for certain only now
+            used = [group for group in self.everywhere() if group not in durable]  # certain only now
             if found.errors or not used:
                 done(found)
                 return
@@ -260,15 +263,15 @@ class Questions(Service):
         self.ask(client, kind, dict.fromkeys(durable, question), timeout_s, told, topics=True)
 
     def everywhere(self) -> list[GroupId]:
-        """Every group in which there may be something, as far as this node knows."""
+        """Return every group that may hold data, as far as this node knows."""
         host = self._host
         return [*host.options.durable, *memory_in_use(host)]
 
     def _keep(self, client: ClientSession, asking: Asking) -> None:
-        """Until it is answered or the client is gone."""
+        """Track a client's query until it is answered or the client disconnects."""
         waiting = self._by_client.setdefault(client, {})
         if len(waiting) >= ASKED_MAX:
-            raise CorgiError("overloaded", f"a connection has at most {ASKED_MAX} questions about groups open")
+            raise CorgiError("overloaded", f"a connection may have at most {ASKED_MAX} pending queries")
         waiting[asking] = None
         asking.forget = partial(self._forget, client, asking)
 
@@ -286,7 +289,7 @@ class Questions(Service):
             self._read(one)
 
     def _leader(self, group: GroupId) -> NodeId:
-        """The other node that can be asked; 0: none, so this one reads what it has."""
+        """Return the peer to ask, or 0 if the query must run locally or wait."""
         replica = self._host.groups[group].replica
         leader = replica.route()
         if leader in self._able and leader == replica.leader:
@@ -294,11 +297,11 @@ class Questions(Service):
         if self._host.groups[group].held:
             return NodeId(0)
         replicas = replicas_of(self._host.groups[group])
-        others = sorted(replicas, key=lambda node: node == replica.leader)  # that one may be silent
+        others = sorted(replicas, key=lambda node: node == replica.leader)  # the leader may be down
         return next((node for node in others if node in self._able), NodeId(0))
 
     def _read(self, one: _Sent) -> None:
-        """Have this node answer, if it holds the group; else somebody has to lead it first."""
+        """Run the query locally if the group is hosted here; otherwise wait for a leader."""
         if not self._host.groups[one.group].held:
             self._wait(one)
             return
@@ -313,7 +316,7 @@ class Questions(Service):
         self._answers.read(one.kind, one.group, one.question, patience_s, take, done)
 
     def _wait(self, one: _Sent) -> None:
-        """Ask again in a while, or when another node leads."""
+        """Retry after a delay, or when the leader changes."""
         now = self._host.clock.now()
         self._number += 1
         one.sent(NodeId(0), self._number, now)
@@ -323,7 +326,7 @@ class Questions(Service):
         self._sent[one.number] = one
 
     def _was_read(self, one: _Sent, rows: list[object], error: int) -> None:
-        if error == NOT_LEADER and not self._host.groups[one.group].held:  # it has moved meanwhile
+        if error == NOT_LEADER and not self._host.groups[one.group].held:  # it has moved away meanwhile
             self._again(one)
         else:
             one.asking.answered(one.group, error, rows)
@@ -352,10 +355,10 @@ class Questions(Service):
         else:
             self._read(one)
 
-    # -- facts and time -----------------------------------------------------------------------------------------------
+    # -- events and timers ---------------------------------------------------------------------------------------------
 
     def peer_connected(self, peer: NodeId, version: int) -> None:
-        """``version``: what both speak."""
+        """Record whether a peer supports queries. ``version`` is the negotiated protocol version."""
         if version >= SINCE_VERSION:
             self._able.add(peer)
         else:
@@ -376,7 +379,7 @@ class Questions(Service):
             asking.over = True
 
     def advance(self, now: float) -> None:
-        """Give up what has had its time, and ask again where nothing comes."""
+        """Fail the queries that have timed out, and resend the unanswered ones."""
         if not self._sent or now < self._check_at:
             return
         self._check_at = now + CHECK_S
@@ -394,10 +397,10 @@ class Questions(Service):
         return self._check_at if self._sent else None
 
     def on_answer(self, sender: NodeId, message: Answer, payload: memoryview) -> None:
-        """A part of an answer. Raises CorgiError "malformed-frame"."""
+        """Process a part of an answer. Raises CorgiError "malformed-frame"."""
         one = self._sent.get(message.number)
         if one is None or one.peer != sender:
-            return  # it was asked again meanwhile, or nobody wants to know any more
+            return  # it was resent or cancelled meanwhile
         if message.error in (NOT_LEADER, UNSUPPORTED):
             self._refused(one, message.leader)
         elif message.error:
@@ -409,14 +412,12 @@ class Questions(Service):
                 self._answered(one, OK, rows)
 
     def _answered(self, one: _Sent, error: int, rows: list[Any]) -> None:
-        """What goes wrong with whoever asked is no fault of the node that answered."""
+        """Deliver a result. An error in the caller's callback is our bug, and must not be blamed on the peer."""
         del self._sent[one.number]
         try:
             one.asking.answered(one.group, error, rows)
         except CorgiError as fault:
-            raise InvariantError(
-                f"the answer to a question of kind {one.kind.number} was not taken: {fault}"
-            ) from fault
+            raise InvariantError(f"the callback of a query of kind {one.kind.number} failed: {fault}") from fault
 
     def _refused(self, one: _Sent, leader: NodeId) -> None:
         del self._sent[one.number]

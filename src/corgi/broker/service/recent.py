@@ -1,4 +1,4 @@
-"""What was told of Paxos groups that lie elsewhere is kept for a while: nothing here sees it change."""
+"""A cache with expiry for facts about Paxos groups hosted elsewhere, whose changes this node does not see."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ V = TypeVar("V")
 
 
 class Recent(Generic[K, V]):
-    """The last ENTRIES_MAX entries, each for ``life_s``."""
+    """Keeps the last ENTRIES_MAX entries, each for ``life_s``."""
 
     __slots__ = ("_clock", "_entries", "_life_s")
 

@@ -1,8 +1,8 @@
-"""Where a partition lies: its group, its limit, its applied log, as far as this node knows.
+"""Partition routing: a partition's Paxos group, write rules and applied log, as far as this node knows them.
 
-The views of different groups are not of one moment: a topic that was just created elsewhere may be open in its group
-here before group 0 tells of it here, or the other way round. What may yet come is answered "partition-not-open", which
-a client retries; "unknown-topic" is said only of ids that no longer name a topic, or never can have.
+The groups on a node are not applied in step. A topic that was just created elsewhere may be open in its own group
+before group 0 lists it here, or the other way round. A partition that may still appear gets "partition-not-open", which
+clients retry. "unknown-topic" is only for ids that were deleted or can never have existed.
 """
 
 from __future__ import annotations
@@ -19,14 +19,19 @@ from corgi.state.index import PartitionLog
 from corgi.state.settings import batch_bytes_max, compacted, has_delays, has_queues
 from corgi.state.topics import Topics
 
-IDS_AHEAD_MAX = 100_000  # an id this far above the known ones is not a topic that this node has yet to hear of
+IDS_AHEAD_MAX = 100_000  # an id this far above the known ones cannot be a topic that is merely new
 ROUTES_MAX = 100_000
 
 
 class PartitionRoute(NamedTuple):
-    """A partition that may be written. ``bytes_max`` is the largest batch that it takes; ``keyed``: its records have
-    keys; ``queues``: it has queues, and this tells in which of the topic's partitions that of a key is; ``delays``:
-    headers of its records may tell when they are to be published, by this clock (ms since 1970)."""
+    """A writable partition and the rules for its batches.
+
+    Attributes:
+        bytes_max: The largest batch that it accepts.
+        keyed: Every record needs a key.
+        queues: If the topic has queues, maps a key to the partition of its queue.
+        delays: If the topic accepts delay headers, the clock for them (ms since 1970).
+    """
 
     group: GroupId
     bytes_max: int
@@ -37,14 +42,14 @@ class PartitionRoute(NamedTuple):
 
 
 class PartitionRouter(Service):
-    """Answers from the views, remembered until the topics change."""
+    """Looks up partitions, and caches the routes until a topic changes."""
 
     __slots__ = ("_host", "_queues", "_routes")
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
         self._routes: dict[tuple[TopicId, int], PartitionRoute] = {}
-        self._queues: dict[TopicId, KeyedPartitions] = {}  # of topics that have some
+        self._queues: dict[TopicId, KeyedPartitions] = {}  # for topics with queues
 
     @property
     def topics(self) -> Topics:
@@ -55,33 +60,39 @@ class PartitionRouter(Service):
         self._queues.clear()
 
     def to_write(self, topic: TopicId, partition: int) -> PartitionRoute:
-        """Raises CorgiError "unknown-topic", "unknown-partition", "partition-not-open"; system topics are refused."""
+        """Return the route to a partition of a user topic.
+
+        Raises CorgiError "unknown-topic", "unknown-partition" or "partition-not-open".
+        """
         route = self._routes.get((topic, partition))
         return route if route is not None else self._find(topic, partition)
 
     def group_to_read(self, topic: TopicId, partition: int) -> GroupId:
-        """Where a partition lies, also one of a system topic. Raises as ``to_write`` does."""
+        """Return the group of a partition of any topic, including system topics. Raises like ``to_write``."""
         if topic < FIRST_USER_TOPIC:
             return self.topics.group_of(topic, partition)
         return self.to_write(topic, partition).group
 
     def to_read(self, topic: TopicId, partition: int) -> tuple[GroupId, PartitionLog]:
-        """The applied log, also of a system topic. Raises as ``to_write`` does."""
+        """Return the group and the applied log of a partition of any topic.
+
+        Raises like ``to_write``, or "not-leader".
+        """
         group = self.group_to_read(topic, partition)
         if not self._host.groups[group].held:
-            raise CorgiError("not-leader", f"partition {partition} of topic {topic} does not lie on this node")
+            raise CorgiError("not-leader", f"partition {partition} of topic {topic} is not hosted on this node")
         log = log_in(self._host.groups[group], topic, partition)
         if log is None or not log.open:
             raise CorgiError("partition-not-open", f"partition {partition} of topic {topic} is not open on this node")
         return group, log
 
     def exists(self, topic: TopicId) -> bool:
-        """False once the topic is known to be deleted."""
+        """Return False once the topic is known to be deleted."""
         return not self.topics.deleted(topic)
 
     def _find(self, topic: TopicId, partition: int) -> PartitionRoute:
         if topic < FIRST_USER_TOPIC:
-            raise CorgiError("unknown-topic", f"topic {topic} is not for clients to write")
+            raise CorgiError("unknown-topic", f"topic {topic} is a system topic, which clients cannot write to")
         found = self.topics.by_id.get(topic)
         if found is None:
             return self._ahead_of_meta(topic, partition)

@@ -1,4 +1,4 @@
-"""The shape of a service: what a node tells its parts, and what it asks them."""
+"""``Service``, the base class through which a node passes requests, events and time to its services."""
 
 from __future__ import annotations
 
@@ -14,60 +14,60 @@ R = TypeVar("R")
 
 
 class Service:
-    """A part of what clients ask of a node. Each overrides what concerns it; the rest is never called.
+    """One area of client functionality. Subclasses override the methods that they need; the others are never called.
 
-    All run on the node's thread, in the order in which the services are registered; ``flush`` the other way round.
+    All methods run on the node's thread, in registration order, except for ``flush``, which runs in reverse order.
     """
 
     __slots__ = ()
 
     def handlers(self) -> Mapping[type, Handler]:
-        """Who answers which request."""
+        """Return the handler of each request type."""
         return {}
 
     def applied(self, group: PaxosGroup) -> None:
-        """Values were applied in a Paxos group in this turn."""
+        """Handle values that were applied in a Paxos group during this iteration."""
 
     def topics_changed(self, names: Collection[str]) -> None:
-        """Topics were made, changed or deleted in this turn."""
+        """Handle topics that were created, changed or deleted during this iteration."""
 
     def leader_changed(self, group: PaxosGroup) -> None:
-        """A Paxos group has another leader."""
+        """Handle a new leader of a Paxos group."""
 
     def client_closed(self, client: ClientSession) -> None:
-        """Nothing of this client may stay, except writes under way."""
+        """Release everything that belongs to the client, except for writes in progress."""
 
     def client_drained(self, client: ClientSession) -> None:
-        """The client takes bytes again."""
+        """Resume sending to a client whose buffer has drained."""
 
     def stopping(self) -> None:
-        """The node stops: who waits here goes elsewhere."""
+        """Send waiting clients to other nodes, because this one is stopping."""
 
     def advance(self, now: float) -> None:
-        """Do what is due."""
+        """Run the timers that are due."""
 
     def next_deadline(self) -> float | None:
-        """When ``advance`` must be called at the latest (monotonic seconds)."""
+        """Return the latest time at which ``advance`` must be called (monotonic seconds)."""
         return None
 
     def flush(self) -> None:
-        """The end of a turn."""
+        """Finish an event loop iteration."""
 
     def sums(self) -> dict[str, float]:
-        """Counters that only grow."""
+        """Return the service's monotonic counters."""
         return {}
 
     def gauges(self) -> dict[str, float]:
-        """How things stand now."""
+        """Return the service's current gauges."""
         return {}
 
 
 def plain(handler: Callable[..., None]) -> Handler:
-    """The handler of a request that has no payload."""
+    """Adapt the handler of a request without a payload."""
     return lambda client, correlation, message, _: handler(client, correlation, message)
 
 
 def own(services: Iterable[Service], method: Callable[Concatenate[Any, P], R]) -> list[Callable[P, R]]:
-    """This method of those that have one of their own, ready to be called."""
+    """Return this method, bound, for each service that overrides it."""
     name = method.__name__
     return [getattr(service, name) for service in services if getattr(type(service), name) is not method]

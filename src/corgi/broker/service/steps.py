@@ -1,9 +1,9 @@
-"""Long work in steps between the turns of the loop, so that no answer holds up everybody else's.
+"""Long-running work, split into steps across event loop iterations so that one request does not block the others.
 
-Work is an iterator that does a little each time it is asked. What fits into a turn is done at once; the rest waits in
-line, and each turn goes on with it, one step of each after the other.
+A job is an iterator that does a little work per ``next``. What fits in the current iteration runs immediately. The rest
+is queued, and later iterations advance the queued jobs in round-robin order.
 
-Invariant: a turn takes at most STEPS_PER_TURN steps at its end, and as many on the way there, however many ask.
+Invariant: an iteration runs at most STEPS_PER_TURN steps at its end, and as many before that, regardless of load.
 """
 
 from __future__ import annotations
@@ -15,15 +15,15 @@ from typing import TypeVar
 from corgi.base.ports import ClientSession
 
 STEPS_PER_TURN = 8
-STEP = 100  # small things, of up to ten microseconds each, that are done in one step
-PART = 4 * STEP  # things that are done together, in one command of the log, say
+STEP = 100  # items of up to ten microseconds each per step
+PART = 4 * STEP  # items that are handled together, for example in one command
 
 T = TypeVar("T")
 _END = object()
 
 
 class Steps:
-    """All long work of a node. ``later`` has something called at the end of the turn."""
+    """The queue of a node's long-running jobs. ``later`` schedules a call for the end of the iteration."""
 
     __slots__ = ("_called", "_later", "_left", "_lines", "_waiting")
 
@@ -31,11 +31,11 @@ class Steps:
         self._later = later
         self._waiting: deque[Iterator[object]] = deque()
         self._left = STEPS_PER_TURN
-        self._called = False  # the end of this turn goes on with it
+        self._called = False  # a continuation is scheduled
         self._lines: dict[object, deque[Iterator[object]]] = {}
 
     def run(self, work: Iterator[object]) -> None:
-        """Begin this work; all of it is done when this returns, if the turn has room for it."""
+        """Start a job. It is finished on return if the iteration's budget allows."""
         self._call()
         while self._left:
             self._left -= 1
@@ -46,7 +46,7 @@ class Steps:
         self._waiting.append(work)
 
     def run_in_line(self, who: object, work: Iterator[object]) -> None:
-        """As ``run``, but behind what was begun for the same one before."""
+        """Like ``run``, but after the earlier jobs with the same ``who``."""
         line = self._lines.get(who)
         if line is not None:
             line.append(work)
@@ -67,7 +67,7 @@ class Steps:
             self._later(self._continue)
 
     def _continue(self) -> None:
-        """The end of a turn."""
+        """Advance the queued jobs at the end of an iteration."""
         self._called = False
         self._left = STEPS_PER_TURN
         for _ in range(STEPS_PER_TURN):
@@ -81,7 +81,7 @@ class Steps:
 
 
 def in_steps(items: Iterable[T], do: Callable[[T], int | None]) -> Iterator[None]:
-    """``do`` for each of the things, STEP of them in a step. One that is larger tells for how many it counts."""
+    """Call ``do`` for each item, STEP items per step. For a costly item, ``do`` returns how many it counts as."""
     done = 0
     for item in items:
         done += do(item) or 1
@@ -91,7 +91,7 @@ def in_steps(items: Iterable[T], do: Callable[[T], int | None]) -> Iterator[None
 
 
 def in_parts(items: Sequence[T], do: Callable[[int, Sequence[T]], None]) -> Iterator[None]:
-    """``do`` for PART of the things at a time, and the place of the first of them; once if there are none."""
+    """Call ``do`` with the start index and the items of each slice of PART items; once if there are none."""
     for first in range(0, max(len(items), 1), PART):
         for _ in range(PART // STEP if first else 0):
             yield
@@ -101,7 +101,7 @@ def in_parts(items: Sequence[T], do: Callable[[int, Sequence[T]], None]) -> Iter
 def for_client(
     client: ClientSession, items: Iterable[T], do: Callable[[T], int | None], then: Callable[[], None]
 ) -> Iterator[None]:
-    """As ``in_steps``, and then ``then``; nothing more when the client is gone."""
+    """Like ``in_steps``, followed by ``then``. Stop early if the client disconnects."""
     for _ in in_steps(items, do):
         yield
         if client.closed:

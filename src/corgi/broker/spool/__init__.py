@@ -1,1 +1,1 @@
-"""Messages that a node takes without a majority, and stores in their partitions when there is one again."""
+"""Spools: messages that a node accepts without a majority, and stores in their partitions when one returns."""

@@ -1,10 +1,10 @@
-"""What a node has spooled for one Paxos group: files that are written at one end and drained at the other.
+"""One Paxos group's spool on this node: a queue of files that is written at one end and drained at the other.
 
-All requests that wait become one write with one sync. The oldest file is read, proposed one command at a time, and
-deleted. How far that has come is written nowhere: after a restart the file is proposed again, and the partitions know
-what they have (``state.spooled``).
+All waiting requests become one write and one sync. The oldest file is read, proposed one command at a time, and
+deleted. Progress within a file is not stored: after a restart the file is proposed again, and the partitions drop the
+duplicates (``state.spooled``).
 
-Invariant: a request is answered only when it is durable; a file is deleted only when all in it has its outcome.
+Invariant: a request is answered only when it is durable. A file is deleted only when all its batches have an outcome.
 """
 
 from __future__ import annotations
@@ -24,13 +24,13 @@ from corgi.broker.service.host import ServiceHost
 from corgi.log.spool import Entry, decode_file, encode_frame, file_name
 from corgi.state.outcomes import Outcome
 
-COMMAND_BATCHES_MAX = 256  # so that applying one does not hold the loop
-FILE_BATCHES_MAX = 2_048  # likewise for reading a file
+COMMAND_BATCHES_MAX = 256  # so that applying a command does not block the event loop
+FILE_BATCHES_MAX = 2_048  # the same for reading a file
 SUBMIT_TIMEOUT_S = 5.0
 RETRY_S = 0.25
-READS_MAX = 20  # that fail, before a file is set aside
-HOLD_S = 0.5  # an answer waits for its offsets while the spool drains, which also lets draining catch up
-LIFE_BITS = 20  # of a file's number; the others tell the life of its node, so that no name comes twice
+READS_MAX = 20  # failed reads before a file is set aside
+HOLD_S = 0.5  # how long a reply waits for its offsets while the spool drains; this also lets draining catch up
+LIFE_BITS = 20  # the low bits of a file's number; the others are the boot number, so that names never repeat
 
 Result = tuple[int, Offset, int]
 SPOOLED: Result = (errors.OK, Offset(-1), -1)
@@ -38,8 +38,10 @@ SPOOLED: Result = (errors.OK, Offset(-1), -1)
 
 @dataclass(slots=True, eq=False)
 class _File:
-    """``messages`` that wait, -1 until they are counted. ``sealed``: nothing more is written to it. ``batches`` and
-    ``results`` are known of files of this life only."""
+    """A spool file. ``messages`` is the number still waiting, or -1 until counted. A ``sealed`` file is complete.
+
+    ``batches`` and ``results`` are known only for files that this process wrote.
+    """
 
     name: SpoolName
     size: int = 0
@@ -59,7 +61,7 @@ class _Request:
 
 @dataclass(slots=True)
 class _Held:
-    """A request that is durable, as the batches from ``first`` to before ``after`` of a file, and not yet answered."""
+    """A durable request that is not answered yet. It is the batches of a file from ``first`` up to ``after``."""
 
     file: _File
     first: int
@@ -69,7 +71,7 @@ class _Held:
 
 
 class GroupSpool:
-    """``bytes``: in its files; ``unwritten``: bytes on their way there."""
+    """``bytes`` is the size of its files, and ``unwritten`` that of the batches waiting to be written."""
 
     def __init__(self, host: ServiceHost, disk: SpoolFiles, group: GroupId) -> None:
         self.bytes = 0
@@ -82,42 +84,42 @@ class GroupSpool:
         self._waiting: deque[_Request] = deque()
         self._writing: _File | None = None
         self._held: deque[_Held] = deque()
-        self._left: list[Entry] | None = None  # of the oldest file, once it is read
+        self._left: list[Entry] | None = None  # the undrained batches of the oldest file, once it is read
         self._busy = False  # reading, proposing or deleting
         self._retry_at = 0.0
         self._begun_at = self._drained_at = float("-inf")
 
     @property
     def messages(self) -> int:
-        """That wait; after a start only those that were counted so far."""
+        """The number of waiting messages. After a restart, it includes only the files counted so far."""
         return sum([max(file.messages, 0) for file in self._files])
 
     @property
     def draining(self) -> bool:
-        """A majority took something of it a moment ago."""
+        """Whether a majority has accepted some of the spool within the last HOLD_S."""
         return self._host.clock.now() - self._drained_at < HOLD_S
 
     def recover(self, sizes: Sequence[tuple[SpoolName, int]]) -> None:
-        """Begin with the files of earlier lives, oldest first. None is written to again: its end may be torn."""
+        """Take over the files from before the restart, oldest first. They are sealed, since their ends may be torn."""
         self._files.extend(_File(name, size, messages=-1, sealed=True) for name, size in sizes)
         self.bytes = sum([size for _, size in sizes])
         self._number = max(self._number, sizes[-1][0].number)
         self._count(list(self._files))
 
     def take(self, entries: Sequence[Entry], done: Callable[[list[Result] | CorgiError], None]) -> None:
-        """Write batches down; ``done`` is called later, with the result of each or with what the disk said."""
+        """Spool batches. ``done`` is called later with the result of each, or with the disk's error."""
         self._waiting.append(_Request(entries, done))
         self.unwritten += _bytes(entries)
         self._write()
 
     def advance(self) -> None:
-        """Do what can be done now. Draining comes before writing, which would never let go of the only file."""
+        """Make progress. Draining comes first, because constant writes would never release the only file."""
         self._drain()
         self._write()
         self._answer()
 
     def _count(self, files: list[_File]) -> None:
-        """Count the messages of one file after the other, from the newest until draining is met."""
+        """Count the messages file by file, from the newest back to the one being drained."""
         if not files or files[-1].messages >= 0:
             return
         file = files.pop()
@@ -129,7 +131,7 @@ class GroupSpool:
 
         self._disk.read(file.name, read)
 
-    # -- in -----------------------------------------------------------------------------------------------------------
+    # -- writing -------------------------------------------------------------------------------------------------------
 
     def _write(self) -> None:
         if self._writing is not None or not self._waiting:
@@ -171,7 +173,7 @@ class GroupSpool:
         self.advance()
 
     def _answer(self) -> None:
-        """Tell offsets where there are some, and "spooled" where none are to be expected soon."""
+        """Reply with offsets where they are known, and with "spooled" where none are expected soon."""
         if not self._held:
             return
         now = self._host.clock.now()
@@ -185,14 +187,14 @@ class GroupSpool:
             self._held.popleft()
             held.done(held.file.results[held.first : held.after] if known else [SPOOLED] * (held.after - held.first))
 
-    # -- out ----------------------------------------------------------------------------------------------------------
+    # -- draining ------------------------------------------------------------------------------------------------------
 
     def _drain(self) -> None:
         host = self._host
         if self._busy or not self._files or self._files[0] is self._writing or host.clock.now() < self._retry_at:
             return
         if self._group >= len(host.groups):
-            return  # a group that was made later, and that this life has not heard of yet
+            return  # an added group that this process does not know yet
         file = self._files[0]
         self._busy = file.sealed = True
         if self._left is None and file.size:
@@ -208,10 +210,10 @@ class GroupSpool:
         if isinstance(content, CorgiError):
             file.failed_reads += 1
             if file.failed_reads < READS_MAX:
-                self._go_on(RETRY_S)
+                self._continue(RETRY_S)
                 return
             content = b""
-        content = content[: file.size]  # behind it may lie what a write left that failed
+        content = content[: file.size]  # anything after this is left over from a failed write
         self._left, unreadable = decode_file(self._host.options.cluster, content)
         unreadable += file.size - len(content)
         file.messages = _messages(self._left)
@@ -219,10 +221,10 @@ class GroupSpool:
             file.damaged = True
             self._host.count("spool_unreadable_bytes", unreadable)
             self._host.note("spool-unreadable", self._group, f"{unreadable} bytes of {file_name(file.name)}")
-        self._go_on()
+        self._continue()
 
     def _decided(self, file: _File, outcome: Outcome) -> None:
-        """An outcome that tells of no batch, as without a majority, has the command proposed again."""
+        """Process an outcome. If it has no batch results, as without a majority, the command is proposed again."""
         assert self._left is not None
         host = self._host
         dropped: dict[str, int] = {}
@@ -230,7 +232,7 @@ class GroupSpool:
         for (topic, _, batch), (error, offset) in zip(self._left, outcome.appends, strict=False):
             gone = error == errors.PARTITION_NOT_OPEN
             if gone and not host.meta.topics.deleted(topic):
-                break  # it is yet to be opened
+                break  # it is not open yet
             messages = parse_header(batch).record_count
             if error:
                 why = f"topic {topic}: {'it was deleted' if gone else errors.BY_NUMBER[error].code}"
@@ -244,23 +246,23 @@ class GroupSpool:
         del self._left[:done]
         if done:
             self._drained_at = host.clock.now()
-        self._go_on(0.0 if done else RETRY_S)
+        self._continue(0.0 if done else RETRY_S)
 
     def _deleted(self, error: CorgiError | None) -> None:
-        if error is not None:  # the next life proposes it again, to no effect
+        if error is not None:  # after a restart it is proposed again, with no effect
             self._host.note("spool-not-deleted", self._group, error.message)
         self.bytes -= self._files.popleft().size
         self._left = None
-        self._go_on()
+        self._continue()
 
-    def _go_on(self, after_s: float = 0.0) -> None:
+    def _continue(self, after_s: float = 0.0) -> None:
         self._busy = False
         self._retry_at = self._host.clock.now() + after_s
         self.advance()
 
 
 def _portion(entries: list[Entry], bytes_max: int) -> list[Entry]:
-    """The first ones, for one command."""
+    """Return the leading entries that fit in one command."""
     size = 0
     for count, (_, _, batch) in enumerate(entries):
         size += len(batch)

@@ -1,7 +1,9 @@
-"""Spool requests: what a node takes without a majority, and how much. Each Paxos group has a spool of its own, for
-majorities come back one by one. It needs nothing of a group's state, so a node that does not hold it does as well.
+"""Spool requests: which messages a node accepts without a majority, and how many.
 
-Invariant: of one partition no batch is taken behind one that is refused for the moment.
+Each Paxos group has its own spool, because groups regain their majorities separately. Spooling needs none of the
+group's state, so it also works on a node that does not host the group.
+
+Invariant: after a batch is rejected temporarily, no later batch of its partition is accepted from the request.
 """
 
 from __future__ import annotations
@@ -27,12 +29,12 @@ from corgi.state.spooled import may_be_spooled
 from corgi.wire.messages import ErrorReply
 from corgi.wire.spool_messages import Spool, SpoolReply
 
-UNWRITTEN_BYTES_MAX = 32 * MIB  # that wait for the disk
-FULL_S = 5.0  # for so long after a refusal the spool is told to be full
+UNWRITTEN_BYTES_MAX = 32 * MIB  # waiting for the disk
+FULL_S = 5.0  # how long the spool is reported as full after a rejection
 
 
 class Spools(Service):
-    """All spools of a node. It has no deadline: it is advanced with the heartbeats, which is often enough."""
+    """All spools of a node. They have no deadline of their own: advancing with the heartbeats is often enough."""
 
     def __init__(self, host: ServiceHost, router: PartitionRouter) -> None:
         self._host = host
@@ -42,7 +44,7 @@ class Spools(Service):
         self._full_until = float("-inf")
 
     def open(self, disk: SpoolFiles, sizes: Mapping[SpoolName, int]) -> None:
-        """The node has started; ``sizes`` are those of the files that it finds."""
+        """Open the spools at startup. ``sizes`` describes the files found."""
         self._disk = disk
         for group, found in groupby(sorted(sizes.items()), key=lambda one: one[0].group):
             self._of(group).recover(list(found))
@@ -51,11 +53,14 @@ class Spools(Service):
         return {Spool: cast("Handler", self.received)}
 
     def received(self, client: ClientSession, correlation: int, message: Spool, payload: memoryview) -> None:
-        """Raises CorgiError "invalid-argument", "spool-full", "overloaded", "unsettled" for the request as a whole."""
+        """Handle a Spool request.
+
+        Raises CorgiError "invalid-argument", "spool-full", "overloaded" or "unsettled" for the request as a whole.
+        """
         check_count("batches", len(message.batches), REQUEST_BATCHES_MAX)
         groups, entries, refused = self._sort(message, payload)
         if len(groups) > 1:
-            raise CorgiError("invalid-argument", "the batches of one Spool are of one Paxos group")
+            raise CorgiError("invalid-argument", "all batches of a Spool request must belong to one Paxos group")
         spool = self._of(groups.pop()) if groups else None
 
         def answer(results: list[Result] | CorgiError) -> None:
@@ -95,7 +100,7 @@ class Spools(Service):
         return self._groups[group]
 
     def _sort(self, message: Spool, payload: memoryview) -> tuple[set[GroupId], list[Entry], dict[int, CorgiError]]:
-        """The batches that are taken with their groups, and why the others are not, by their place."""
+        """Return the groups and entries of the accepted batches, and the errors of the others by index."""
         groups: set[GroupId] = set()
         entries: list[Entry] = []
         refused: dict[int, CorgiError] = {}
@@ -111,26 +116,29 @@ class Spools(Service):
         return groups, entries, refused
 
     def _admit(self, topic: TopicId, partition: int, batch: memoryview, *, placed: bool) -> GroupId:
-        """The group of a batch that may be spooled. Raises CorgiError."""
+        """Return the group of a batch that may be spooled. Raises CorgiError otherwise."""
         if not may_be_spooled(check_batch(batch)):
-            text = "only batches of idempotent producers are spooled, and nothing of a transaction"
+            text = "only non-transactional batches of idempotent producers can be spooled"
             raise CorgiError("invalid-argument", text)
         route = self._router.to_write(topic, partition)
         found = self._router.topics.by_id.get(topic)
         if found is None or not is_available(found.config) or route.group >= len(self._host.groups):
-            raise CorgiError("unsettled", f"this node does not know topic {topic} as one with availability=available")
+            raise CorgiError("unsettled", f"topic {topic} is not known to have availability=available on this node")
         check_writable(route, batch, placed=placed)
         return route.group
 
     def _check_capacity(self, spool: GroupSpool, size: int) -> None:
-        """An empty spool takes one request whatever the others hold: its group may have a majority."""
+        """Raise CorgiError if the request does not fit.
+
+        An empty spool accepts one request however full the others are, because its group may have a majority.
+        """
         options = self._host.options
         record = self._host.meta.nodes.view.nodes.get(options.node)
         if record is not None and record.leaving:
-            raise CorgiError("unsettled", f"node {options.node} leaves the cluster, and spools nothing more")
+            raise CorgiError("unsettled", f"node {options.node} is leaving the cluster and no longer spools messages")
         unwritten = sum([one.unwritten for one in self._groups.values()])
         if unwritten > UNWRITTEN_BYTES_MAX:
-            raise CorgiError("overloaded", f"{unwritten} bytes wait for the disk of node {options.node}")
+            raise CorgiError("overloaded", f"{unwritten} bytes are waiting for the disk of node {options.node}")
         held = unwritten + sum([one.bytes for one in self._groups.values()])
         if held + size > options.spool_bytes and spool.bytes + spool.unwritten:
             raise self._full(f"it holds {held} bytes, spool_bytes is {options.spool_bytes}")
@@ -141,4 +149,4 @@ class Spools(Service):
             self._host.note("spool-full", GroupId(0), why)
         self._full_until = now + FULL_S
         self._host.count("spool_refused_requests")
-        return CorgiError("spool-full", f"the spool of node {self._host.options.node} takes no more: {why}")
+        return CorgiError("spool-full", f"the spool of node {self._host.options.node} is full: {why}")
