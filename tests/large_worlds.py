@@ -42,7 +42,7 @@ def topics(node: WholeNode, size: int) -> Steps:
     names = [f"topic-{number}" for number in range(size)]
     kafka = KafkaClient(node)
     wanted = tuple([metadata.Wanted(name=name) for name in names])
-    places = tuple([list_offsets.Topic(name, (list_offsets.Place(0),)) for name in names])
+    places = tuple([list_offsets.Topic(name, (list_offsets.RequestPartition(0),)) for name in names])
     resources = tuple([describe_configs.Resource(2, name) for name in names[:1000]])
     yield "create them", lambda: node.call_all([m.CreateTopic(name, 1, timeout_ms=PATIENCE_MS) for name in names])
     yield "metadata", lambda: node.call(m.Metadata())
@@ -183,6 +183,6 @@ def _kafka_group(kafka: KafkaClient, size: int) -> None:
     mine = consumer_protocol.encode_assignment([("large", number) for number in range(size)])
     assignments = (sync_group.Assignment(joined.member, mine),)
     kafka.call(14, 3, sync_group.Request("kafka", joined.generation, joined.member, None, None, None, assignments))
-    places = tuple([offset_commit.Place(number, 0) for number in range(size)])
+    places = tuple([offset_commit.RequestPartition(number, 0) for number in range(size)])
     asked = (offset_commit.Topic("large", places),)
     kafka.call(8, 7, offset_commit.Request("kafka", joined.generation, joined.member, None, -1, asked))

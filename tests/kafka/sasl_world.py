@@ -33,7 +33,7 @@ def scram_client(mechanism: str, name: str, password: str = PASSWORD) -> Any:
     )
 
 
-class Outside:
+class SaslRuntime:
     """A nonce that is known, and derivations at once or when ``wait`` is over."""
 
     def __init__(self, nonce: str = "servers-nonce") -> None:

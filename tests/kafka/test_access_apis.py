@@ -94,7 +94,7 @@ BY_HAND = {0, 1}  # tested by themselves below
 NOTHING_NAMED = {16, 66}  # what may not be seen is left out
 
 Case = tuple[Any, Callable[[str], Body], int, Operation]
-P = transactional.Places
+P = transactional.TopicPartitions
 
 
 def by_name() -> Iterator[Case]:
@@ -102,11 +102,11 @@ def by_name() -> Iterator[Case]:
     yield metadata, lambda n: metadata.Request((metadata.Wanted(name=n),)), TOPIC, Operation.DESCRIBE
     yield (
         list_offsets,
-        lambda n: list_offsets.Request(-1, 0, (list_offsets.Topic(n, (list_offsets.Place(0),)),)),
+        lambda n: list_offsets.Request(-1, 0, (list_offsets.Topic(n, (list_offsets.RequestPartition(0),)),)),
         TOPIC,
         Operation.DESCRIBE,
     )
-    place = offset_for_leader_epoch.Place(0, -1, 0)
+    place = offset_for_leader_epoch.RequestPartition(0, -1, 0)
     yield (
         offset_for_leader_epoch,
         lambda n: offset_for_leader_epoch.Request(-2, (offset_for_leader_epoch.Topic(n, (place,)),)),
@@ -125,7 +125,7 @@ def by_name() -> Iterator[Case]:
     yield sync_group, lambda n: sync_group.Request(n, 1, "x"), GROUP, Operation.READ
     yield heartbeat, lambda n: heartbeat.Request(n, 1, "x"), GROUP, Operation.READ
     yield leave_group, lambda n: leave_group.Request(n, members=(leave_group.Leaving("x"),)), GROUP, Operation.READ
-    commit = offset_commit.Place(0, 0)
+    commit = offset_commit.RequestPartition(0, 0)
     yield (
         offset_commit,
         lambda n: offset_commit.Request(n, topics=(offset_commit.Topic(MINE, (commit,)),)),
@@ -153,7 +153,7 @@ def by_name() -> Iterator[Case]:
     )
     yield describe_groups, lambda n: describe_groups.Request((n,)), GROUP, Operation.DESCRIBE
     yield delete_groups, lambda n: delete_groups.Request((n,)), GROUP, Operation.DELETE
-    forgotten = (offset_delete.Place(0),)
+    forgotten = (offset_delete.RequestPartition(0),)
     yield (
         offset_delete,
         lambda n: offset_delete.Request(n, (offset_delete.Topic(MINE, forgotten),)),
@@ -182,7 +182,7 @@ def by_name() -> Iterator[Case]:
     yield add_offsets_to_txn, lambda n: add_offsets_to_txn.Request(n, 1, 0, MINE), TRANSACTION, Operation.WRITE
     yield add_offsets_to_txn, lambda n: add_offsets_to_txn.Request(MINE, 1, 0, n), GROUP, Operation.READ
     yield end_txn, lambda n: end_txn.Request(n, 1, 0, True), TRANSACTION, Operation.WRITE
-    moved = (txn_offset_commit.Place(0, 0),)
+    moved = (txn_offset_commit.RequestPartition(0, 0),)
 
     def move(name: str, group: str, topic: str) -> Body:
         return txn_offset_commit.Request(name, group, 1, 0, topics=(txn_offset_commit.Topic(topic, moved),))
@@ -203,7 +203,7 @@ def by_name() -> Iterator[Case]:
         TOPIC,
         Operation.ALTER,
     )
-    records = (delete_records.Place(0, 0),)
+    records = (delete_records.RequestPartition(0, 0),)
     yield (
         delete_records,
         lambda n: delete_records.Request((delete_records.Topic(n, records),), 1000),
@@ -243,7 +243,7 @@ def by_name() -> Iterator[Case]:
     reached = describe_share_group_offsets
     yield reached, lambda n: reached.Request((reached.AskedGroup(n, ()),)), GROUP, Operation.DESCRIBE
     moving = alter_share_group_offsets
-    start = (moving.Place(0, 0),)
+    start = (moving.RequestPartition(0, 0),)
     yield moving, lambda n: moving.Request(n, (moving.AskedTopic(MINE, start),)), GROUP, Operation.READ
     yield moving, lambda n: moving.Request(MINE, (moving.AskedTopic(n, start),)), TOPIC, Operation.READ
     ending = delete_share_group_offsets
@@ -430,7 +430,7 @@ def test_lists_have_what_may_be_seen(world: KafkaNode) -> None:
 
 
 def test_groups_and_their_commits_are_listed_for_who_may_see_them(world: KafkaNode) -> None:
-    place = (offset_commit.Place(0, 0),)
+    place = (offset_commit.RequestPartition(0, 0),)
     topics = tuple([offset_commit.Topic(topic, place) for topic in (MINE, THEIRS)])
     root = come(world, "root")
     for group in (MINE, THEIRS):

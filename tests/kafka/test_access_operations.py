@@ -37,7 +37,7 @@ from corgi.kafka.apis import (
     offset_fetch,
 )
 from corgi.kafka.codec import NO_UUID
-from corgi.kafka.transactional import Places
+from corgi.kafka.transactional import TopicPartitions
 
 READ, WRITE, CREATE, DESCRIBE = Operation.READ, Operation.WRITE, Operation.CREATE, Operation.DESCRIBE
 Look = Callable[[KafkaNode], object]
@@ -52,11 +52,11 @@ def uuid_of(world: KafkaNode, name: str) -> bytes:
 def prepared(world: KafkaNode) -> None:
     """Root has used both groups and both transactional ids, each with both topics."""
     root = come(world, "root")
-    topics = tuple([offset_commit.Topic(topic, (offset_commit.Place(0, 0),)) for topic in (MINE, THEIRS)])
+    topics = tuple([offset_commit.Topic(topic, (offset_commit.RequestPartition(0, 0),)) for topic in (MINE, THEIRS)])
     for name in (MINE, THEIRS):
         put(root, offset_commit, offset_commit.Request(name, topics=topics))
         got = put(root, init_producer_id, init_producer_id.Request(name, 60_000))
-        places = tuple([Places(topic, (0,)) for topic in (MINE, THEIRS)])
+        places = tuple([TopicPartitions(topic, (0,)) for topic in (MINE, THEIRS)])
         wanted = add_partitions_to_txn.Request(name, got.producer_id, got.producer_epoch, places)
         added = put(root, add_partitions_to_txn, wanted)
         assert {one.error for topic in added.topics for one in topic.partitions} == {0}
@@ -184,7 +184,7 @@ def test_a_topic_is_made_by_who_may_create_in_the_cluster_and_its_configuration_
 def test_what_may_not_be_read_is_not_forgotten() -> None:
     for world, code in zip(with_and_without(READ, Kind.TOPIC), (0, TOPIC), strict=True):
         prepared(world)
-        wanted = offset_delete.Request(MINE, (offset_delete.Topic(THEIRS, (offset_delete.Place(0),)),))
+        wanted = offset_delete.Request(MINE, (offset_delete.Topic(THEIRS, (offset_delete.RequestPartition(0),)),))
         (topic,) = put(alice(world), offset_delete, wanted).topics
         assert topic.partitions[0].error == code
         left = put(

@@ -160,12 +160,12 @@ def test_a_count_beyond_the_bytes_is_refused_before_anything_is_made(flexible: b
         put_uvarint(data, 2**31)
     else:
         data += struct.pack(">i", 2**31 - 1)
-    with pytest.raises(CorgiError, match="shorter than what it announces"):
+    with pytest.raises(CorgiError, match="shorter than its declared contents"):
         read_body(Example, 2, Reader(memoryview(data + bytes(100))), flexible=flexible)
 
 
 def test_a_null_where_none_may_be_is_refused() -> None:
-    with pytest.raises(CorgiError, match="a null"):
+    with pytest.raises(CorgiError, match="not nullable is null"):
         read_body(Example, 0, Reader(memoryview(struct.pack(">h", -1))), flexible=False)
 
 

@@ -69,7 +69,7 @@ def test_commits_name_the_member_and_its_epoch(client: KafkaClient) -> None:
     epoch = join(client).epoch
 
     def commit(member: str, epoch: int) -> int:
-        topics = (offset_commit.Topic("orders", (offset_commit.Place(1, 0),)),)
+        topics = (offset_commit.Topic("orders", (offset_commit.RequestPartition(1, 0),)),)
         told = put(client, offset_commit, offset_commit.Request("billing", epoch, member, topics=topics))
         return int(told.topics[0].partitions[0].error)
 
@@ -82,7 +82,7 @@ def test_commits_name_the_member_and_its_epoch(client: KafkaClient) -> None:
         assert ask("m", epoch + 1) == Code.STALE_MEMBER_EPOCH
         assert ask("other", epoch) == Code.UNKNOWN_MEMBER_ID
     assert commit("m", epoch - 1) == Code.STALE_MEMBER_EPOCH
-    place = (txn_offset_commit.Topic("orders", (txn_offset_commit.Place(1, 0),)),)
+    place = (txn_offset_commit.Topic("orders", (txn_offset_commit.RequestPartition(1, 0),)),)
     late = txn_offset_commit.Request("t", "billing", 1, 0, epoch + 1, "m", topics=place)
     assert put(client, txn_offset_commit, late).topics[0].partitions[0].error == Code.ILLEGAL_GENERATION
 

@@ -91,7 +91,7 @@ def test_a_client_is_told_what_is_served(client: KafkaClient, version: int) -> N
     answer = client.call(fields_of(cls, client_software_name="test", client_software_version="1.0"))
     assert answer.error_code == 0
     told = {int(one.api_key): (int(one.min_version), int(one.max_version)) for one in answer.api_keys}
-    assert told == {key: api.told for key, api in APIS.items()}
+    assert told == {key: api.advertised for key, api in APIS.items()}
     assert told[PRODUCE][0] == 0, "older librdkafka tests for it"
 
 

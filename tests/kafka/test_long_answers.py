@@ -20,7 +20,9 @@ QUESTIONS: dict[str, tuple[Any, Body]] = {
     "metadata of names": (metadata, metadata.Request(tuple([metadata.Wanted(name=name) for name in TOPICS]))),
     "offsets": (
         list_offsets,
-        list_offsets.Request(-1, 0, tuple([list_offsets.Topic(name, (list_offsets.Place(0),)) for name in TOPICS])),
+        list_offsets.Request(
+            -1, 0, tuple([list_offsets.Topic(name, (list_offsets.RequestPartition(0),)) for name in TOPICS])
+        ),
     ),
     "settings": (
         describe_configs,

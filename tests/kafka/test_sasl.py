@@ -9,7 +9,7 @@ import hmac
 import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
-from sasl_world import PASSWORD, Outside, credential, put, scram_client, user
+from sasl_world import PASSWORD, SaslRuntime, credential, put, scram_client, user
 
 from corgi.auth.credentials import (
     ITERATIONS_MAX,
@@ -23,7 +23,7 @@ from corgi.auth.credentials import (
     credential_of,
     parse_credential,
 )
-from corgi.auth.sasl import NAME_BYTES_MAX, TOKEN_BYTES_MAX, Known, Onward, Plain, Refused, Scram, begin
+from corgi.auth.sasl import NAME_BYTES_MAX, TOKEN_BYTES_MAX, Authenticated, Challenge, Plain, Refused, Scram, begin
 from corgi.auth.security import Security, User
 from corgi.base.errors import CorgiError
 
@@ -35,24 +35,24 @@ def test_the_example_of_rfc_7677() -> None:
     """Section 3."""
     salt = base64.b64decode("W22ZaJ0SNY7soEsUEjb6gQ==")
     kept = credential_of(Derivation(SCRAM_SHA_256, b"pencil", salt, 4096))
-    exchange = Scram(SCRAM_SHA_256, lambda _mechanism, _user: kept, Outside("%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0"))
+    exchange = Scram(SCRAM_SHA_256, lambda _mechanism, _user: kept, SaslRuntime("%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0"))
     first = put(exchange, b"n,,n=user,r=rOprNGfwEbeRWgbNEkqO")
     nonce = b"rOprNGfwEbeRWgbNEkqO%hvYDpWUa2RaTCAfuxFIlj)hNlF$k0"
-    assert first == Onward(b"r=" + nonce + b",s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096")
+    assert first == Challenge(b"r=" + nonce + b",s=W22ZaJ0SNY7soEsUEjb6gQ==,i=4096")
     last = put(exchange, b"c=biws,r=" + nonce + b",p=dHzbZapWIk4jUhN+Ute9ytag9zjfMHgsqmmiz7AndVQ=")
-    assert last == Known("user", b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=")
+    assert last == Authenticated("user", b"v=6rriTRBi23WpRR/wtup+mMhUZUn/dB5nLTJRsjl95G4=")
 
 
 @pytest.mark.parametrize("mechanism", BOTH)
 @pytest.mark.parametrize("name", ["alice", "with,comma="])
 def test_anothers_client_and_the_node_know_each_other(mechanism: str, name: str) -> None:
     client = scram_client(mechanism, name)
-    exchange = begin(mechanism, SECURITY.credential, Outside())
+    exchange = begin(mechanism, SECURITY.credential, SaslRuntime())
     first = put(exchange, client.first_message().encode())
-    assert isinstance(first, Onward)
+    assert isinstance(first, Challenge)
     client.process_server_first_message(first.token.decode())
     last = put(exchange, client.final_message().encode())
-    assert isinstance(last, Known)
+    assert isinstance(last, Authenticated)
     assert last.user == name
     client.process_server_final_message(last.token.decode())
 
@@ -62,9 +62,9 @@ def test_who_is_not_there_is_told_the_same_as_who_has_a_wrong_password(mechanism
     told = []
     for name, password in (("alice", "wrong"), ("nobody", PASSWORD), ("nobody", PASSWORD)):
         client = scram_client(mechanism, name, password)
-        exchange = begin(mechanism, SECURITY.credential, Outside())
+        exchange = begin(mechanism, SECURITY.credential, SaslRuntime())
         first = put(exchange, client.first_message().encode())
-        assert isinstance(first, Onward)
+        assert isinstance(first, Challenge)
         client.process_server_first_message(first.token.decode())
         salt, iterations = first.token.split(b",")[1:]
         last = put(exchange, client.final_message().encode())
@@ -92,20 +92,20 @@ def test_a_mechanism_for_which_a_user_has_no_credential_knows_nobody() -> None:
 
 
 def plain(token: bytes) -> object:
-    return put(Plain(SECURITY.credential, Outside()), token)
+    return put(Plain(SECURITY.credential, SaslRuntime()), token)
 
 
 def test_plain_takes_the_password_that_scram_takes() -> None:
     password = PASSWORD.encode()
-    assert plain(b"\0alice\0" + password) == Known("alice")
-    assert plain(b"alice\0alice\0" + password) == Known("alice")
+    assert plain(b"\0alice\0" + password) == Authenticated("alice")
+    assert plain(b"alice\0alice\0" + password) == Authenticated("alice")
     assert isinstance(plain(b"bob\0alice\0" + password), Refused)
 
 
 def test_plain_costs_as_much_for_who_is_not_there() -> None:
     outsides = []
     for name in (b"alice", b"nobody"):
-        outside = Outside()
+        outside = SaslRuntime()
         assert isinstance(put(Plain(SECURITY.credential, outside), b"\0" + name + b"\0wrong"), Refused)
         outsides.append([(one.mechanism, one.iterations, len(one.salt)) for one in outside.derived])
     assert outsides[0] == outsides[1]
@@ -131,13 +131,13 @@ def test_a_plain_token_that_is_none_is_refused(token: bytes) -> None:
      b"n,,n=" + b"x" * (NAME_BYTES_MAX + 1) + b",r=abc", b"n,,n=alice,r=abc," + b"x" * TOKEN_BYTES_MAX],
 )  # fmt: skip
 def test_a_first_message_that_is_none_is_refused(first: bytes) -> None:
-    assert isinstance(put(Scram(SCRAM_SHA_256, SECURITY.credential, Outside()), first), Refused)
+    assert isinstance(put(Scram(SCRAM_SHA_256, SECURITY.credential, SaslRuntime()), first), Refused)
 
 
 @pytest.mark.parametrize("first", [b"y,,n=alice,r=abc", b"n,a=alice,n=alice,r=abc", b"n,,n=alice,r=abc,x=1"])
 def test_what_a_client_may_add_is_taken(first: bytes) -> None:
-    exchange = Scram(SCRAM_SHA_256, SECURITY.credential, Outside("N"))
-    assert isinstance(put(exchange, first), Onward)
+    exchange = Scram(SCRAM_SHA_256, SECURITY.credential, SaslRuntime("N"))
+    assert isinstance(put(exchange, first), Challenge)
     header = base64.b64encode(first[: first.index(b"n=alice,r")])
     told = b"c=" + header + b",r=abcN"
     assert put(exchange, told + b",p=AAAA") == Refused("the user or the password is wrong")
@@ -150,23 +150,23 @@ def test_what_a_client_may_add_is_taken(first: bytes) -> None:
      b"c=biws,r=abcN,p=", b"c=biws,r=abcN,p=\xc3\xbc", b"c=biws,r=abcN,p=" + b"A" * 44, b"e=other-error"],
 )  # fmt: skip
 def test_a_final_message_that_does_not_fit_is_refused(final: bytes) -> None:
-    exchange = Scram(SCRAM_SHA_256, SECURITY.credential, Outside("N"))
-    assert isinstance(put(exchange, b"n,,n=alice,r=abc"), Onward)
+    exchange = Scram(SCRAM_SHA_256, SECURITY.credential, SaslRuntime("N"))
+    assert isinstance(put(exchange, b"n,,n=alice,r=abc"), Challenge)
     assert isinstance(put(exchange, final), Refused)
 
 
 def test_a_proof_is_good_for_its_own_exchange_only() -> None:
     client = scram_client(SCRAM_SHA_256, "alice")
-    exchange = Scram(SCRAM_SHA_256, SECURITY.credential, Outside("one"))
+    exchange = Scram(SCRAM_SHA_256, SECURITY.credential, SaslRuntime("one"))
     first = put(exchange, client.first_message().encode())
-    assert isinstance(first, Onward)
+    assert isinstance(first, Challenge)
     client.process_server_first_message(first.token.decode())
     said = client.final_message().encode()
-    replayed = Scram(SCRAM_SHA_256, SECURITY.credential, Outside("two"))
+    replayed = Scram(SCRAM_SHA_256, SECURITY.credential, SaslRuntime("two"))
     put(replayed, f"n,,n=alice,r={client._nonce.removesuffix('one')}".encode())
     assert isinstance(put(replayed, said), Refused)
     assert put(replayed, said.replace(b"one,", b"two,")) == Refused("the user or the password is wrong")
-    assert isinstance(put(exchange, said), Known)
+    assert isinstance(put(exchange, said), Authenticated)
 
 
 def proof(password: str, salt: bytes, message: bytes) -> bytes:
@@ -180,14 +180,14 @@ def proof(password: str, salt: bytes, message: bytes) -> bytes:
 @pytest.mark.parametrize(("nonce", "known"), [(b"abcN", True), (b"abcabcN", True), (b"abcNx", False), (b"abc", False)])
 def test_a_client_may_put_its_own_nonce_before_the_one_that_both_made(nonce: bytes, known: bool) -> None:
     """librdkafka did so until 2.6.1, and Kafka looks at the end only: what the server added is in the proof anyway."""
-    exchange = Scram(SCRAM_SHA_256, SECURITY.credential, Outside("N"))
+    exchange = Scram(SCRAM_SHA_256, SECURITY.credential, SaslRuntime("N"))
     first = put(exchange, b"n,,n=alice,r=abc")
-    assert isinstance(first, Onward)
+    assert isinstance(first, Challenge)
     salt = base64.b64decode(first.token.split(b",")[1].removeprefix(b"s="))
     told = b"c=biws,r=" + nonce
     said = proof(PASSWORD, salt, b"n=alice,r=abc," + first.token + b"," + told)
     last = put(exchange, told + b",p=" + said)
-    assert isinstance(last, Known if known else Refused)
+    assert isinstance(last, Authenticated if known else Refused)
 
 
 SCRAM_PIECES = st.sampled_from(
@@ -199,9 +199,9 @@ ODD = st.binary(max_size=60) | st.lists(SCRAM_PIECES, max_size=14).map(b"".join)
 @settings(max_examples=300)
 @given(st.sampled_from(MECHANISMS), st.lists(ODD, min_size=1, max_size=3))
 def test_any_tokens_are_refused_or_answered_and_nobody_comes_in(mechanism: str, tokens: list[bytes]) -> None:
-    exchange = begin(mechanism, Security([user("alice")]).credential, Outside("N"))
+    exchange = begin(mechanism, Security([user("alice")]).credential, SaslRuntime("N"))
     for token in tokens:
-        assert isinstance(put(exchange, token), Onward | Refused)
+        assert isinstance(put(exchange, token), Challenge | Refused)
 
 
 @settings(max_examples=30)
@@ -213,11 +213,11 @@ def test_any_name_comes_in_by_its_password_and_by_no_other(name: str, mechanism:
     security = Security([user(name)])
     for password, comes_in in ((PASSWORD, True), (PASSWORD + " ", False)):
         client = scram_client(mechanism, name, password)
-        exchange = begin(mechanism, security.credential, Outside())
+        exchange = begin(mechanism, security.credential, SaslRuntime())
         first = put(exchange, client.first_message().encode())
-        assert isinstance(first, Onward)
+        assert isinstance(first, Challenge)
         client.process_server_first_message(first.token.decode())
-        assert isinstance(put(exchange, client.final_message().encode()), Known if comes_in else Refused)
+        assert isinstance(put(exchange, client.final_message().encode()), Authenticated if comes_in else Refused)
 
 
 @pytest.mark.parametrize("mechanism", BOTH)

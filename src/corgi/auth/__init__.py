@@ -1,1 +1,1 @@
-"""Who somebody is and what he may do, for every protocol."""
+"""Authentication and authorization, independent of the wire protocol."""

@@ -1,8 +1,8 @@
-"""Who may do what: rules of users, and the one question that every API asks of them.
+"""Access control lists, and the permission check that every API makes.
 
-What no rule allows is denied, and a rule that denies wins. A superuser may do everything. Operations, kinds of
-resources and what implies what are Kafka's (its authorizer's documentation, KIP-11): who may read, write, delete or
-alter something may also see it; the permission to alter a configuration shows it.
+Access is denied unless a rule allows it, and a deny rule overrides an allow rule. A superuser may do everything.
+Operations, resource types and implied permissions are Kafka's (KIP-11 and its authorizer documentation): read, write,
+delete and alter each imply describe, and alter_configs implies describe_configs.
 """
 
 from __future__ import annotations
@@ -12,13 +12,13 @@ from dataclasses import dataclass
 from enum import IntEnum
 
 ANYBODY = "*"
-ANONYMOUS = "ANONYMOUS"  # the user of a listener that asks nobody who it is
+ANONYMOUS = "ANONYMOUS"  # the user on a listener without authentication
 CLUSTER_NAME = "kafka-cluster"
 ANY_NAME = "*"
 
 
 class Kind(IntEnum):
-    """Of resources, by Kafka's numbers."""
+    """Resource types, with Kafka's numbers."""
 
     TOPIC = 2
     GROUP = 3
@@ -27,7 +27,7 @@ class Kind(IntEnum):
 
 
 class Operation(IntEnum):
-    """By Kafka's numbers."""
+    """Operations, with Kafka's numbers."""
 
     ALL = 2
     READ = 3
@@ -54,18 +54,18 @@ OPERATIONS = {
     ),
     Kind.TRANSACTIONAL_ID: (Operation.WRITE, Operation.DESCRIBE),
 }  # fmt: skip
-_SEEING = (Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER)
-_IMPLIED_BY = {Operation.DESCRIBE: _SEEING, Operation.DESCRIBE_CONFIGS: (Operation.ALTER_CONFIGS,)}
+_IMPLY_DESCRIBE = (Operation.READ, Operation.WRITE, Operation.DELETE, Operation.ALTER)
+_IMPLIED_BY = {Operation.DESCRIBE: _IMPLY_DESCRIBE, Operation.DESCRIBE_CONFIGS: (Operation.ALTER_CONFIGS,)}
 EVERYTHING = sum(1 << operation for operation in Operation)
-_DENIED = len(Operation) + min(Operation)  # where the bits of what is denied begin, above those of what is allowed
-_UNHEARD_OF = "\0"  # in no name
+_DENIED = len(Operation) + min(Operation)  # the deny bits start here, above the allow bits
+_IMPOSSIBLE = "\0"  # a character that no name contains
 
 
 @dataclass(frozen=True, slots=True)
 class Rule:
-    """Allows or denies a user, or ANYBODY, an operation.
+    """A rule that allows or denies an operation to a user, or to ANYBODY.
 
-    ``name`` "*" is every name; with ``prefix`` the rule is for all that begin with it.
+    The ``name`` "*" matches every resource. With ``prefix``, the rule matches all names that start with ``name``.
     """
 
     user: str
@@ -77,7 +77,7 @@ class Rule:
 
     @property
     def bits(self) -> int:
-        """The operations that it allows, with what they imply, or denies: a bit for each."""
+        """A bit mask of the operations allowed (including implied ones) or denied."""
         each = tuple(Operation) if self.operation == Operation.ALL else (self.operation,)
         if not self.allow:
             return sum(1 << operation + _DENIED for operation in each)
@@ -85,8 +85,8 @@ class Rule:
         return sum(1 << operation for operation in {*each, *implied})
 
 
-class _Book:
-    """The rules of one user about resources of one kind, found by name: their number costs nothing."""
+class _RuleIndex:
+    """One user's rules for one resource type, indexed by name so that a lookup does not scan them."""
 
     __slots__ = ("lengths", "literal", "prefixed")
 
@@ -98,8 +98,8 @@ class _Book:
             names[rule.name] = names.get(rule.name, 0) | rule.bits
         self.lengths = sorted({len(name) for name in self.prefixed})
 
-    def about(self, name: str) -> int:
-        """The bits of all rules that speak of the resource of this name."""
+    def bits_for(self, name: str) -> int:
+        """Return the combined bits of all rules that match this name."""
         found = self.literal.get(name, 0) | self.literal.get(ANY_NAME, 0)
         for length in self.lengths:
             if length > len(name):
@@ -108,17 +108,20 @@ class _Book:
         return found
 
     def examples(self, operation: Operation) -> Iterator[str]:
-        """Names of which one may be used so if any may: of each rule that allows it one that it speaks of."""
+        """Yield one matching name for each rule that allows the operation.
+
+        If any name is permitted, one of these is.
+        """
         for name, bits in self.literal.items():
             if bits >> operation & 1:
-                yield _UNHEARD_OF if name == ANY_NAME else name
+                yield _IMPOSSIBLE if name == ANY_NAME else name
         for prefix, bits in self.prefixed.items():
             if bits >> operation & 1:
-                yield prefix + _UNHEARD_OF
+                yield prefix + _IMPOSSIBLE
 
 
 class Access:
-    """The rules of a node, which stay the same as long as it runs."""
+    """A node's rules, which do not change while it runs."""
 
     def __init__(self, rules: Iterable[Rule], superusers: Iterable[str] = ()) -> None:
         self.rules = tuple(rules)
@@ -126,25 +129,25 @@ class Access:
         of: dict[tuple[str, Kind], list[Rule]] = {}
         for rule in self.rules:
             of.setdefault((rule.user, rule.kind), []).append(rule)
-        self._books = {key: _Book(found) for key, found in of.items()}
+        self._indexes = {key: _RuleIndex(found) for key, found in of.items()}
 
     def may(self, user: str, operation: Operation, kind: Kind, name: str) -> bool:
-        """Whether the user may do this to the resource."""
+        """Return whether the user may perform the operation on the resource."""
         return bool(self.operations(user, kind, name) >> operation & 1)
 
     def operations(self, user: str, kind: Kind, name: str) -> int:
-        """What the user may do to the resource: a bit for each operation."""
+        """Return a bit mask of the operations that the user may perform on the resource."""
         if user in self.superusers:
             return EVERYTHING
         found = 0
-        for book in self._of(user, kind):
-            found |= book.about(name)
+        for index in self._of(user, kind):
+            found |= index.bits_for(name)
         return found & ~(found >> _DENIED) & EVERYTHING
 
     def may_somewhere(self, user: str, operation: Operation, kind: Kind) -> bool:
-        """Whether there is a name, known or not, with which the user may do this (KIP-679)."""
-        names = (name for book in self._of(user, kind) for name in book.examples(operation))
+        """Return whether the user may perform the operation on any resource, existing or not (KIP-679)."""
+        names = (name for index in self._of(user, kind) for name in index.examples(operation))
         return user in self.superusers or any(self.may(user, operation, kind, name) for name in names)
 
-    def _of(self, user: str, kind: Kind) -> list[_Book]:
-        return [book for who in (user, ANYBODY) if (book := self._books.get((who, kind))) is not None]
+    def _of(self, user: str, kind: Kind) -> list[_RuleIndex]:
+        return [index for who in (user, ANYBODY) if (index := self._indexes.get((who, kind))) is not None]

@@ -1,10 +1,10 @@
-"""What a node keeps of a password: enough to check it, not enough to know it or to pass for its owner (RFC 5802, 7677).
+"""SCRAM credentials: enough to verify a password, but not to recover it or impersonate the user (RFC 5802, 7677).
 
-The text form is that of RFC 5803, which other programs write as well:
+The text form is that of RFC 5803, which other programs also write:
 
-    SCRAM-SHA-256$15000:<salt>$<stored key>:<server key>        (the three in base64)
+    SCRAM-SHA-256$15000:<salt>$<stored key>:<server key>        (all three in base64)
 
-Passwords are taken as UTF-8 without SASLprep, as Kafka and its clients do.
+Passwords are used as UTF-8 without SASLprep, as in Kafka and its clients.
 """
 
 from __future__ import annotations
@@ -22,8 +22,8 @@ SCRAM_SHA_256, SCRAM_SHA_512, PLAIN = "SCRAM-SHA-256", "SCRAM-SHA-512", "PLAIN"
 HASHES = {SCRAM_SHA_256: "sha256", SCRAM_SHA_512: "sha512"}
 MECHANISMS = (SCRAM_SHA_256, SCRAM_SHA_512, PLAIN)
 ITERATIONS_MIN = 4_096  # RFC 7677
-ITERATIONS_DEFAULT = 15_000  # … which recommends so many
-ITERATIONS_MAX = 200_000  # a PLAIN login costs the node so many steps
+ITERATIONS_DEFAULT = 15_000  # recommended by the same RFC
+ITERATIONS_MAX = 200_000  # the node computes this many for a PLAIN login
 SALT_BYTES = 16
 SALT_BYTES_MAX = 64
 _TEXT = re.compile(r"(SCRAM-SHA-(?:256|512))\$([0-9]{1,7}):([\w+/=]+)\$([\w+/=]+):([\w+/=]+)", re.ASCII)
@@ -31,7 +31,7 @@ _TEXT = re.compile(r"(SCRAM-SHA-(?:256|512))\$([0-9]{1,7}):([\w+/=]+)\$([\w+/=]+
 
 @dataclass(frozen=True, slots=True)
 class Derivation:
-    """From a password to its salted form, the slow step: ``iterations`` steps of PBKDF2."""
+    """The slow step from a password to its salted form: ``iterations`` rounds of PBKDF2."""
 
     mechanism: str
     password: bytes
@@ -39,13 +39,13 @@ class Derivation:
     iterations: int
 
     def run(self) -> bytes:
-        """Takes milliseconds; lets other threads run meanwhile."""
+        """Return the salted password. This takes milliseconds, and releases the GIL."""
         return hashlib.pbkdf2_hmac(HASHES[self.mechanism], self.password, self.salt, self.iterations)
 
 
 @dataclass(frozen=True, slots=True)
 class Credential:
-    """See the module. ``mechanism`` is the SCRAM one whose hash it was made with."""
+    """A stored credential. ``mechanism`` is the SCRAM mechanism whose hash function it uses."""
 
     mechanism: str
     salt: bytes
@@ -58,18 +58,18 @@ class Credential:
         return f"{self.mechanism}${self.iterations}:{salt}${stored}:{server}"
 
     def __repr__(self) -> str:
-        return f"<{self.mechanism} credential>"  # what it holds belongs into no log
+        return f"<{self.mechanism} credential>"  # keep the keys out of logs
 
     def derivation(self, password: bytes) -> Derivation:
-        """What must be computed to check a password."""
+        """Return the computation needed to check a password."""
         return Derivation(self.mechanism, password, self.salt, self.iterations)
 
     def fits(self, salted_password: bytes) -> bool:
-        """Whether this is the salted form of its password."""
+        """Return whether this is the salted form of the correct password."""
         return hmac.compare_digest(_stored_key(self.mechanism, salted_password), self.stored_key)
 
     def proves(self, auth_message: bytes, proof: bytes) -> bool:
-        """Whether ``proof`` was made by who knows the password (RFC 5802 section 3)."""
+        """Return whether ``proof`` was computed from the correct password (RFC 5802 section 3)."""
         signature = keyed(self.mechanism, self.stored_key, auth_message)
         if len(proof) != len(signature):
             return False
@@ -77,12 +77,12 @@ class Credential:
         return hmac.compare_digest(_digest(self.mechanism, client_key), self.stored_key)
 
     def signature(self, auth_message: bytes) -> bytes:
-        """By which the client knows that the node has the user's credential."""
+        """Return the server signature, which proves to the client that the node has the user's credential."""
         return keyed(self.mechanism, self.server_key, auth_message)
 
 
 def credential_of(derivation: Derivation) -> Credential:
-    """The credential of a password; ``derivation`` says with which salt and how many iterations."""
+    """Compute the credential for a password, salt and iteration count."""
     salted = derivation.run()
     mechanism = derivation.mechanism
     return Credential(
@@ -95,7 +95,7 @@ def credential_of(derivation: Derivation) -> Credential:
 
 
 def parse_credential(text: str) -> Credential:
-    """From its text form. Raises CorgiError "invalid-argument", which does not repeat the text."""
+    """Parse the text form. Raises CorgiError "invalid-argument", whose message never contains the text."""
     match = _TEXT.fullmatch(text)
     if match is None:
         raise _refuse("it is not SCRAM-SHA-256$ITERATIONS:SALT$STOREDKEY:SERVERKEY, or the same with 512")
@@ -105,17 +105,17 @@ def parse_credential(text: str) -> Credential:
     except binascii.Error:
         raise _refuse("its salt or one of its keys is not base64") from None
     if not ITERATIONS_MIN <= iterations <= ITERATIONS_MAX:
-        raise _refuse(f"it has {iterations} iterations, {ITERATIONS_MIN} to {ITERATIONS_MAX} are taken")
+        raise _refuse(f"it has {iterations} iterations, but needs {ITERATIONS_MIN} to {ITERATIONS_MAX}")
     if not 1 <= len(salt) <= SALT_BYTES_MAX:
-        raise _refuse(f"its salt has {len(salt)} bytes, 1 to {SALT_BYTES_MAX} are taken")
+        raise _refuse(f"its salt has {len(salt)} bytes, but needs 1 to {SALT_BYTES_MAX}")
     size = hashlib.new(HASHES[mechanism]).digest_size
     if len(stored) != size or len(server) != size:
-        raise _refuse(f"the keys of {mechanism} have {size} bytes each")
+        raise _refuse(f"the keys of {mechanism} must have {size} bytes each")
     return Credential(mechanism, salt, iterations, stored, server)
 
 
 def keyed(mechanism: str, key: bytes, message: bytes) -> bytes:
-    """The mechanism's HMAC."""
+    """Return the mechanism's HMAC of a message."""
     return hmac.digest(key, message, HASHES[mechanism])
 
 

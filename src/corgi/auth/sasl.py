@@ -1,8 +1,9 @@
-"""The mechanisms by which a client says who it is: PLAIN (RFC 4616) and SCRAM (RFC 5802, 7677), each as an exchange.
+"""The SASL mechanisms PLAIN (RFC 4616) and SCRAM (RFC 5802, 7677).
 
-An exchange takes the client's tokens one by one and ends in a user or in a refusal. Who is not known goes through
-the same motions as who is, with a credential that no password fits, so neither answers nor their time tell who exists.
-Knows nothing of Kafka's requests, and meets no chance and no clock: the nonce and the slow step come from outside.
+An exchange consumes the client's tokens one at a time, and ends with an authenticated user or a refusal. An unknown
+user goes through the same steps with a decoy credential, so neither the responses nor their timing reveal which users
+exist. This module knows nothing of Kafka's requests, and has no randomness or clock: the caller provides the nonce and
+runs the key derivation.
 """
 
 from __future__ import annotations
@@ -18,22 +19,22 @@ from corgi.auth.credentials import PLAIN, Credential, Derivation
 
 TOKEN_BYTES_MAX = 16 * 1024
 NAME_BYTES_MAX = 255
-_NONCE = re.compile(r"[\x21-\x2b\x2d-\x7e]{1,1024}")  # printable, without the comma
+_NONCE = re.compile(r"[\x21-\x2b\x2d-\x7e]{1,1024}")  # printable ASCII except the comma
 _ESCAPES = {"=2C": ",", "=3D": "="}
 _NO_BINDING = ("n", "y")
 _WRONG = "the user or the password is wrong"
 
 
 @dataclass(frozen=True, slots=True)
-class Onward:
-    """The client is to go on: it gets this token."""
+class Challenge:
+    """The exchange continues with this token for the client."""
 
     token: bytes
 
 
 @dataclass(frozen=True, slots=True)
-class Known:
-    """The client is this user; it gets a last token."""
+class Authenticated:
+    """The client is authenticated as ``user``, and gets a final token."""
 
     user: str
     token: bytes = b""
@@ -41,50 +42,50 @@ class Known:
 
 @dataclass(frozen=True, slots=True)
 class Refused:
-    """The client is nobody. ``why`` may be told to it."""
+    """Authentication failed. ``why`` is safe to send to the client."""
 
     why: str
 
 
-Outcome = Onward | Known | Refused
+Outcome = Challenge | Authenticated | Refused
 Then = Callable[[Outcome], None]
 
 
-class Outside(Protocol):
-    """What an exchange needs that is not in it."""
+class SaslRuntime(Protocol):
+    """The services that an exchange needs from the runtime."""
 
     def nonce(self) -> str:
-        """Fresh printable text without a comma, that nobody can guess."""
+        """Return fresh, unpredictable, printable text without a comma."""
         ...
 
     def derive(self, work: Derivation, then: Callable[[bytes], None]) -> None:
-        """Run it without holding anybody up; ``then`` gets the result. Ends the connection if too many wait."""
+        """Run ``work`` off the event loop and pass the result to ``then``. Close the connection if too many wait."""
         ...
 
 
 Credentials = Callable[[str, str], Credential]
-"""(mechanism, user) to the user's credential, or to one that nobody has. For PLAIN one of any hash."""
+"""Maps (mechanism, user) to the user's credential or to a decoy. For PLAIN, the credential may use any hash."""
 
 
 class Exchange(Protocol):
-    """One attempt of one client."""
+    """One authentication attempt."""
 
     def take(self, token: bytes, then: Then) -> None:
-        """The client's next token; ``then`` is called once, at once or later. No other token may come before."""
+        """Process the next token, and call ``then`` once, now or later. No further token may be passed before that."""
         ...
 
 
-def begin(mechanism: str, credentials: Credentials, outside: Outside) -> Exchange:
-    """An exchange of a mechanism that is offered."""
-    return Plain(credentials, outside) if mechanism == PLAIN else Scram(mechanism, credentials, outside)
+def begin(mechanism: str, credentials: Credentials, runtime: SaslRuntime) -> Exchange:
+    """Start an exchange with one of the offered mechanisms."""
+    return Plain(credentials, runtime) if mechanism == PLAIN else Scram(mechanism, credentials, runtime)
 
 
 class Plain:
-    """``[authorization id] NUL user NUL password``, checked against what is kept for SCRAM."""
+    """PLAIN: ``[authorization id] NUL user NUL password``, checked against the SCRAM credential."""
 
-    def __init__(self, credentials: Credentials, outside: Outside) -> None:
+    def __init__(self, credentials: Credentials, runtime: SaslRuntime) -> None:
         self._credentials = credentials
-        self._outside = outside
+        self._runtime = runtime
 
     def take(self, token: bytes, then: Then) -> None:
         parts = token.split(b"\0")
@@ -106,21 +107,21 @@ class Plain:
         credential = self._credentials(PLAIN, user)
 
         def derived(salted: bytes) -> None:
-            then(Known(user) if credential.fits(salted) else Refused(_WRONG))
+            then(Authenticated(user) if credential.fits(salted) else Refused(_WRONG))
 
-        self._outside.derive(credential.derivation(password), derived)
+        self._runtime.derive(credential.derivation(password), derived)
 
 
 class Scram:
-    """The server's side of RFC 5802 without channel binding."""
+    """The server side of RFC 5802, without channel binding."""
 
-    def __init__(self, mechanism: str, credentials: Credentials, outside: Outside) -> None:
+    def __init__(self, mechanism: str, credentials: Credentials, runtime: SaslRuntime) -> None:
         self._mechanism = mechanism
         self._credentials = credentials
-        self._outside = outside
-        self._credential: Credential | None = None  # that of the first message
+        self._runtime = runtime
+        self._credential: Credential | None = None  # set by the first message
         self._user = ""
-        self._header = ""  # GS2, to be repeated in the client's final message
+        self._header = ""  # the GS2 header, which the client's final message must repeat
         self._nonce = ""
         self._messages = ""  # client-first-bare, server-first
 
@@ -136,52 +137,52 @@ class Scram:
         then(self._first(text) if self._credential is None else self._final(text, self._credential))
 
     def _first(self, text: str) -> Outcome:
-        """``gs2-header client-first-message-bare``: ``n,,n=user,r=nonce``."""
+        """Process ``gs2-header client-first-message-bare``, for example ``n,,n=user,r=nonce``."""
         binding, _, rest = text.partition(",")
         authorization, comma, bare = rest.partition(",")
         if not comma:
             return Refused("the client's first SCRAM message has no GS2 header")
         if binding not in _NO_BINDING:
-            return Refused("channel binding is not served")
+            return Refused("channel binding is not supported")
         name, nonce, *more = [*bare.split(","), ""]
         if name.startswith("m="):
-            return Refused("the client's first SCRAM message wants an extension that is not served")
+            return Refused("the client's first SCRAM message requires an unsupported extension")
         user = _name(name.removeprefix("n=")) if name.startswith("n=") else None
         if user is None or not nonce.startswith("r=") or not _NONCE.fullmatch(nonce[2:]):
             return Refused("the client's first SCRAM message is not n=user,r=nonce")
         if "tokenauth=true" in more:
-            return Refused("delegation tokens are not served")
+            return Refused("delegation tokens are not supported")
         if authorization and (not authorization.startswith("a=") or _name(authorization[2:]) != user):
             return Refused("a user may not act as another")
         credential = self._credentials(self._mechanism, user)
         self._user, self._credential = user, credential
         self._header = f"{binding},{authorization},"
-        self._nonce = nonce[2:] + self._outside.nonce()
+        self._nonce = nonce[2:] + self._runtime.nonce()
         salt = base64.b64encode(credential.salt).decode()
         answer = f"r={self._nonce},s={salt},i={credential.iterations}"
         self._messages = f"{bare},{answer}"
-        return Onward(answer.encode())
+        return Challenge(answer.encode())
 
     def _final(self, text: str, credential: Credential) -> Outcome:
-        """``c=header,r=nonce[,extensions],p=proof``."""
-        told, comma, last = text.rpartition(",")
-        binding, nonce, *_ = [*told.split(","), ""]
+        """Process ``c=header,r=nonce[,extensions],p=proof``."""
+        without_proof, comma, last = text.rpartition(",")
+        binding, nonce, *_ = [*without_proof.split(","), ""]
         if not comma or not last.startswith("p=") or not binding.startswith("c=") or not nonce.startswith("r="):
             return Refused("the client's final SCRAM message is not c=header,r=nonce,p=proof")
         header, proof = _base64(binding[2:]), _base64(last[2:])
         if header is None or proof is None:
             return Refused("the client's final SCRAM message is not in base64")
-        # librdkafka before 2.6.1 repeats its own nonce in front; as in Kafka the end counts, which the server added
+        # librdkafka before 2.6.1 prepends its own nonce again. Like Kafka, compare only the end.
         if header != self._header.encode() or not nonce.endswith(self._nonce):
-            return Refused("the client's final SCRAM message does not continue its first")
-        message = f"{self._messages},{told}".encode()
+            return Refused("the client's final SCRAM message does not match its first")
+        message = f"{self._messages},{without_proof}".encode()
         if not credential.proves(message, proof):
             return Refused(_WRONG)
-        return Known(self._user, b"v=" + base64.b64encode(credential.signature(message)))
+        return Authenticated(self._user, b"v=" + base64.b64encode(credential.signature(message)))
 
 
 def _name(text: str) -> str | None:
-    """A user's name as SCRAM writes it: comma and equals sign escaped. None if it is none."""
+    """Decode a SCRAM user name, in which comma and equals sign are escaped. Return None if it is invalid."""
     pieces = re.split("(=2C|=3D)", text)
     if any("=" in piece for piece in pieces[::2]):
         return None

@@ -1,8 +1,8 @@
-"""What a node's configuration says about its Kafka clients: who they are, what they may do, who is asked.
+"""A node's security configuration for Kafka clients: users, access rules, and which listeners authenticate.
 
-A user that nobody configured has a credential too, one that no password fits. It is made from the name and from what
-is kept of the others' passwords, so it is the same at every try, after a restart, and on every node that has the same
-users, and looks like any other.
+An unknown user gets a decoy credential that no password matches. It is derived from the name and the real users'
+credentials. So it looks like a real one, and is the same at every attempt, after a restart, and on every node with the
+same users.
 """
 
 from __future__ import annotations
@@ -25,33 +25,36 @@ from corgi.auth.credentials import (
 from corgi.auth.sasl import NAME_BYTES_MAX
 from corgi.base.errors import CorgiError
 
-_TOLD_MAX = 50  # characters of a name that cannot be one
+_SHOWN_MAX = 50  # characters of an invalid name that are shown
 
 
 def check_user_name(name: str) -> None:
-    """Raises CorgiError "invalid-argument" for what no client can say, or rules have another meaning for."""
+    """Raise CorgiError "invalid-argument" for a name that SASL cannot carry or that is reserved in rules."""
     if not name or not name.isprintable() or len(name.encode()) > NAME_BYTES_MAX or name in (ANYBODY, ANONYMOUS):
-        raise CorgiError("invalid-argument", f"{name[:_TOLD_MAX]!r} cannot be a user's name")
+        raise CorgiError("invalid-argument", f"{name[:_SHOWN_MAX]!r} cannot be a user's name")
 
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """``credentials``: by SCRAM mechanism; at least one."""
+    """A user, with at least one credential, by SCRAM mechanism."""
 
     name: str
     credentials: Mapping[str, Credential]
     superuser: bool = False
 
     def credential(self, mechanism: str) -> Credential | None:
-        """The one for a mechanism; PLAIN takes any, and rather the one that is checked in half the time."""
+        """Return the credential for a mechanism. PLAIN can use either, and prefers the one that is twice as fast."""
         if mechanism != PLAIN:
             return self.credentials.get(mechanism)
         return self.credentials.get(SCRAM_SHA_256) or self.credentials.get(SCRAM_SHA_512)
 
 
 class Security:
-    """``mechanisms``: those offered, by listener; a listener that is not there asks nobody who it is.
-    ``access`` None: everybody may do everything."""
+    """The users and rules of a node.
+
+    ``mechanisms`` lists the SASL mechanisms by listener; other listeners do not authenticate. If ``access`` is None,
+    every operation is allowed.
+    """
 
     def __init__(
         self,
@@ -65,15 +68,15 @@ class Security:
         self._decoys = {mechanism: _Decoys(mechanism, self.users.values()) for mechanism in MECHANISMS}
 
     def credential(self, mechanism: str, name: str) -> Credential:
-        """A user's, or one that nobody has. Takes as long for either."""
-        nobodys = self._decoys[mechanism].of(name)
+        """Return the user's credential or a decoy. Both take the same time."""
+        decoy = self._decoys[mechanism].of(name)
         user = self.users.get(name)
         found = None if user is None else user.credential(mechanism)
-        return nobodys if found is None else found
+        return decoy if found is None else found
 
 
 class _Decoys:
-    """Credentials of those who are not there, each in the form of one that is."""
+    """Credentials for unknown users, each shaped like a real user's."""
 
     def __init__(self, mechanism: str, users: Iterable[User]) -> None:
         found = [user.credential(mechanism) for user in users]
@@ -90,7 +93,7 @@ class _Decoys:
 
 
 def _form(mechanism: str) -> Credential:
-    """What credentials look like where there are none."""
+    """Return the shape of a decoy if no real credential exists."""
     scheme = SCRAM_SHA_256 if mechanism == PLAIN else mechanism
     return Credential(scheme, bytes(SALT_BYTES), ITERATIONS_DEFAULT, b"", b"")
 

@@ -1,1 +1,1 @@
-"""Kafka's protocol as a second front door: sessions without I/O that put a client's requests to the node as its own."""
+"""The Kafka protocol: I/O-free sessions that translate a client's requests into the node's own."""

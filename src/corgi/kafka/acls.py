@@ -1,4 +1,4 @@
-"""Access rules as Kafka's administrators see them: in its numbers, with its filters and its names for users."""
+"""Access rules in the form of Kafka's admin APIs: its numbers, filters and principal names."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ REFUSALS = {
     Kind.CLUSTER: Code.CLUSTER_AUTHORIZATION_FAILED,
     Kind.TRANSACTIONAL_ID: Code.TRANSACTIONAL_ID_AUTHORIZATION_FAILED,
 }
-NOT_ASKED = -(1 << 31)  # in the place of the operations that a client has, if it did not ask
-ANY, MATCH = 1, 2  # of kinds, operations, permissions; of patterns
+NOT_ASKED = -(1 << 31)  # the authorized operations field if the client did not request it
+ANY, MATCH = 1, 2  # ANY is a wildcard in every numeric field; MATCH is a pattern type
 LITERAL, PREFIXED = 3, 4
 DENY, ALLOW = 2, 3
-RESOURCES = range(ANY, 8)  # that Kafka has, also those of which there are no rules here
+RESOURCES = range(ANY, 8)  # all of Kafka's resource types, including those without rules here
 OPERATIONS = range(ANY, 16)
 PATTERNS = (ANY, MATCH, LITERAL, PREFIXED)
 EVERY_HOST = "*"
@@ -38,7 +38,7 @@ class Entry(NamedTuple):
 
 
 class Filter(NamedTuple):
-    """None or ANY: whatever it is."""
+    """A filter for rules. None and ANY are wildcards."""
 
     resource: int
     name: str | None
@@ -50,7 +50,7 @@ class Filter(NamedTuple):
 
     @property
     def sound(self) -> bool:
-        """Whether it is made of numbers that mean something."""
+        """Whether all of its numbers are valid."""
         return (
             self.resource in RESOURCES
             and self.operation in OPERATIONS
@@ -59,7 +59,7 @@ class Filter(NamedTuple):
         )
 
     def takes(self, entry: Entry) -> bool:
-        """Whether the rule is one of those that are meant."""
+        """Return whether the rule matches the filter."""
         return (
             self.resource in (ANY, entry.resource)
             and self.principal in (None, entry.principal)
@@ -80,7 +80,7 @@ class Filter(NamedTuple):
 
 
 def entries(access: Access) -> Iterator[Entry]:
-    """Every rule; superusers are none."""
+    """Yield all rules. Superusers are not rules."""
     for rule in access.rules:
         yield _entry(rule)
 

@@ -1,7 +1,7 @@
-"""What an API is, and one call of it: the request that came, and the answer that leaves in its turn.
+"""The definition of an API, and the state of one request from its arrival to its response.
 
-A handler reads ``call.request``, asks the node with ``call.ask`` or a part of the broker directly, and ends with
-``call.answer`` or ``call.answer_bytes``, now or later. It never waits.
+A handler reads ``call.request``, uses ``call.ask`` or calls a broker service directly, and finishes with
+``call.answer`` or ``call.answer_bytes``, now or later. It never blocks.
 """
 
 from __future__ import annotations
@@ -9,42 +9,63 @@ from __future__ import annotations
 import struct
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any, Generic, TypeVar
+from typing import Any, Generic, Protocol, TypeVar
 
 from corgi.auth.access import CLUSTER_NAME, EVERYTHING, OPERATIONS, Kind, Operation
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, InvariantError, error_from_number
-from corgi.base.ports import Message
+from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.steps import for_client
 from corgi.kafka.acls import REFUSALS
 from corgi.kafka.codec import Body, read_body, write_body
+from corgi.kafka.context import KafkaContext
 from corgi.kafka.errors import Code
+from corgi.kafka.login import Login
 from corgi.kafka.primitives import Reader
 from corgi.wire.messages import ErrorReply
-
-if TYPE_CHECKING:
-    from corgi.kafka.context import KafkaContext
-    from corgi.kafka.session import KafkaSession
 
 R = TypeVar("R")
 B = TypeVar("B", bound=Body)
 T = TypeVar("T")
 HEAD = struct.Struct(">ii")  # size, correlation id
 SIZE_BYTES = 4
-NEVER = 1 << 15  # flexible in no version
+NEVER = 1 << 15  # a version that is never reached
+LIVENESS_VALID_S = 0.1  # how long a liveness check of the leaders stays valid for a client
 _NOTHING = memoryview(b"")
 
 Then = Callable[[Message, Sequence[Buffer]], None]
-"""Called with the node's reply to what was asked; an ErrorReply if it failed as a whole."""
+"""Receives the node's reply, which is an ErrorReply if the whole request failed."""
+
+
+class Session(ClientSession, Protocol):
+    """The connection of a call (``kafka.session.KafkaSession``), as handlers see it."""
+
+    context: KafkaContext
+    listener: str
+    user: str
+    login: Login | None
+    refusal: CorgiError | None
+    leaders_checked_at: float
+
+    @property
+    def remote(self) -> str: ...
+
+    def ask(self, message: Message, payload: memoryview, then: Then) -> None: ...
+
+    def answered(self, call: AnyCall) -> None: ...
 
 
 @dataclass(frozen=True, slots=True)
 class Api(Generic[R]):
-    """One row of the table of APIs. ``versions`` are those served, ``floor`` the lowest that is told to clients.
+    """One row of the API table.
 
-    ``flexible``: the first version with compact strings and tagged fields; ``plain_header``: its answers have the old
-    header all the same. ``quiet``: whether a request gets no answer. ``cost``: bytes that its answer may have, if that
-    can be much.
+    Attributes:
+        versions: The lowest and highest supported version.
+        flexible: The first version with compact strings and tagged fields.
+        floor: The lowest advertised version, if it differs from the lowest supported one.
+        plain_header: Responses use the old header even in flexible versions.
+        quiet: Returns whether a request gets no response.
+        cost: Returns the maximum size of the response, for APIs where it can be large.
     """
 
     key: int
@@ -59,13 +80,13 @@ class Api(Generic[R]):
     cost: Callable[[R], int] | None = None
 
     @property
-    def told(self) -> tuple[int, int]:
-        """The versions that clients are told."""
+    def advertised(self) -> tuple[int, int]:
+        """The version range that is advertised to clients."""
         return (self.versions[0] if self.floor is None else self.floor), self.versions[1]
 
 
 class Call(Generic[R]):
-    """One request of a client. ``version`` is the API's; ``done``: it was answered, by ``buffers``."""
+    """One request. ``version`` is the API version. Once it is ``done``, ``buffers`` holds the response."""
 
     __slots__ = (
         "_correlation",
@@ -82,7 +103,7 @@ class Call(Generic[R]):
 
     def __init__(
         self,
-        session: KafkaSession,
+        session: Session,
         api: Api[R],
         version: int,
         correlation: int,
@@ -107,7 +128,7 @@ class Call(Generic[R]):
 
     @property
     def host(self) -> str:
-        """Where the client is, as Kafka tells it of the members of groups."""
+        """The client's address, in the form that Kafka reports for group members."""
         return f"/{self.session.remote.rpartition(':')[0]}"
 
     @property
@@ -115,40 +136,40 @@ class Call(Generic[R]):
         return self.version >= self.api.flexible
 
     def refusal(self, operation: Operation, kind: Kind, name: str) -> Code:
-        """NONE if the client may do this to the resource of this name; else what it is told."""
+        """Return NONE if the client may perform the operation, and otherwise the authorization error."""
         access = self.context.access
         if access is None or access.may(self.session.user, operation, kind, name):
             return Code.NONE
         return REFUSALS[kind]
 
     def may(self, operation: Operation, kind: Kind, name: str) -> bool:
-        """As ``refusal``."""
+        """Return whether the client may perform the operation."""
         return not self.refusal(operation, kind, name)
 
     def operations(self, kind: Kind, name: str) -> int:
-        """What the client may do to a resource: a bit for each operation that the kind has (KIP-430)."""
+        """Return the client's authorized operations on a resource, as a bit mask (KIP-430)."""
         access = self.context.access
         allowed = EVERYTHING if access is None else access.operations(self.session.user, kind, name)
         return sum(1 << operation for operation in OPERATIONS[kind]) & allowed
 
     def cluster_operations(self) -> int:
-        """As ``operations``; 0 for who may not see the cluster."""
+        """Return the authorized operations on the cluster, or 0 if the client may not describe it."""
         if not self.may(Operation.DESCRIBE, Kind.CLUSTER, CLUSTER_NAME):
             return 0
         return self.operations(Kind.CLUSTER, CLUSTER_NAME)
 
     def ask(self, message: Message, then: Then, payload: memoryview = _NOTHING) -> None:
-        """Put a request to the node as any client may; ``then`` hears its reply, unless the client is gone."""
+        """Send a native request to the node. ``then`` receives the reply, unless the client has disconnected."""
         self.session.ask(message, payload, then)
 
     def answer(self, body: Body) -> None:
-        """Answer; it goes out behind the answers to earlier requests. The first answer counts."""
+        """Respond, after the responses to earlier requests. Only the first call has an effect."""
         out = bytearray()
         write_body(body, self.version, out, flexible=self.flexible)
         self.answer_bytes((out,), len(out))
 
     def answer_bytes(self, buffers: Sequence[Buffer], size: int) -> None:
-        """As ``answer``, with an encoded body of ``size`` bytes in all."""
+        """Like ``answer``, for an encoded body of ``size`` bytes in total."""
         if self.done:
             return
         self.done = True
@@ -161,7 +182,7 @@ class Call(Generic[R]):
         self.session.answered(self)
 
     def in_steps(self, things: Iterable[T], do: Callable[[T], int | None], then: Callable[[], None]) -> None:
-        """As ``broker.service.steps.for_client``: at once if the things are few, else between the turns."""
+        """Run ``broker.service.steps.for_client``: at once for a few items, otherwise over several iterations."""
         self.context.node.steps.run(self._steps(things, do, then))
 
     def _steps(self, things: Iterable[T], do: Callable[[T], int | None], then: Callable[[], None]) -> Iterator[None]:
@@ -172,8 +193,28 @@ class Call(Generic[R]):
         except CorgiError as error:
             self.close(error)
 
+    def when_leaders_alive(self, then: Callable[[], None]) -> None:
+        """Call ``then`` once the known leaders have proved to be alive, or at once if they just did for this client."""
+        context = self.context
+
+        def confirmed() -> None:
+            self.session.leaders_checked_at = context.node.clock.now()
+            try:
+                then()
+            except InvariantError:
+                raise
+            except CorgiError as error:
+                self.close(error)
+
+        if context.node.clock.now() - self.session.leaders_checked_at < LIVENESS_VALID_S:
+            then()
+        else:
+            alive = context.alive()
+            leaders = {context.lead(group.id, alive).leader for group in context.node.groups}
+            context.services.liveness.wait(self.session, leaders & alive, confirmed)
+
     def close(self, error: CorgiError) -> None:
-        """End the connection: the protocol knows no other answer here."""
+        """Close the connection, for errors that the protocol has no response for."""
         self.done = True
         self.session.fail(error)
 
@@ -183,7 +224,7 @@ AnyApi = Api[Any]
 
 
 def bodies(kind: type[B], flexible: int) -> Callable[[Reader, int], B]:
-    """Reads requests of this struct."""
+    """Return a reader for requests of this struct."""
 
     def read(reader: Reader, version: int) -> B:
         return read_body(kind, version, reader, flexible=version >= flexible)
@@ -192,5 +233,5 @@ def bodies(kind: type[B], flexible: int) -> Callable[[Reader, int], B]:
 
 
 def error_of(reply: Message) -> CorgiError | None:
-    """Why the node refused a request as a whole, if it did."""
+    """Return the error if the node refused the whole request."""
     return error_from_number(reply.error, reply.message) if isinstance(reply, ErrorReply) else None

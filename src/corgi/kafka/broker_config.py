@@ -1,4 +1,4 @@
-"""Kafka's configuration keys of a node, read-only: what clients and consoles ask for, and what is so here."""
+"""The read-only broker configuration keys that clients and consoles query, with their values in Corgi."""
 
 from __future__ import annotations
 
@@ -15,8 +15,8 @@ def _ms(seconds: float) -> str:
     return str(int(seconds * 1000))
 
 
-def broker_told(context: KafkaContext, listener: str) -> list[Told]:
-    """Every key of this node, by name, as a client of a listener is told."""
+def broker_entries(context: KafkaContext, listener: str) -> list[Told]:
+    """Return this node's keys, sorted by name, as seen from a listener."""
     options, nodes = context.options, context.replication()
     own = context.node.options.node
     host, port = context.brokers(listener).get(own, ("", 0))
@@ -29,21 +29,21 @@ def broker_told(context: KafkaContext, listener: str) -> list[Told]:
         ("num.partitions", str(options.partitions), Kind.INT, "kafka_partitions"),
     )
     always = (
-        ("default.replication.factor", str(nodes), Kind.INT, "so many nodes hold a partition"),
-        ("min.insync.replicas", str(nodes // 2 + 1), Kind.INT, "every acknowledged write is on so many disks"),
-        ("offsets.topic.replication.factor", str(nodes), Kind.INT, "so many nodes hold a partition"),
-        ("transaction.state.log.replication.factor", str(nodes), Kind.INT, "so many nodes hold a partition"),
+        ("default.replication.factor", str(nodes), Kind.INT, "replicas of a partition"),
+        ("min.insync.replicas", str(nodes // 2 + 1), Kind.INT, "disks that store every acknowledged write"),
+        ("offsets.topic.replication.factor", str(nodes), Kind.INT, "replicas of a partition"),
+        ("transaction.state.log.replication.factor", str(nodes), Kind.INT, "replicas of a partition"),
         ("transaction.state.log.min.isr", str(nodes // 2 + 1), Kind.INT, "a majority"),
-        ("unclean.leader.election.enable", "false", Kind.BOOLEAN, "no acknowledged record is given up"),
+        ("unclean.leader.election.enable", "false", Kind.BOOLEAN, "acknowledged records are never discarded"),
         ("delete.topic.enable", "true", Kind.BOOLEAN, "topics can be deleted"),
-        ("compression.type", "producer", Kind.STRING, "batches stay as producers made them"),
-        ("log.message.timestamp.type", "CreateTime", Kind.STRING, "times are the producer's"),
-        ("log.cleaner.enable", "true", Kind.BOOLEAN, "compaction runs where a topic asks for it"),
-        ("log.retention.hours", "-1", Kind.INT, "topics say how long records stay"),
-        ("max.partitions.per.topic", str(PARTITIONS_MAX), Kind.INT, "the most that a topic may have"),
-        ("producer.id.expiration.ms", _ms(PRODUCER_IDLE_S), Kind.INT, "when an idle producer is forgotten"),
-        ("transactional.id.expiration.ms", _ms(TRANSACTION_IDLE_S), Kind.INT, "when an idle one is forgotten"),
-        ("message.max.bytes", str(BATCH_BYTES_DEFAULT), Kind.INT, "the largest batch, unless a topic says otherwise"),
+        ("compression.type", "producer", Kind.STRING, "batches are stored as produced"),
+        ("log.message.timestamp.type", "CreateTime", Kind.STRING, "producers set the timestamps"),
+        ("log.cleaner.enable", "true", Kind.BOOLEAN, "compaction is configured per topic"),
+        ("log.retention.hours", "-1", Kind.INT, "retention is configured per topic"),
+        ("max.partitions.per.topic", str(PARTITIONS_MAX), Kind.INT, "the partition limit of a topic"),
+        ("producer.id.expiration.ms", _ms(PRODUCER_IDLE_S), Kind.INT, "when an idle producer id expires"),
+        ("transactional.id.expiration.ms", _ms(TRANSACTION_IDLE_S), Kind.INT, "when an idle id expires"),
+        ("message.max.bytes", str(BATCH_BYTES_DEFAULT), Kind.INT, "the default batch size limit"),
     )
     found = {key: Told(key, value, True, Source.STATIC_BROKER, kind, what) for key, value, kind, what in configured}
     found |= {key: Told(key, value, True, Source.DEFAULT, kind, what) for key, value, kind, what in always}

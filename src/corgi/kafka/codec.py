@@ -1,19 +1,20 @@
-"""Kafka's message bodies to and from typed structs, in every version, from one declaration each.
+"""Encoding and decoding of Kafka message bodies, in all versions, from one typed struct per message.
 
-A message is a frozen struct whose annotations tell the wire types and the versions of its fields:
+A message is a frozen struct whose annotations give the wire type and versions of each field:
 
     class Topic(Body, frozen=True):
         name: str
         topic_id: Annotated[Uuid, Since(10)] = NO_UUID
         partitions: tuple[Partition, ...] = ()
 
-``str`` and ``bytes`` are int16 and int32 counted, or compact in flexible versions; ``| None`` makes them and arrays
-nullable. Absent fields have their defaults when read and are left out when written. Tagged fields (KIP-482) are written
-when they differ from their default; unknown tags are skipped. Counts are checked against the bytes that are left before
-anything is allocated for them, nesting is that of the declarations, and one message has ELEMENTS_MAX elements and tags
-at most in all, so reading and what is made of it are bounded.
+``str`` has an int16 length and ``bytes`` an int32 length, or a compact one in flexible versions. ``| None`` makes them,
+and arrays, nullable. A field that a version lacks is read as its default and is not written. Tagged fields (KIP-482)
+are written if they differ from their default, and unknown tags are skipped.
 
-Source of the formats: the protocol guide and KIP-482, 893.
+Decoding is bounded: counts are checked against the remaining bytes before allocating, nesting follows the declarations,
+and a message has at most ELEMENTS_MAX elements and tags in total.
+
+The formats are from Kafka's protocol guide, KIP-482 and KIP-893.
 """
 
 from __future__ import annotations
@@ -34,7 +35,7 @@ from corgi.kafka.primitives import STRING_BYTES_MAX, Reader, put_count, put_text
 
 
 class Body(msgspec.Struct, frozen=True, gc=False):
-    """Base of all message bodies and of the structs in them."""
+    """Base class of message bodies and their nested structs."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -60,12 +61,12 @@ class NullSince:
 
 @dataclass(frozen=True, slots=True)
 class Repeated:
-    """The field often has the very same value as in the struct before: it is encoded once for all of them."""
+    """Marks a field that is often the same object as in the previous struct, so that its encoding is reused."""
 
 
 @dataclass(frozen=True, slots=True)
 class Tag:
-    """The field is a tagged one of flexible versions."""
+    """Marks a tagged field of flexible versions."""
 
     number: int
 
@@ -96,10 +97,10 @@ _Many = Callable[[Reader, int], tuple[Any, ...]]
 
 
 class _Type:
-    """How one wire type is read and written, and the fewest bytes that it takes.
+    """The reader and writer of one wire type, and its minimum size.
 
-    ``form``: what ``struct`` calls it, if it always has the same size; such neighbours are read and written at once.
-    ``many`` reads so many in a row, where that is quicker than one by one.
+    ``form`` is its ``struct`` format if its size is fixed; adjacent fields of such types are read and written together.
+    ``many`` reads a whole array, if that is faster than reading each element.
     """
 
     __slots__ = ("bytes_min", "form", "many", "read", "write")
@@ -113,7 +114,7 @@ class _Type:
 
 
 class _Field:
-    """A field in one version: ``present`` or only in the struct; tagged ones have a number."""
+    """A field in one version. It is ``present`` if that version has it on the wire. Tagged fields have a number."""
 
     __slots__ = ("default", "name", "present", "tag", "type")
 
@@ -126,7 +127,7 @@ class _Field:
 
 
 def read_body(kind: type[B], version: int, reader: Reader, *, flexible: bool) -> B:
-    """The body at the reader's position. Raises CorgiError "malformed-frame"."""
+    """Decode the body at the reader's position. Raises CorgiError "malformed-frame"."""
     body: B = _struct_type(kind, version, flexible).read(reader)
     return body
 
@@ -175,7 +176,7 @@ def _struct_type(kind: type[Body], version: int, flexible: bool) -> _Type:
 
 
 class _Run(NamedTuple):
-    """Fields that follow each other on the wire and in the struct, and are read and written at once."""
+    """Fields that are adjacent on the wire and in the struct, and are read and written together."""
 
     first: int
     names: tuple[str, ...]
@@ -183,12 +184,12 @@ class _Run(NamedTuple):
 
     @property
     def place(self) -> int | slice:
-        """Of their values among those of all fields."""
+        """The index or slice of these fields among all of the struct's values."""
         return self.first if len(self.names) == 1 else slice(self.first, self.first + len(self.names))
 
 
 def _runs(fields: list[_Field], place: dict[str, int]) -> list[_Run]:
-    """The fields in their order, neighbours of fixed size together."""
+    """Return the fields in order, with adjacent fixed-size fields merged."""
     runs: list[_Run] = []
     for field in fields:
         assert field.type is not None
@@ -202,7 +203,7 @@ def _runs(fields: list[_Field], place: dict[str, int]) -> list[_Run]:
 
 
 def _many_structs(kind: type[Body], read: _Read, form: str) -> _Many:
-    """Reads structs that are all of one size: with no tags, if they may have some."""
+    """Return an array reader for fixed-size structs. It falls back to ``read`` if any element has tags."""
     whole = struct.Struct(f">{form}")
 
     def many(reader: Reader, count: int) -> tuple[Body, ...]:
@@ -306,7 +307,7 @@ def _fixed_type(form: struct.Struct) -> _Type:
 
 
 def _several_type(form: str) -> _Type:
-    """Values of fixed sizes as a tuple."""
+    """Return the type of several fixed-size values, as a tuple."""
     several = struct.Struct(f">{form}")
 
     def read(reader: Reader) -> tuple[Any, ...]:
@@ -336,7 +337,7 @@ def _nullable_struct(inner: _Type) -> _Type:
 
 def _check_null(nullable: bool) -> None:
     if not nullable:
-        raise CorgiError("malformed-frame", "a null stands where none may be")
+        raise CorgiError("malformed-frame", "a field that is not nullable is null")
 
 
 def _string_type(compact: bool, nullable: bool) -> _Type:
@@ -346,7 +347,7 @@ def _string_type(compact: bool, nullable: bool) -> _Type:
             _check_null(nullable)
             return None
         if length > STRING_BYTES_MAX:
-            raise CorgiError("malformed-frame", f"a string of {length} bytes")
+            raise CorgiError("malformed-frame", f"a string of {length} bytes is too long")
         try:
             return str(reader.take(length), "utf-8")
         except UnicodeDecodeError:

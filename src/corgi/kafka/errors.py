@@ -1,7 +1,7 @@
-"""Kafka's error codes, and which of them tells a client what an error of Corgi means.
+"""Kafka's error codes, and the mapping from Corgi's errors to them.
 
-Clients act on these numbers: whether they retry, refresh their metadata, split a batch or give up. So each error of
-Corgi is told by the code whose reaction fits, not by the one whose name sounds alike.
+The code decides whether a client retries, refreshes its metadata, splits a batch or gives up. So each error maps to the
+code that causes the right reaction, not to the one with the most similar name.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from corgi.base.errors import BY_CODE
 
 
 class Code(IntEnum):
-    """The codes that are used here, by Kafka's names."""
+    """The codes that Corgi uses, with Kafka's names."""
 
     UNKNOWN_SERVER_ERROR = -1
     NONE = 0
@@ -102,7 +102,7 @@ class Code(IntEnum):
 _MEANING = {
     "unknown-topic": Code.UNKNOWN_TOPIC_OR_PARTITION,
     "unknown-partition": Code.UNKNOWN_TOPIC_OR_PARTITION,
-    "partition-not-open": Code.UNKNOWN_TOPIC_OR_PARTITION,  # retriable: clients ask for metadata anew
+    "partition-not-open": Code.UNKNOWN_TOPIC_OR_PARTITION,  # retriable: clients refresh their metadata
     "topic-exists": Code.TOPIC_ALREADY_EXISTS,
     "invalid-topic-name": Code.INVALID_TOPIC_EXCEPTION,
     "invalid-argument": Code.INVALID_REQUEST,
@@ -119,7 +119,7 @@ _MEANING = {
     "disk-full": Code.KAFKA_STORAGE_ERROR,
     "recovering": Code.NOT_LEADER_OR_FOLLOWER,
     "unsettled": Code.REQUEST_TIMED_OUT,
-    "record-damaged": Code.KAFKA_STORAGE_ERROR,  # retried; the node repairs it meanwhile
+    "record-damaged": Code.KAFKA_STORAGE_ERROR,  # retried while the node repairs it
     "record-lost": Code.CORRUPT_MESSAGE,
     "consumer-fenced": Code.ILLEGAL_GENERATION,
     "unknown-member": Code.UNKNOWN_MEMBER_ID,
@@ -142,54 +142,54 @@ _MEANING = {
     "metadata-too-large": Code.OFFSET_METADATA_TOO_LARGE,
 }
 
-_PASSING = (
+_TRANSIENT = (
     "no-quorum", "timeout", "overloaded", "disk-full", "unsettled", "transaction-in-progress", "not-leader",
     "recovering",
 )  # fmt: skip
 
 
-def _told(*changes: Mapping[str, Code]) -> Callable[[int], Code]:
-    """By the number of an error of Corgi; 0 is 0."""
-    meaning = {code: told for change in (_MEANING, *changes) for code, told in change.items()}
-    by_number = {0: Code.NONE, **{BY_CODE[code].number: told for code, told in meaning.items()}}
+def _mapping(*changes: Mapping[str, Code]) -> Callable[[int], Code]:
+    """Return a function from Corgi's error numbers to codes. ``changes`` override the default mapping."""
+    meaning = {code: mapped for change in (_MEANING, *changes) for code, mapped in change.items()}
+    by_number = {0: Code.NONE, **{BY_CODE[code].number: mapped for code, mapped in meaning.items()}}
     return lambda error: by_number.get(error, Code.UNKNOWN_SERVER_ERROR)
 
 
-# Clients know for each API which errors pass; any other ends a consumer, or has a committed transaction aborted.
-# ``tests/kafka/test_error_codes.py`` holds what they do with each.
+# Clients retry different errors for each API. Any other error stops a consumer, or aborts a transaction that was
+# committed. ``tests/kafka/test_error_codes.py`` lists their reactions.
 
-code_of = _told()
-"""Produce, and the administration of topics."""
+code_of = _mapping()
+"""For Produce and topic administration."""
 
-reading_code_of = _told(dict.fromkeys(_PASSING, Code.NOT_LEADER_OR_FOLLOWER))
-"""Fetch, ListOffsets and OffsetForLeaderEpoch: the client looks who leads, and asks again."""
+reading_code_of = _mapping(dict.fromkeys(_TRANSIENT, Code.NOT_LEADER_OR_FOLLOWER))
+"""For Fetch, ListOffsets and OffsetForLeaderEpoch: the client looks up the leader and retries."""
 
-transaction_code_of = _told(
-    dict.fromkeys(_PASSING, Code.COORDINATOR_LOAD_IN_PROGRESS),
+transaction_code_of = _mapping(
+    dict.fromkeys(_TRANSIENT, Code.COORDINATOR_LOAD_IN_PROGRESS),
     {"transaction-in-progress": Code.CONCURRENT_TRANSACTIONS, "unknown-transaction": Code.INVALID_PRODUCER_ID_MAPPING},
 )
-"""The requests of transactional producers: asked again, whatever became of them the first time."""
+"""For transactional producers: the request is retried, regardless of the first attempt's outcome."""
 
 _IN_GROUPS = {
-    **dict.fromkeys(_PASSING, Code.COORDINATOR_NOT_AVAILABLE),
+    **dict.fromkeys(_TRANSIENT, Code.COORDINATOR_NOT_AVAILABLE),
     "not-leader": Code.NOT_COORDINATOR,
     "recovering": Code.NOT_COORDINATOR,
     "invalid-argument": Code.INVALID_GROUP_ID,
     "record-too-large": Code.UNKNOWN_SERVER_ERROR,
 }
 
-group_code_of = _told(_IN_GROUPS)
-"""What a group's coordinator answers: the client looks for it, and asks again."""
+group_code_of = _mapping(_IN_GROUPS)
+"""For requests to a group coordinator: the client looks up the coordinator and retries."""
 
-offset_fetch_code_of = _told(
+offset_fetch_code_of = _mapping(
     _IN_GROUPS,
-    dict.fromkeys(_PASSING, Code.COORDINATOR_LOAD_IN_PROGRESS),
+    dict.fromkeys(_TRANSIENT, Code.COORDINATOR_LOAD_IN_PROGRESS),
     {"not-leader": Code.NOT_COORDINATOR, "recovering": Code.NOT_COORDINATOR},
 )
-"""OffsetFetch, where the Java client takes COORDINATOR_NOT_AVAILABLE for the end."""
+"""For OffsetFetch, where the Java client treats COORDINATOR_NOT_AVAILABLE as fatal."""
 
-share_code_of = _told(
-    dict.fromkeys(_PASSING, Code.NOT_LEADER_OR_FOLLOWER),
+share_code_of = _mapping(
+    dict.fromkeys(_TRANSIENT, Code.NOT_LEADER_OR_FOLLOWER),
     {
         "unknown-member": Code.SHARE_SESSION_NOT_FOUND,
         "generation-over": Code.INVALID_SHARE_SESSION_EPOCH,
@@ -197,9 +197,9 @@ share_code_of = _told(
         "not-delivered": Code.INVALID_RECORD_STATE,
     },
 )
-"""ShareFetch and ShareAcknowledge."""
+"""For ShareFetch and ShareAcknowledge."""
 
-consumer_group_code_of = _told(
+consumer_group_code_of = _mapping(
     _IN_GROUPS,
     {
         "member-epoch-over": Code.FENCED_MEMBER_EPOCH,
@@ -210,12 +210,12 @@ consumer_group_code_of = _told(
         "too-many-groups": Code.INVALID_REQUEST,
     },
 )
-"""ConsumerGroupHeartbeat."""
+"""For ConsumerGroupHeartbeat."""
 
-share_group_code_of = _told(_IN_GROUPS, {"generation-over": Code.FENCED_MEMBER_EPOCH})
-"""What the coordinator of a share group answers."""
+share_group_code_of = _mapping(_IN_GROUPS, {"generation-over": Code.FENCED_MEMBER_EPOCH})
+"""For requests to a share group's coordinator."""
 
-group_config_code_of = _told(
+group_config_code_of = _mapping(
     _IN_GROUPS, dict.fromkeys(("invalid-argument", "unsupported-version"), Code.INVALID_CONFIG)
 )
-"""AlterConfigs and IncrementalAlterConfigs of a group."""
+"""For AlterConfigs and IncrementalAlterConfigs of a group."""

@@ -1,7 +1,7 @@
-"""Who leads now, told beside the error by which a client hears that it did not know (KIP-951).
+"""Leader hints (KIP-951): the current leader, sent together with a wrong-leader error.
 
-That spares the client a metadata request. A partition's leader is a tagged field of the partition; where that leader is
-reached is one of the whole answer. Both are left out where no partition has such an error.
+They save the client a metadata request. A partition's leader is a tagged field of the partition, and the leader's
+address is a tagged field of the response. Both are omitted if no partition has such an error.
 """
 
 from __future__ import annotations
@@ -14,20 +14,20 @@ from corgi.kafka.errors import Code
 from corgi.kafka.primitives import put_count, put_text, put_uvarint
 
 if TYPE_CHECKING:
-    from corgi.kafka.session import KafkaSession
+    from corgi.kafka.api import Session
 
-NODE_ENDPOINTS = 0  # the tag in the whole answer
+NODE_ENDPOINTS = 0  # the tag in the response
 _LEADER = struct.Struct(">iib")  # node, epoch, no tagged fields
 _INT32 = struct.Struct(">i")
 _OTHER_LEADER = (Code.NOT_LEADER_OR_FOLLOWER, Code.FENCED_LEADER_EPOCH)
 
 
 class Hints:
-    """Those of one answer. ``tag``: the number of a partition's tagged field."""
+    """The hints of one response. ``tag`` is the number of the partition's tagged field."""
 
     __slots__ = ("_leaders", "_session", "_tag")
 
-    def __init__(self, session: KafkaSession, tag: int) -> None:
+    def __init__(self, session: Session, tag: int) -> None:
         self._session = session
         self._tag = tag
         self._leaders: dict[NodeId, None] = {}
@@ -46,7 +46,7 @@ class Hints:
         out += _LEADER.pack(lead.leader, lead.epoch, 0)
 
     def put_nodes(self, out: bytearray) -> None:
-        """Append the tagged fields of the answer, after those of all partitions."""
+        """Append the tagged fields of the response, after those of all partitions."""
         if not self._leaders:
             out.append(0)
             return

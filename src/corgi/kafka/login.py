@@ -1,73 +1,100 @@
-"""A connection until it is known who is at its other end: which requests are taken, in which order, and how it ends.
+"""The authentication phase of a connection: which requests are allowed, in which order, and how it fails.
 
-ApiVersions, then SaslHandshake, then the mechanism's tokens: in SaslAuthenticate requests, or, after version 0 of the
-handshake, bare, each behind its length (KIP-43, 152). Anything else ends the connection. So does a failure, a moment
-behind an answer that comes late, so that guessing is slow.
+The client sends ApiVersions, SaslHandshake, and then the mechanism's tokens. The tokens come in SaslAuthenticate
+requests or, after handshake version 0, as raw length-prefixed frames (KIP-43, KIP-152). Any other request closes the
+connection. A failure is reported after a delay, to slow down password guessing, and the connection is closed shortly
+afterwards.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from typing import Protocol
 
-from corgi.auth.sasl import Exchange, Known, Onward, Outcome, Outside, Refused, begin
+from corgi.auth.sasl import Authenticated, Challenge, Credentials, Exchange, Outcome, Refused, SaslRuntime, begin
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
 from corgi.kafka.errors import Code
 
-if TYPE_CHECKING:
-    from corgi.kafka.session import KafkaSession
-
 API_VERSIONS, HANDSHAKE, AUTHENTICATE = 18, 17, 36
 ALLOWED = frozenset((API_VERSIONS, HANDSHAKE, AUTHENTICATE))
-REQUEST_BYTES_MAX = 32 * KIB  # of who has not said who it is
+REQUEST_BYTES_MAX = 32 * KIB  # before authentication
 REQUESTS_MAX = 20  # clients need four to six
-FAILURE_DELAY_S = 0.1  # what Kafka's connection.failed.authentication.delay.ms is
-GOODBYE_S = 0.3  # between that answer and the end: kafka-python loses an answer that comes together with the end
+FAILURE_DELAY_S = 0.1  # the default of Kafka's connection.failed.authentication.delay.ms
+GOODBYE_S = 0.3  # delay before closing: kafka-python loses a response that arrives together with the close
 _SIZE_BYTES = 4
 
 
+class LoginSession(Protocol):
+    """The connection (``kafka.session.KafkaSession``), as its login sees it."""
+
+    closed: bool
+
+    def admit(self, user: str) -> None: ...
+
+    def after(self, delay_s: float, call: Callable[[], None]) -> None: ...
+
+    def write_raw(self, data: bytes) -> None: ...
+
+    def fail(self, error: CorgiError) -> None: ...
+
+
 class Login:
-    """See the module. Ends by ``session.admit``."""
+    """The login of one connection. On success it calls ``session.admit``."""
 
-    __slots__ = ("_exchange", "_mechanism", "_outside", "_requests", "_session", "_waiting", "mechanisms", "raw")
+    __slots__ = (
+        "_credentials",
+        "_exchange",
+        "_mechanism",
+        "_requests",
+        "_runtime",
+        "_session",
+        "_waiting",
+        "mechanisms",
+        "raw",
+    )
 
-    def __init__(self, session: KafkaSession, mechanisms: tuple[str, ...], outside: Outside) -> None:
+    def __init__(
+        self, session: LoginSession, mechanisms: tuple[str, ...], credentials: Credentials, runtime: SaslRuntime
+    ) -> None:
         self.mechanisms = mechanisms
-        self.raw = False  # bare tokens come from now on
+        self.raw = False  # whether raw tokens are expected
         self._session = session
-        self._outside = outside
+        self._credentials = credentials
+        self._runtime = runtime
         self._mechanism = ""
         self._exchange: Exchange | None = None
         self._requests = 0
         self._waiting = False
 
     def count(self) -> None:
-        """Something was received. Raises CorgiError if the connection cannot go on."""
+        """Count a received request. Raises CorgiError if the connection must be closed."""
         self._requests += 1
         if self._requests > REQUESTS_MAX:
-            raise CorgiError("authentication-failed", f"{REQUESTS_MAX} requests, and no user known")
+            raise CorgiError("authentication-failed", f"not authenticated after {REQUESTS_MAX} requests")
         if self._waiting:
-            raise CorgiError("authentication-failed", "a request came before the last token was answered")
+            raise CorgiError("authentication-failed", "a request arrived before the last token was answered")
 
     def choose(self, mechanism: str, *, raw: bool) -> Code:
-        """The handshake."""
+        """Handle SaslHandshake."""
         if self._exchange is not None:
             return Code.ILLEGAL_SASL_STATE
         if mechanism not in self.mechanisms:
             return Code.UNSUPPORTED_SASL_MECHANISM
         self._mechanism = mechanism
-        self._exchange = begin(mechanism, self._session.context.options.security.credential, self._outside)
+        self._exchange = begin(mechanism, self._credentials, self._runtime)
         self.raw = raw
         return Code.NONE
 
-    def take(self, token: bytes, then: Callable[[Onward | Known], None], refused: Callable[[str], None]) -> None:
-        """A token. ``refused`` is called late, with what may be told; the connection ends behind it.
+    def take(
+        self, token: bytes, then: Callable[[Challenge | Authenticated], None], refused: Callable[[str], None]
+    ) -> None:
+        """Process a token. On failure, call ``refused`` after a delay with a message for the client, then close.
 
-        Raises CorgiError if no mechanism was chosen.
+        Raises CorgiError if no mechanism has been chosen.
         """
         if self._exchange is None:
-            raise CorgiError("authentication-failed", "a token came without a handshake")
+            raise CorgiError("authentication-failed", "a token arrived without a handshake")
         self._waiting = True
 
         def judged(outcome: Outcome) -> None:
@@ -78,24 +105,24 @@ class Login:
                 session.after(FAILURE_DELAY_S, lambda: self._refuse(outcome.why, refused))
                 return
             self._waiting = False
-            if isinstance(outcome, Known):
+            if isinstance(outcome, Authenticated):
                 session.admit(outcome.user)
             then(outcome)
 
         self._exchange.take(token, judged)
 
     def take_raw(self, token: bytes) -> None:
-        """A bare token; there is no way to say what is wrong with it."""
+        """Process a raw token. This form has no way to report an error."""
 
-        def answer(outcome: Onward | Known) -> None:
+        def answer(outcome: Challenge | Authenticated) -> None:
             self._session.write_raw(len(outcome.token).to_bytes(_SIZE_BYTES) + outcome.token)
 
         self.take(token, answer, lambda why: None)
 
-    def _refuse(self, why: str, tell: Callable[[str], None]) -> None:
+    def _refuse(self, why: str, respond: Callable[[str], None]) -> None:
         error = CorgiError("authentication-failed", f"a login by {self._mechanism} failed: {why}")
         if self.raw:
             self._session.fail(error)
             return
-        tell(f"{why} ({self._mechanism})")
+        respond(f"{why} ({self._mechanism})")
         self._session.after(GOODBYE_S, lambda: self._session.fail(error))

@@ -1,7 +1,7 @@
-"""What Kafka's messages are made of: numbers, counts and strings, read from a request and appended to an answer.
+"""The primitive types of Kafka's protocol: reading and writing numbers, counts and strings.
 
-Counts are checked against the bytes that are left before anything is allocated for them, and one request has
-ELEMENTS_MAX elements and tags at most in all, so reading and what is made of it are bounded.
+Decoding is bounded: counts are checked against the remaining bytes before allocating, and a request has at most
+ELEMENTS_MAX elements and tags in total.
 """
 
 from __future__ import annotations
@@ -13,15 +13,14 @@ from corgi.base.errors import CorgiError
 
 UVARINT_BYTES_MAX = 5
 STRING_BYTES_MAX = 32_767
-ELEMENTS_MAX = 100_000  # 32 MiB could be millions, and hold up the node for seconds
+ELEMENTS_MAX = 100_000  # 32 MiB could hold millions, which would stall the node for seconds
 
 _INT16 = struct.Struct(">h")
 _INT32 = struct.Struct(">i")
 
 
 class Reader:
-    """A position in a request, and how many more elements it may have. Everything raises CorgiError "malformed-frame"
-    at the end of the bytes."""
+    """A position in a request, and its remaining element budget. Reading past the end raises "malformed-frame"."""
 
     __slots__ = ("at", "end", "left", "view")
 
@@ -32,7 +31,7 @@ class Reader:
         self.left = ELEMENTS_MAX
 
     def fixed(self, form: struct.Struct) -> Any:
-        """One value of a fixed size."""
+        """Read one fixed-size value."""
         at = self.at
         self.at = at + form.size
         if self.at > self.end:
@@ -40,7 +39,7 @@ class Reader:
         return form.unpack_from(self.view, at)[0]
 
     def take(self, count: int) -> memoryview:
-        """The next ``count`` bytes, not copied."""
+        """Return the next ``count`` bytes without copying."""
         at = self.at
         if count < 0 or at + count > self.end:
             raise short()
@@ -48,7 +47,7 @@ class Reader:
         return self.view[at : at + count]
 
     def uvarint(self) -> int:
-        """An unsigned varint of at most 32 bits."""
+        """Read an unsigned varint of at most 32 bits."""
         value = shift = 0
         view, at = self.view, self.at
         if at < self.end and view[at] < 0x80:  # most are short
@@ -69,37 +68,37 @@ class Reader:
         raise CorgiError("malformed-frame", "a varint has more than 32 bits")
 
     def length(self, *, compact: bool, short_form: bool) -> int:
-        """The count before a string, bytes or an array; -1 for null."""
+        """Read the length of a string, bytes or an array; -1 means null."""
         if compact:
             return self.uvarint() - 1
         length: int = self.fixed(_INT16 if short_form else _INT32)
         if length < -1:
-            raise CorgiError("malformed-frame", f"a length of {length}")
+            raise CorgiError("malformed-frame", f"invalid length {length}")
         return length
 
     def count(self, *, compact: bool, bytes_each: int) -> int:
-        """How many elements an array has, each of at least ``bytes_each`` bytes; 0 for null."""
+        """Read the length of an array whose elements take at least ``bytes_each`` bytes; null counts as 0."""
         count = max(0, self.length(compact=compact, short_form=False))
         self.expect(count, bytes_each)
         return count
 
     def expect(self, count: int, bytes_each: int) -> None:
-        """So many elements or tags follow. Raises CorgiError also "invalid-argument", if they are too many."""
+        """Check that so many elements or tags can follow. Raises "invalid-argument" if they exceed the budget."""
         if count * bytes_each > self.end - self.at:
             raise short()
         self.left -= count
         if self.left < 0:
-            raise CorgiError("invalid-argument", f"a request has at most {ELEMENTS_MAX} elements in all")
+            raise CorgiError("invalid-argument", f"a request may have at most {ELEMENTS_MAX} elements in total")
 
     def text(self, *, compact: bool) -> str:
-        """A string, "" for null, also if it is not UTF-8: then it names nothing that exists."""
+        """Read a string. Null becomes "", and invalid UTF-8 is replaced, so that it matches no existing name."""
         return str(self.take(max(0, self.length(compact=compact, short_form=True))), "utf-8", "replace")
 
     def skip_tags(self) -> None:
-        """A section of tagged fields of which none is known."""
+        """Skip a section of tagged fields."""
         at = self.at
         if at < self.end and not self.view[at]:
-            self.at = at + 1  # there are none at all, as usual
+            self.at = at + 1  # the usual case: no tags
             return
         count = self.uvarint()
         self.expect(count, 1)
@@ -109,8 +108,8 @@ class Reader:
 
 
 def short() -> CorgiError:
-    """The bytes end before the message does."""
-    return CorgiError("malformed-frame", "a request is shorter than what it announces")
+    """Return the error for a truncated request."""
+    return CorgiError("malformed-frame", "a request is shorter than its declared contents")
 
 
 def put_uvarint(out: bytearray, value: int) -> None:
@@ -122,7 +121,7 @@ def put_uvarint(out: bytearray, value: int) -> None:
 
 
 def put_count(out: bytearray, count: int, *, compact: bool) -> None:
-    """Append the count of an array or bytes; -1: null."""
+    """Append the length of an array or bytes; -1 means null."""
     if compact:
         put_uvarint(out, count + 1)
     else:

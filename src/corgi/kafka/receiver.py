@@ -1,4 +1,4 @@
-"""Kafka's framing: an int32 size, then so many bytes."""
+"""Kafka's framing: an int32 size, followed by that many bytes."""
 
 from __future__ import annotations
 
@@ -9,16 +9,16 @@ from corgi.wire.receiver import Receiving, Scratch
 
 SIZE_BYTES = 4
 HEADER_BYTES_MIN = 8  # api key, version, correlation id
-TOKEN_BYTES_MIN = 0  # what may come bare while a client logs in
-EAGER_BYTES = 16 * KIB  # a large request's buffer before more of it has arrived
-MODEST_BYTES = 56 * KIB  # its buffer until so much has arrived: with what else it costs, a dribbling client has 64 KiB
+TOKEN_BYTES_MIN = 0  # a raw SASL token may be empty
+EAGER_BYTES = 16 * KIB  # the initial buffer of a large request
+MODEST_BYTES = 56 * KIB  # its limit until that much has arrived, so that a slow sender costs at most 64 KiB
 _NO_HEADER = memoryview(b"")
 
 
 class KafkaReceiver(Receiving):
-    """The receiving half of one connection; a request is a ``Frame`` whose payload is the request.
+    """The receiving side of one connection. Each request becomes the payload of a ``Frame``.
 
-    The sizes that are taken may change while it lives.
+    The size limits may change during the connection's life.
     """
 
     __slots__ = ("bytes_max", "bytes_min")
@@ -56,7 +56,7 @@ class KafkaReceiver(Receiving):
     def _fail(self, size: int) -> None:
         self._rest = b""
         if size > self.bytes_max:
-            text = f"a request of {size} bytes is announced, {self.bytes_max} are the most here"
+            text = f"a request of {size} bytes exceeds the limit of {self.bytes_max}"
             self.failure = CorgiError("frame-too-large", text)
         else:
-            self.failure = CorgiError("malformed-frame", f"a request of {size} bytes is none of Kafka's protocol")
+            self.failure = CorgiError("malformed-frame", f"{size} bytes is not a valid size for a Kafka request")

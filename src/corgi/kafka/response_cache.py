@@ -1,17 +1,17 @@
-"""Encoded answers, and parts of them, that are the same for everybody until the cluster looks different."""
+"""A cache of encoded responses and response fragments, valid until the cluster's metadata changes."""
 
 from __future__ import annotations
 
 from typing import Generic, TypeVar
 
 KEPT_BYTES_MAX = 16 * 1024 * 1024
-KEY_BYTES = 100  # that keeping something takes besides
+KEY_BYTES = 100  # the overhead of an entry
 
 K = TypeVar("K")
 
 
 class ResponseCache(Generic[K]):
-    """Encoded things by what they depend on, as long as the cluster looks like ``stamp``."""
+    """Encoded bytes by key. The cache is cleared when ``stamp``, a summary of the cluster's state, changes."""
 
     def __init__(self) -> None:
         self._stamp: object = None
@@ -26,7 +26,7 @@ class ResponseCache(Generic[K]):
         return self._bodies.get(key)
 
     def put(self, stamp: object, key: K, body: bytes, key_bytes: int = KEY_BYTES) -> None:
-        """Keep what was made while the cluster looked like ``stamp``, if it is asked for like that now."""
+        """Store bytes that were encoded under ``stamp``, unless that stamp is out of date."""
         size = len(body) + key_bytes
         if stamp != self._stamp or size > KEPT_BYTES_MAX:
             return

@@ -1,19 +1,19 @@
-"""One Kafka client: requests in, answers out in their order, and in between one more client session of the node.
+"""The session of one Kafka connection. To the node it is an ordinary client session.
 
-The requests of a connection are begun in the order in which they came and worked on side by side, so produces fill the
-pipeline and a long poll delays nobody's work; only answers wait for those before them. What has not left is bounded, in
-number and bytes: beyond that the connection is not read.
+Requests start in arrival order and run concurrently, so produces are pipelined and a long poll delays no other work.
+Responses are sent in request order. Pending requests are limited in number and bytes; beyond the limits the connection
+is not read (backpressure).
 """
 
 from __future__ import annotations
 
 import struct
 from collections import deque
-from collections.abc import Callable, Mapping, Sequence
-from typing import TYPE_CHECKING, Protocol
+from collections.abc import Callable, Sequence
+from typing import TYPE_CHECKING, Protocol, cast
 
 from corgi.auth.access import ANONYMOUS
-from corgi.auth.sasl import Outside
+from corgi.auth.sasl import SaslRuntime
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ports import Message
@@ -24,14 +24,14 @@ from corgi.kafka.primitives import Reader
 if TYPE_CHECKING:
     from corgi.kafka.context import KafkaContext
 
-PENDING_REQUESTS_MAX = 256  # unanswered; clients keep five or so in flight
-PENDING_BYTES_MAX = 64 * 1024 * 1024  # of requests, and of what their answers may have
-CLIENT_ID_MAX = 249  # characters that are kept of a client's name for itself
+PENDING_REQUESTS_MAX = 256  # clients usually have about five in flight
+PENDING_BYTES_MAX = 64 * 1024 * 1024  # of requests and their possible responses
+CLIENT_ID_MAX = 249  # longer client ids are truncated
 _SHORT_HEADER = struct.Struct(">hhi")
 
 
-class Transport(Outside, Protocol):
-    """The connection below a session. ``write`` only queues."""
+class Transport(SaslRuntime, Protocol):
+    """The connection under a session. ``write`` only queues the data."""
 
     @property
     def remote(self) -> str: ...
@@ -41,27 +41,26 @@ class Transport(Outside, Protocol):
     def buffered(self) -> int: ...
 
     def hold(self) -> None:
-        """Take no more requests until ``release``."""
+        """Stop reading requests until ``release``."""
         ...
 
     def release(self) -> None: ...
 
     def admit(self) -> None:
-        """It is known who is there: take requests of any size from now on."""
+        """Lift the request size limit of unauthenticated connections."""
         ...
 
     def after(self, delay_s: float, call: Callable[[], None]) -> None:
-        """Call this later, as a fact of the outside world, unless the connection has ended."""
+        """Schedule ``call`` as an external event, unless the connection closes first."""
         ...
 
     def close(self, error: CorgiError) -> None:
-        """Send what is queued, then end the connection; people are told why."""
+        """Send the queued data, close the connection, and log the error."""
         ...
 
 
 class KafkaSession:
-    """See the module. ``listener`` names the listener that the connection came to; ``user`` is who came, and ``login``
-    there until that is known."""
+    """One connection on ``listener``. ``login`` is set until the client has authenticated as ``user``."""
 
     __slots__ = (
         "_asked",
@@ -73,10 +72,10 @@ class KafkaSession:
         "_transport",
         "closed",
         "context",
+        "leaders_checked_at",
         "listener",
         "login",
         "refusal",
-        "sure_at",
         "user",
     )
 
@@ -84,13 +83,14 @@ class KafkaSession:
         self.context = context
         self.listener = listener
         self.closed = False
-        self.refusal: CorgiError | None = None  # why there is no place for this client
-        self.sure_at = float("-inf")  # when this client was last told of leaders that were known to live
+        self.refusal: CorgiError | None = None  # set if the node has no capacity for this client
+        self.leaders_checked_at = float("-inf")  # when the leaders were last confirmed alive for this client
         self.user = ANONYMOUS
         mechanisms = context.options.security.mechanisms.get(listener)
-        self.login = None if mechanisms is None else Login(self, mechanisms, transport)
+        credentials = context.options.security.credential
+        self.login = None if mechanisms is None else Login(self, mechanisms, credentials, transport)
         self._transport = transport
-        self._order: deque[AnyCall] = deque()  # those whose answers have not left
+        self._order: deque[AnyCall] = deque()  # calls whose responses are not sent yet
         self._asked: dict[int, Then] = {}
         self._next = 1
         self._pending = 0
@@ -103,13 +103,13 @@ class KafkaSession:
 
     @property
     def busy(self) -> bool:
-        """Something that was asked for is not answered yet."""
+        """Whether a request is unanswered."""
         return self._pending > 0
 
-    # -- what the connection tells ------------------------------------------------------------------------------------
+    # -- called by the connection --------------------------------------------------------------------------------------
 
     def received(self, request: memoryview) -> None:
-        """Begin one request. Raises CorgiError when the connection cannot go on."""
+        """Start one request. Raises CorgiError if the connection must be closed."""
         if self.closed:
             return
         if self.login is not None:
@@ -130,29 +130,29 @@ class KafkaSession:
             self.fail(self.refusal)
 
     def lost(self) -> None:
-        """The connection is gone."""
+        """Handle the end of the connection."""
         self.closed = True
         self._asked.clear()
         self._order.clear()
 
-    # -- what a login uses --------------------------------------------------------------------------------------------
+    # -- called by the login -------------------------------------------------------------------------------------------
 
     def admit(self, user: str) -> None:
-        """It is known who is there."""
+        """Finish the authentication."""
         self.user = user
         self.login = None
         self._transport.admit()
 
     def after(self, delay_s: float, call: Callable[[], None]) -> None:
-        """Read nothing until then."""
+        """Stop reading, and run ``call`` after the delay."""
         self._transport.hold()
         self._transport.after(delay_s, call)
 
     def write_raw(self, data: bytes) -> None:
-        """An answer that has no header of Kafka's."""
+        """Send a response without a Kafka header."""
         self._transport.write((data,))
 
-    # -- what calls use -----------------------------------------------------------------------------------------------
+    # -- called by calls -----------------------------------------------------------------------------------------------
 
     def ask(self, message: Message, payload: memoryview, then: Then) -> None:
         number = self._next
@@ -161,24 +161,24 @@ class KafkaSession:
         self.context.node.client_request(self, number, message, payload)
 
     def answered(self, call: AnyCall) -> None:
-        """A call has its answer: whatever is complete at the head of the line leaves."""
+        """Send the finished responses at the head of the queue, now that ``call`` is done."""
         if call.quiet:
-            self._let_go(call)
+            self._finish(call)
         order = self._order
         while order and order[0].done:
             first = order.popleft()
-            self._let_go(first)
+            self._finish(first)
             if not self.closed:
                 self._transport.write(first.buffers)
         if self._held and self._pending < PENDING_REQUESTS_MAX // 2 and self._pending_bytes <= PENDING_BYTES_MAX // 2:
             self._held = False
             self._transport.release()
 
-    def _let_go(self, call: AnyCall) -> None:
+    def _finish(self, call: AnyCall) -> None:
         self._pending -= 1
         self._pending_bytes -= call.size
 
-    # -- what the node calls: the ClientSession port -----------------------------------------------------------------
+    # -- called by the node (the ClientSession port) -------------------------------------------------------------------
 
     def reply(self, correlation: int, response: Message, payload: Sequence[Buffer] = ()) -> None:
         then = self._asked.pop(correlation, None)
@@ -186,7 +186,7 @@ class KafkaSession:
             then(response, payload)
 
     def push(self, message: Message, payload: Sequence[Buffer]) -> None:
-        """Nothing here subscribes or watches."""
+        """Ignore pushes, which Kafka's protocol does not have."""
 
     def buffered(self) -> int:
         return self._transport.buffered()
@@ -196,24 +196,24 @@ class KafkaSession:
             self.closed = True
             self._transport.close(error)
 
-    # -- reading ------------------------------------------------------------------------------------------------------
+    # -- decoding ------------------------------------------------------------------------------------------------------
 
     def _read(self, request: memoryview) -> AnyCall:
         if len(request) < _SHORT_HEADER.size:
-            raise CorgiError("malformed-frame", f"a request of {len(request)} bytes is none of Kafka's protocol")
+            raise CorgiError("malformed-frame", f"{len(request)} bytes are too few for a Kafka request")
         key, version, correlation = _SHORT_HEADER.unpack_from(request)
         if self.refusal is not None and key != API_VERSIONS:
-            raise self.refusal  # no other answer has a code that every client reads
-        api = self.context.apis.get(key)
+            raise self.refusal  # only ApiVersions has an error field that every client reads
+        api = cast("AnyApi | None", self.context.apis.get(key))
         if self.login is not None and key not in ALLOWED:
             name = f"API {key}" if api is None else api.name
-            raise CorgiError("authentication-failed", f"{name} was asked for before it was known by whom")
+            raise CorgiError("authentication-failed", f"{name} was requested before authentication")
         if api is None:
-            raise CorgiError("unsupported-version", f"Kafka API {key} is not served here")
+            raise CorgiError("unsupported-version", f"Kafka API {key} is not supported")
         lowest, highest = api.versions
         if not lowest <= version <= highest:
             if key != API_VERSIONS:
-                text = f"{api.name} is served in versions {lowest} to {highest} here, not {version}"
+                text = f"{api.name} is supported in versions {lowest} to {highest}, not {version}"
                 raise CorgiError("unsupported-version", text)
             return Call(self, api, 0, correlation, "", None, len(request))
         reader = Reader(request, _SHORT_HEADER.size)
@@ -229,8 +229,3 @@ class KafkaSession:
         if length <= 0:
             return ""
         return str(reader.take(length), "utf-8", "replace")[:CLIENT_ID_MAX]
-
-
-def told_versions(apis: Mapping[int, AnyApi]) -> list[tuple[int, int, int]]:
-    """(key, lowest, highest version) of every API, as clients are told."""
-    return [(key, *api.told) for key, api in sorted(apis.items())]

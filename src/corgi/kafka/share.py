@@ -1,4 +1,4 @@
-"""What the requests of share groups have in common: answers by ranges of offsets, leaders, and errors."""
+"""The common parts of ShareFetch and ShareAcknowledge: acknowledgement ranges, leader hints and error codes."""
 
 from __future__ import annotations
 
@@ -20,14 +20,14 @@ class Range(Body, frozen=True):
     kinds: tuple[Int8, ...]
 
 
-class AnsweredPartition(Body, frozen=True):
+class AcknowledgedPartition(Body, frozen=True):
     partition: Int32
     answers: tuple[Range, ...]
 
 
-class AnsweredTopic(Body, frozen=True):
+class AcknowledgedTopic(Body, frozen=True):
     topic_id: Uuid
-    partitions: tuple[AnsweredPartition, ...]
+    partitions: tuple[AcknowledgedPartition, ...]
 
 
 class Leader(Body, frozen=True):
@@ -42,10 +42,10 @@ class Node(Body, frozen=True):
     rack: str | None = None
 
 
-def asked_parts(
-    call: AnyCall, topics: Iterable[AnsweredTopic]
+def requested_partitions(
+    call: AnyCall, topics: Iterable[AcknowledgedTopic]
 ) -> tuple[list[RequestedPartition], dict[tuple[bytes, int], Code]]:
-    """The partitions that a member means, and why it cannot have others."""
+    """Return the requested partitions that the member may read, and an error code for each of the others."""
     parts: list[RequestedPartition] = []
     refused: dict[tuple[bytes, int], Code] = {}
     for asked in topics:
@@ -61,7 +61,7 @@ def asked_parts(
 
 
 def leader_of(call: AnyCall, topic: TopicId, partition: int, error: int) -> Leader:
-    """Who leads now, for a client that did not know."""
+    """Return the current leader if ``error`` says that the client used the wrong node."""
     if error != Code.NOT_LEADER_OR_FOLLOWER:
         return Leader()
     context = call.context
@@ -73,14 +73,14 @@ def leader_of(call: AnyCall, topic: TopicId, partition: int, error: int) -> Lead
 
 
 def nodes_of(call: AnyCall, leaders: Iterable[Leader]) -> tuple[Node, ...]:
-    """Where these are reached."""
+    """Return the addresses of these leaders."""
     brokers = call.context.brokers(call.session.listener)
     nodes = [NodeId(node) for node in sorted({leader.node for leader in leaders})]
     return tuple([Node(node, *brokers[node]) for node in nodes if node in brokers])
 
 
 def codes_of(part: SharePart) -> tuple[int, int]:
-    """Of fetching, and of the answers."""
+    """Return the error codes of the fetch and of the acknowledgements."""
     return share_code_of(part.error), share_code_of(part.ack_error)
 
 

@@ -1,4 +1,4 @@
-"""The APIs that are served: one row, one module."""
+"""The table of supported APIs, with one module for each."""
 
 from __future__ import annotations
 

@@ -147,7 +147,7 @@ def test_what_is_claimed_for_the_first_member_is_shown_when_it_is_written_down()
 
     def go_on() -> list[Claim]:
         group.plan(dict.fromkeys(group.members, frozenset({unit[0]})))
-        while group.go_on_planning():
+        while group.plan_step():
             pass
         return group.claims(0.0)
 
@@ -519,8 +519,8 @@ def test_a_group_that_nobody_hears_of_costs_nothing_per_heartbeat() -> None:
     settle(*consumers)
     group = node.services.coordinator.find("billing")
     looked: list[g.Unit] = []
-    original = group._look_at
-    group._look_at = lambda unit, now: looked.append(unit) or original(unit, now)  # type: ignore[func-returns-value]
+    original = group._check_unit
+    group._check_unit = lambda unit, now: looked.append(unit) or original(unit, now)  # type: ignore[func-returns-value]
     for consumer in consumers:
         consumer.beat()
     assert not looked

@@ -7,7 +7,7 @@ import pytest
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.broker.consumers.assignment import Unit
-from corgi.broker.consumers.member_epochs import STRANGE, UNKNOWN, MemberEpochs
+from corgi.broker.consumers.member_epochs import NO_OWNER_EPOCH, UNKNOWN, MemberEpochs
 
 PATIENCE_S = 30.0
 
@@ -23,39 +23,39 @@ def a_member(**assignment: int) -> MemberEpochs:
     """In epoch 1, with the assignment of serial 10, which it has confirmed."""
     member = MemberEpochs(0, {})
     units = {{"a": A, "b": B}[name]: owner for name, owner in assignment.items()}
-    assert member.tell(10, units, 0.0) == tuple(sorted(units))
+    assert member.next_assignment(10, units, 0.0) == tuple(sorted(units))
     assert member.heard(1, list(units), 0.0, PATIENCE_S) == 10
-    assert member.tell(10, None, 0.0) is None
+    assert member.next_assignment(10, None, 0.0) is None
     return member
 
 
 def test_an_assignment_is_told_again_until_the_member_says_what_it_holds() -> None:
     member = a_member(a=1, b=1)
-    assert member.tell(11, {A: 1}, 0.0) == (A,)
+    assert member.next_assignment(11, {A: 1}, 0.0) == (A,)
     assert member.epoch == 2
     assert member.heard(1, None, 0.0, PATIENCE_S) == UNKNOWN, "the answer was lost"
-    assert member.tell(11, {A: 1}, 0.0) == (A,)
+    assert member.next_assignment(11, {A: 1}, 0.0) == (A,)
     assert member.epoch == 2, "the same assignment, the same epoch"
     assert member.heard(2, None, 0.0, PATIENCE_S) == 11
     assert set(member.held) == {A, B}, "it knows, and is still at it"
-    assert member.tell(11, None, 0.0) == (A,)
+    assert member.next_assignment(11, None, 0.0) == (A,)
     member.heard(2, [B], 0.0, PATIENCE_S)
-    assert member.tell(11, None, 0.0) == (A,), "it lacks something"
+    assert member.next_assignment(11, None, 0.0) == (A,), "it lacks something"
     assert member.heard(2, [A], 0.0, PATIENCE_S) == 11
     assert set(member.held) == {A}
-    assert member.tell(11, None, 0.0) is None
+    assert member.next_assignment(11, None, 0.0) is None
 
 
 def test_what_a_member_never_heard_of_it_does_not_hold() -> None:
     member = a_member(a=1)
-    member.tell(11, {A: 1, B: 1}, 0.0)
+    member.next_assignment(11, {A: 1, B: 1}, 0.0)
     member.heard(1, None, 0.0, PATIENCE_S)
     assert set(member.held) == {A}
 
 
 def test_who_says_nothing_for_long_has_nothing_to_say() -> None:
     member = a_member(a=1, b=1)
-    member.tell(11, {A: 1}, 0.0)
+    member.next_assignment(11, {A: 1}, 0.0)
     member.heard(2, None, PATIENCE_S - 1, PATIENCE_S)
     assert set(member.held) == {A, B}
     member.heard(2, None, PATIENCE_S, PATIENCE_S)
@@ -64,7 +64,7 @@ def test_who_says_nothing_for_long_has_nothing_to_say() -> None:
 
 def test_epochs_that_are_over_or_to_come_are_refused() -> None:
     member = a_member(a=1)
-    member.tell(11, {B: 1}, 0.0)
+    member.next_assignment(11, {B: 1}, 0.0)
     member.heard(2, [B], 0.0, PATIENCE_S)
     for epoch in (1, 3):
         with pytest.raises(CorgiError) as refused:
@@ -74,7 +74,7 @@ def test_epochs_that_are_over_or_to_come_are_refused() -> None:
 
 def test_a_member_holds_a_unit_until_it_says_that_it_does_not() -> None:
     member = a_member(a=1, b=1)
-    member.tell(11, {A: 1}, 0.0)
+    member.next_assignment(11, {A: 1}, 0.0)
     member.check(1)
     assert member.holds(B, 1), "it commits before it lets go"
     member.heard(2, [A], 0.0, PATIENCE_S)
@@ -87,20 +87,22 @@ def test_a_member_holds_a_unit_until_it_says_that_it_does_not() -> None:
 def test_what_was_taken_from_a_member_it_lets_go_before_it_has_it_again() -> None:
     """So that it goes on from the checkpoint, which may have been reset."""
     member = a_member(a=1, b=1)
-    assert member.tell(11, {A: 1, B: 3}, 0.0) == (A,)
+    assert member.next_assignment(11, {A: 1, B: 3}, 0.0) == (A,)
     member.heard(2, None, 0.0, PATIENCE_S)
-    assert member.tell(11, None, 0.0) == (A,)
+    assert member.next_assignment(11, None, 0.0) == (A,)
     assert member.epoch == 2
     member.heard(2, [A], 0.0, PATIENCE_S)
-    assert member.tell(11, None, 0.0) == (A, B)
+    assert member.next_assignment(11, None, 0.0) == (A, B)
     assert member.epoch == 3
     assert member.holds(B, 3)
     assert member.heard(3, [A, B], 0.0, PATIENCE_S) == 11
 
 
 def test_a_new_coordinator_goes_on_from_what_the_member_says() -> None:
-    member = MemberEpochs(5, {A: 2, B: STRANGE})
+    member = MemberEpochs(5, {A: 2, B: NO_OWNER_EPOCH})
     assert member.heard(5, [A, B], 0.0, PATIENCE_S) == UNKNOWN
     assert member.holds(A, 2)
-    assert member.tell(20, {A: 2, B: 4}, 0.0) == (A,), "B was given anew since, and it may hold it from before"
+    assert member.next_assignment(20, {A: 2, B: 4}, 0.0) == (A,), (
+        "B was given anew since, and it may hold it from before"
+    )
     assert member.epoch == 6

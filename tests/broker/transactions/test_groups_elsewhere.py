@@ -76,7 +76,7 @@ def test_readers_are_sent_to_the_replicas(world: DrainedWorld) -> None:
         assert kafka.lead(group, kafka.alive()) == (leader, world.cluster.nodes[leader].groups[group].epoch)
         assert kafka.lead(group, frozenset({OUTSIDE})).leader != OUTSIDE
         assert kafka.epoch_fault(group, -1) == Code.NOT_LEADER_OR_FOLLOWER
-        assert kafka.lies_elsewhere(group)
+        assert kafka.hosted_elsewhere(group)
 
 
 def test_a_replica_answers_for_a_leader_out_of_reach_and_nobody_is_waited_for_without_one(world: DrainedWorld) -> None:

@@ -1,1 +1,1 @@
-"""Consumer groups: who has which partitions, and how far each is."""
+"""Consumer groups: membership, partition assignment and committed offsets."""

@@ -1,7 +1,8 @@
-"""Who should hold what: units shared evenly among the members of a consumer group, moving only what must move.
+"""Assignors: they distribute units (partitions, or slices of them) among the members of a consumer group.
 
-Pure and deterministic: the same members, units and owners give the same answer on every node. It takes a microsecond
-or two per unit and per member, as who holds least is found in a heap, and can be done in steps of bounded length.
+They are pure and deterministic, so every node computes the same assignment from the same input. The uniform assignor
+balances the load while moving as few units as possible. It keeps the least loaded member in a heap, takes a microsecond
+or two per unit and per member, and runs in steps of bounded length.
 """
 
 from __future__ import annotations
@@ -14,14 +15,14 @@ from operator import itemgetter
 from corgi.base.ids import TopicId
 
 Unit = tuple[TopicId, int, int]  # topic, partition, slice
-Wishes = Mapping[str, Collection[TopicId]]  # member -> the topics that it wants
+Subscriptions = Mapping[str, Collection[TopicId]]  # member -> its topics
 UNIFORM, RANGE = "uniform", "range"  # the assignors, by Kafka's names
 ASSIGNORS = (UNIFORM, RANGE)
-STEP = 250  # units or members that are dealt with in a step
+STEP = 250  # units or members processed in one step
 
 
 class _Takers:
-    """Members that want the same topics; who of them has least is on top of a heap whose entries may be out of date."""
+    """A heap of members with the same subscriptions, least loaded first. Entries may be stale, and are fixed on use."""
 
     __slots__ = ("_heap", "_load")
 
@@ -39,18 +40,18 @@ class _Takers:
             heapq.heapreplace(heap, (load[member], member))
 
     def less(self, member: str) -> None:
-        """The member has less than before."""
+        """Record that the member's load has decreased."""
         heapq.heappush(self._heap, (self._load[member], member))
 
 
-def assign(wishes: Wishes, units: Iterable[Unit], owners: Mapping[Unit, str]) -> dict[Unit, str]:
-    """The member that should hold each unit; units that nobody wants are left out.
+def assign(subscriptions: Subscriptions, units: Iterable[Unit], owners: Mapping[Unit, str]) -> dict[Unit, str]:
+    """Return the target member of each unit, leaving out units that have no subscriber.
 
-    Whoever holds a unit keeps it unless another member that wants its topic would be at least two units better off.
-    So with equal wishes members differ by at most one unit, and a member that joins n others takes about 1 / (n + 1)
-    of each one's.
+    An owner keeps its unit unless another subscriber of the topic has at least two units fewer. So members with equal
+    subscriptions differ by at most one unit, and a member that joins n others takes about 1 / (n + 1) of each one's
+    units.
     """
-    steps = assigning(wishes, units, owners)
+    steps = assigning(subscriptions, units, owners)
     while True:
         try:
             next(steps)
@@ -60,28 +61,28 @@ def assign(wishes: Wishes, units: Iterable[Unit], owners: Mapping[Unit, str]) ->
 
 
 def assigning(
-    wishes: Wishes, units: Iterable[Unit], owners: Mapping[Unit, str]
+    subscriptions: Subscriptions, units: Iterable[Unit], owners: Mapping[Unit, str]
 ) -> Generator[None, None, dict[Unit, str]]:
-    """``assign`` in steps; the arguments must not change meanwhile."""
-    wanting = yield from _wanting(wishes)
-    held: dict[str, dict[TopicId, list[Unit]]] = {member: {} for member in wishes}
-    load = dict.fromkeys(sorted(wishes), 0)
+    """Run ``assign`` in steps. The arguments must not change until it has finished."""
+    subscribers = yield from _subscribers(subscriptions)
+    held: dict[str, dict[TopicId, list[Unit]]] = {member: {} for member in subscriptions}
+    load = dict.fromkeys(sorted(subscriptions), 0)
     free: list[Unit] = []
     for work, unit in enumerate(sorted(units), start=1):
         if not work % STEP:
             yield
         topic = unit[0]
-        if topic not in wanting:
+        if topic not in subscribers:
             continue
         owner = owners.get(unit)
-        if owner is None or owner not in wishes or topic not in wishes[owner]:
+        if owner is None or owner not in subscriptions or topic not in subscriptions[owner]:
             free.append(unit)
             continue
         held[owner].setdefault(topic, []).append(unit)
         load[owner] += 1
     alike: dict[tuple[str, ...], _Takers] = {}
     takers: dict[TopicId, _Takers] = {}
-    for topic, members in wanting.items():
+    for topic, members in subscribers.items():
         names = tuple(members)
         if names not in alike:
             alike[names] = _Takers(names, load)
@@ -98,7 +99,7 @@ def assigning(
 
 
 def assigning_ranges(
-    wishes: Wishes, units: Iterable[Unit], instances: Mapping[str, str]
+    subscriptions: Subscriptions, units: Iterable[Unit], instances: Mapping[str, str]
 ) -> Generator[None, None, dict[Unit, str]]:
     """Give each subscriber of a topic one contiguous range of its units, in steps (Kafka's range assignor).
 
@@ -106,11 +107,11 @@ def assigning_ranges(
     same partition numbers of all topics with equally many partitions, which joins rely on. Static members are ordered
     by their id in ``instances``, so that they keep their ranges across restarts.
     """
-    wanting = yield from _wanting(wishes)
+    subscribers = yield from _subscribers(subscriptions)
     target: dict[Unit, str] = {}
     work = 0
     for topic, of_topic in groupby(sorted(units), itemgetter(0)):
-        members = sorted(wanting.get(topic, ()), key=lambda member: (instances.get(member) or member, member))
+        members = sorted(subscribers.get(topic, ()), key=lambda member: (instances.get(member) or member, member))
         remaining = list(of_topic)
         quota, extra = divmod(len(remaining), len(members) or 1)
         unassigned = iter(remaining)
@@ -123,23 +124,23 @@ def assigning_ranges(
     return target
 
 
-def _wanting(wishes: Wishes) -> Generator[None, None, dict[TopicId, list[str]]]:
-    """The members that want each topic."""
-    wanting: dict[TopicId, list[str]] = {}
+def _subscribers(subscriptions: Subscriptions) -> Generator[None, None, dict[TopicId, list[str]]]:
+    """Return the subscribers of each topic."""
+    subscribers: dict[TopicId, list[str]] = {}
     work = 0
-    for member in sorted(wishes):
-        for topic in wishes[member]:
-            wanting.setdefault(topic, []).append(member)
+    for member in sorted(subscriptions):
+        for topic in subscriptions[member]:
+            subscribers.setdefault(topic, []).append(member)
             work += 1
             if not work % STEP:
                 yield
-    return wanting
+    return subscribers
 
 
 def _even_out(
     takers: Mapping[TopicId, _Takers], held: dict[str, dict[TopicId, list[Unit]]], load: dict[str, int]
 ) -> Generator[None, None, bool]:
-    """Take one after the other from whoever holds most; True if anything moved."""
+    """Move units one at a time away from the most loaded member. Return whether any moved."""
     givers = [(-count, member) for member, count in load.items()]
     heapq.heapify(givers)
     moved = False

@@ -1,8 +1,8 @@
-"""Commit: checkpoints of consumer groups, alone or together with the results of what was consumed.
+"""The Commit request: checkpoints of consumer groups, alone or atomically with the results of processing.
 
-Checkpoints alone become batches of one command per Paxos group, each with a result of its own; one that names its
-version becomes a command of its own. Results and checkpoints together become one command, so that they happen as one
-act: then all lie in one Paxos group. Any node takes a Commit; who may move a checkpoint is decided at apply.
+Checkpoints without results are batched into one command per Paxos group, and succeed or fail individually. A checkpoint
+that names its expected version gets a command of its own. Checkpoints with results form a single atomic command, so
+they must all be in one Paxos group. Any node accepts a Commit; ownership is checked when it is applied.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _Append = tuple[TopicId, int, memoryview | bytes]
 
 
 class _Answer:
-    """One Commit that waits for ``waiting`` commands."""
+    """The reply to one Commit, sent when ``waiting`` reaches zero."""
 
     def __init__(self, client: ClientSession, correlation: int, message: Commit) -> None:
         self.client = client
@@ -58,7 +58,7 @@ class _Answer:
 
 
 class Commits(Service):
-    """Checkpoints and results of consumers."""
+    """Handles Commit requests."""
 
     def __init__(self, host: ServiceHost, router: PartitionRouter) -> None:
         self._host = host
@@ -68,7 +68,7 @@ class Commits(Service):
         return {Commit: cast("Handler", self.received)}
 
     def received(self, client: ClientSession, correlation: int, message: Commit, payload: memoryview) -> None:
-        """Raises CorgiError when nothing of it was tried."""
+        """Raises CorgiError if the request is refused before anything is submitted."""
         answer = _Answer(client, correlation, message)
         patience_s = timeout_s(message.timeout_ms)
         if message.results:
@@ -84,7 +84,7 @@ class Commits(Service):
     def _apart(
         self, answer: _Answer, message: Commit, first: int, entries: Sequence[CommitEntry], patience_s: float
     ) -> None:
-        """``first``: the place of these entries in the message."""
+        """Submit checkpoints without results. ``first`` is the index of ``entries[0]`` in the message."""
         plain: dict[GroupId, tuple[list[int], list[_Append]]] = {}
         for place, entry in enumerate(entries, first):
             try:
@@ -106,14 +106,14 @@ class Commits(Service):
         group, appends = self._results(message, payload)
         for entry in message.entries:
             if entry.version == ANY_VERSION:
-                raise CorgiError("invalid-argument", "a checkpoint beside results names the version that it replaces")
+                raise CorgiError("invalid-argument", "a checkpoint with results must name the version that it replaces")
             if self._router.to_write(entry.topic, entry.partition).group != group:
                 raise _scattered(entry.topic, entry.partition, group)
             appends.append((CHECKPOINTS, int(group), self._batch(message, entry, group)))
         guards = [_guard(message, entry) for entry in message.entries]
         body = encode_data(appends, guards)
         if len(body) > COMMAND_BYTES_MAX:
-            text = f"results of {len(body)} bytes in one act, {COMMAND_BYTES_MAX} are the most"
+            text = f"the results of one commit take {len(body)} bytes; the limit is {COMMAND_BYTES_MAX}"
             raise CorgiError("record-too-large", text)
         count = len(message.results)
 
@@ -131,7 +131,7 @@ class Commits(Service):
         self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=patience_s)
 
     def _results(self, message: Commit, payload: memoryview) -> tuple[GroupId, list[_Append]]:
-        """The one Paxos group of the results, and their batches."""
+        """Validate the results. Return their common Paxos group and their batches."""
         first = message.entries[0]
         group = self._router.to_write(first.topic, first.partition).group
         appends: list[_Append] = []
@@ -141,7 +141,7 @@ class Commits(Service):
             at += length
             header = check_batch(batch)
             if header.producer_id >= 0:
-                raise CorgiError("invalid-argument", "results name no producer: their checkpoint tells them apart")
+                raise CorgiError("invalid-argument", "results must not have a producer id: the checkpoint deduplicates")
             place = self._router.to_write(topic, partition)
             check_writable(place, batch)
             if place.group != group:
@@ -182,7 +182,7 @@ def _guard(message: Commit, entry: CommitEntry) -> tuple[int, bytes]:
 def _scattered(topic: TopicId, partition: int, group: GroupId) -> CorgiError:
     return CorgiError(
         "invalid-argument",
-        f"partition {partition} of topic {topic} does not lie in Paxos group {group} as the input does",
+        f"partition {partition} of topic {topic} is not in the input's Paxos group {group}",
         hint="create the topic of the results with colocate_with=<input topic> and publish to the input's partition,"
         " or use a transaction",
     )

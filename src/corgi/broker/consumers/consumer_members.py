@@ -22,7 +22,7 @@ from corgi.broker.consumers.assignment import RANGE, Unit
 from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.group import CLOSED_GRACE_S, ConsumerGroup, KafkaHeartbeat, Member
 from corgi.broker.consumers.group_configs import GroupConfigs
-from corgi.broker.consumers.member_epochs import STRANGE, MemberEpochs
+from corgi.broker.consumers.member_epochs import NO_OWNER_EPOCH, MemberEpochs
 from corgi.broker.consumers.records import StoredMember
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.terms import Term, Terms
@@ -167,7 +167,7 @@ class ConsumerMembers:
         epochs = member.epochs
         if epochs is None:  # it joined an earlier coordinator, and holds at most what the cursors say
             units = list(term.owners.of(group.name)) if owned is None else owned
-            unverified = dict.fromkeys(owned or (), STRANGE)
+            unverified = dict.fromkeys(owned or (), NO_OWNER_EPOCH)
             epochs = MemberEpochs(request.epoch, {**unverified, **group.kept_by(request.member, units)}, request.host)
         serial = epochs.heard(request.epoch, owned, self._host.clock.now(), message.rebalance_ms / 1000)
         known = epochs is member.epochs and epochs.changes == epochs.known
@@ -255,7 +255,7 @@ class ConsumerMembers:
         units = None
         if reply.assignment is not None:
             units = {(one.topic, one.partition, one.slice): one.owner_epoch for one in reply.assignment}
-        assignment = epochs.tell(reply.epoch, units, self._host.clock.now())
+        assignment = epochs.next_assignment(reply.epoch, units, self._host.clock.now())
         interval_ms = _interval_ms(group, message.heartbeat_ms)
         return ConsumerHeartbeatResult(OK, "", message.member, epochs.epoch, interval_ms, assignment)
 

@@ -1,9 +1,9 @@
-"""The coordinator of consumer groups, in its terms: the leader of the Paxos group in whose `__groups` partition they
-are kept.
+"""The consumer group coordinator: the leader of the Paxos group whose `__groups` partition stores the group.
 
-When a term begins, members get their time in full again. Then it drives each group: save the members, claim units for
-those who should hold them (OWNER in the unit's own Paxos group, next owner epoch), show each member what its cursors
-say it holds. A coordinator that is none any more does no harm: its writes name versions and owner epochs that are over.
+When a term begins, every member's session timeout restarts. The coordinator then drives each group in three steps: save
+the members, claim units for their target members (an OWNER command with the next owner epoch, in the unit's own Paxos
+group), and show each member the units that the cursors say it owns. A deposed coordinator is harmless, because its
+writes name stale versions and owner epochs.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from corgi.base.ids import GroupId, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.group import INTERVAL_MS_MAX, PATROL_S, Claim, ConsumerGroup
+from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.questions import (
     CURSORS,
     OPEN,
@@ -31,7 +32,7 @@ from corgi.broker.consumers.questions import (
     SettledIn,
 )
 from corgi.broker.consumers.records import StoredGroup, decode_record, encode_members
-from corgi.broker.consumers.terms import SUBMIT_TIMEOUT_S, Records, Term, Terms
+from corgi.broker.consumers.terms import Records, Term, Terms
 from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.questions import Questions, Told
 from corgi.broker.service.service import Service
@@ -41,34 +42,34 @@ from corgi.state.outcomes import Outcome
 from corgi.state.topics import Topics
 from corgi.wire.group_messages import Assigned, GroupChanged, GroupHeartbeat, GroupHeartbeatReply
 
-CHECK_S = 0.1  # how late a silent member is noticed
-GROUPS_PER_CHECK = 1_000  # looked at for that; of more groups each is looked at less often
-TURN_S = 0.002  # for driving groups
+CHECK_S = 0.1  # how late an expired session may be noticed
+GROUPS_PER_CHECK = 1_000  # with more groups than this, each is checked less often
+TURN_S = 0.002  # time budget for driving groups in one event loop iteration
 MEMBERS_MAX = 1_000
-UNITS_MAX = 5_000  # of one group
-GROUPS_MAX = 10_000  # kept in one Paxos group
-UNITS_AGAIN_S = 1.0  # until partitions are looked for that were not open
-PLACES_S = 5.0  # to find out where a group has done something
+UNITS_MAX = 5_000  # per consumer group
+GROUPS_MAX = 10_000  # per Paxos group
+UNITS_AGAIN_S = 1.0  # delay before checking again for partitions that were not open
+QUERY_S = 5.0  # timeout for queries about a group's progress
 
 
 class Coordinator(Service):
-    """Every consumer group that is kept where this node leads."""
+    """Coordinates the consumer groups stored in the Paxos groups that this node leads."""
 
     def __init__(self, host: ServiceHost, questions: Questions, terms: Terms) -> None:
         self._host = host
         self._questions = questions
         self._terms = terms
         self._check_at = 0.0
-        self._unchecked: list[tuple[Term, ConsumerGroup]] = []  # of this round
-        self._clients: dict[ClientSession, dict[str, None]] = {}  # the groups that they are members of
+        self._unchecked: list[tuple[Term, ConsumerGroup]] = []  # groups not yet checked in this round
+        self._clients: dict[ClientSession, dict[str, None]] = {}  # the groups that each connection has joined
         terms.when_begun.append(self._load)
         terms.when_ended.append(self._ended)
-        self.turn_max_s = 0.0  # that driving groups took
+        self.turn_max_s = 0.0  # the longest time spent driving groups in one iteration
 
     # -- requests -------------------------------------------------------------------------------------------------
 
     def heartbeat(self, client: ClientSession, correlation: int, message: GroupHeartbeat) -> None:
-        """Answers GroupHeartbeatReply; raises CorgiError "not-leader", "invalid-argument" and the limits of groups."""
+        """Reply with GroupHeartbeatReply. Raises CorgiError "not-leader", "invalid-argument", or a group limit."""
         self._terms.attend(
             message.group,
             client,
@@ -77,11 +78,11 @@ class Coordinator(Service):
         )
 
     def find(self, name: str) -> ConsumerGroup | None:
-        """A group that has members or a record, at its coordinator. Raises "not-leader"."""
+        """Return the group if it has members or a record. Raises "not-leader" if another node coordinates it."""
         return self._group(self._terms.begun(name), name)
 
     def group(self, name: str, places: GroupPlaces) -> ConsumerGroup:
-        """As ``find``, also one that has only done something in ``places``. Raises "unknown-group" besides."""
+        """Like ``find``, but also return a group that only has progress in ``places``. Also raises "unknown-group"."""
         group = self.find(name)
         if group is None:
             if not places:
@@ -97,9 +98,11 @@ class Coordinator(Service):
         then: Callable[[GroupPlaces], None],
         refuse: Callable[[CorgiError], None],
     ) -> None:
-        """Tell where a group has done something, and the partitions that it shares, as far as the leaders of all Paxos
-        groups have applied: none is waited for that stands still. ``refuse`` hears what ``then`` raises. Raises
-        "not-leader", "overloaded"."""
+        """Pass ``then`` the group's cursors and settled sets, and the state of the partitions that it is assigned.
+
+        Each Paxos group's leader answers from its applied state, so a stalled Paxos group does not block the query.
+        ``refuse`` receives any CorgiError from the query or from ``then``. Raises "not-leader" or "overloaded".
+        """
         group, topics = self.find(name), self._topics
         shared: dict[GroupId, dict[Partition, None]] = {}
         for topic, partition, _ in () if group is None else group.units:
@@ -110,7 +113,7 @@ class Coordinator(Service):
 
         def with_cursors(cursors: Told[PartitionCursors]) -> None:
             done = partial(told, cursors)
-            questions.ask(client, SETTLED, dict.fromkeys(everywhere, name), PLACES_S, done, current=False)
+            questions.ask(client, SETTLED, dict.fromkeys(everywhere, name), QUERY_S, done, current=False)
 
         def told(cursors: Told[PartitionCursors], settled: Told[SettledIn]) -> None:
             try:
@@ -121,18 +124,18 @@ class Coordinator(Service):
                 refuse(error)
 
         asked = {number: CursorsOf(name, tuple(shared.get(number, ())), elsewhere=True) for number in everywhere}
-        questions.ask(client, CURSORS, asked, PLACES_S, with_cursors, current=False)
+        questions.ask(client, CURSORS, asked, QUERY_S, with_cursors, current=False)
 
     def touch(self, name: str) -> None:
-        """Something was done to the group: drive it."""
+        """Schedule the group to be driven, after a change made elsewhere."""
         term = self._terms.known(name)
         if term is not None and name in term.groups:
             term.dirty[name] = None
 
-    # -- facts ----------------------------------------------------------------------------------------------------
+    # -- events --------------------------------------------------------------------------------------------------------
 
     def topics_changed(self, names: Collection[str]) -> None:
-        """Topics, or which of their partitions are open."""
+        """Replan the groups that subscribe to these topics, whose definition or open partitions have changed."""
         changed = frozenset(names)
         for term in self._terms.all():
             for name, group in term.groups.items():
@@ -149,20 +152,20 @@ class Coordinator(Service):
                 group.session_closed(client, now)
 
     def advance(self, now: float) -> None:
-        """Notice who is silent, and try again what failed."""
+        """Expire sessions and retry failed operations."""
         if now < self._check_at:
             return
         self._check_at = now + CHECK_S
         for term in self._terms.all():
             term.dirty.update(dict.fromkeys(term.asking))
             if term.begun and term.groups and self._clients:
-                term.owners.go_round(now)
+                term.owners.poll_leaders(now)
         if not self._unchecked:
             self._unchecked = [(term, group) for term in self._terms.all() for group in term.groups.values()]
         patrol_s = PATROL_S * (1 + len(self._unchecked) // GROUPS_PER_CHECK)
         for term, group in self._unchecked[-GROUPS_PER_CHECK:]:
             if term.groups.get(group.name) is group:
-                group.bury(now)
+                group.remove_expired(now)
                 group.expire(now, patrol_s)
                 if now >= group.units_again_at:
                     group.forget_units()
@@ -171,8 +174,8 @@ class Coordinator(Service):
         del self._unchecked[-GROUPS_PER_CHECK:]
 
     def next_deadline(self) -> float | None:
-        """When ``advance`` and ``flush`` must be called at the latest; None while nothing is coordinated here."""
-        for term in self._terms.current.values():  # asked in each turn: no calls while there is nothing to do
+        """Return when ``advance`` and ``flush`` are next due, or None if this node coordinates nothing."""
+        for term in self._terms.current.values():  # hot path: avoid calls while idle
             if term.begun and term.dirty:
                 return self._host.clock.now()
         return self._check_at if self._terms.current else None
@@ -181,7 +184,7 @@ class Coordinator(Service):
         return {"group_turn_max_s": self.turn_max_s}
 
     def flush(self) -> None:
-        """The end of a turn: drive groups in which something happened, those that do not fit into it in the next."""
+        """Drive the changed groups at the end of an iteration. Those beyond the time budget wait for the next one."""
         if not self._terms.current:
             return
         began = now = self._host.clock.now()
@@ -238,23 +241,23 @@ class Coordinator(Service):
             return
         known = group is not None and message.member in group.members
         if not known and message.epoch:
-            raise CorgiError("unknown-member", f"{message.member!r} is no member of {name!r} any more")
+            raise CorgiError("unknown-member", f"{message.member!r} is no longer a member of {name!r}")
         coordinated = term.classic.get(name)
         if not known and coordinated is not None:
             if coordinated.occupied:
-                raise CorgiError("inconsistent-protocol", f"Kafka clients are members of the consumer group {name!r}")
+                raise CorgiError("inconsistent-protocol", f"the consumer group {name!r} has classic Kafka members")
             if coordinated.busy:
                 raise CorgiError("unsettled", f"the last member of {name!r} has just left")
-            del term.classic[name]  # an empty group may change its kind
+            del term.classic[name]  # an empty group may change its protocol
         if group is None:
             group = term.groups[name] = self._new(term, name, None)
         if group.slices not in (0, message.slices) and (group.members or term.owners.of(name)):
             raise CorgiError(
                 "invalid-argument",
-                f"the consumer group {name!r} cuts each partition into {group.slices} slices, not {message.slices}",
-                hint="all members share alike; to change it, stop them and delete the group",
+                f"the consumer group {name!r} splits each partition into {group.slices} slices, not {message.slices}",
+                hint="all members must use the same number; to change it, stop them and delete the group",
             )
-        self._check_room(term, group, message, known=known)
+        self._check_limits(term, group, message, known=known)
         if group.slices not in (0, message.slices):
             term.check_all_seen(name)
             group.slices = message.slices
@@ -267,22 +270,22 @@ class Coordinator(Service):
         else:
             self._answer(term, group, client, correlation, message.member, message.epoch)
 
-    def _check_room(self, term: Term, group: ConsumerGroup, message: GroupHeartbeat, *, known: bool) -> None:
-        """Raises "too-many-members", "too-many-groups", "too-many-partitions" for what cannot be kept or shared out."""
-        if known and group.members[message.member].stored.topics == message.topics and group.room_for(message):
+    def _check_limits(self, term: Term, group: ConsumerGroup, message: GroupHeartbeat, *, known: bool) -> None:
+        """Raise "too-many-members", "too-many-groups" or "too-many-partitions" if the heartbeat exceeds a limit."""
+        if known and group.members[message.member].stored.topics == message.topics and group.has_space_for(message):
             return
         if not known and len(group.members) >= MEMBERS_MAX:
             raise CorgiError("too-many-members", f"a consumer group has at most {MEMBERS_MAX} members")
         kept = self._host.groups[term.group].machine.consumer_groups.by_name
         if not group.members and group.name not in kept and len(kept) >= GROUPS_MAX:
-            raise CorgiError("too-many-groups", f"a Paxos group keeps at most {GROUPS_MAX} consumer groups")
-        if not group.room_for(message):
-            raise CorgiError("too-many-members", "the names of all members and their topics together are too long")
+            raise CorgiError("too-many-groups", f"a Paxos group stores at most {GROUPS_MAX} consumer groups")
+        if not group.has_space_for(message):
+            raise CorgiError("too-many-members", "the member ids and subscriptions exceed the group's size limit")
         wanted = {text for member in group.members.values() for text in member.stored.topics}.union(message.topics)
         found = [topic for text in wanted if (topic := self._topics.get(text)) is not None]
         units = sum(topic.partitions for topic in found) * message.slices
         if units > UNITS_MAX:
-            text = f"a consumer group shares at most {UNITS_MAX} partitions, or slices of them, not {units}"
+            text = f"a consumer group may consume at most {UNITS_MAX} partitions or slices, not {units}"
             raise CorgiError("too-many-partitions", text)
 
     def _answer(
@@ -292,7 +295,7 @@ class Coordinator(Service):
             return
         member = group.members.get(name)
         owes = member is not None and not epoch and group.owes(member, self._host.clock.now())
-        if owes or not group.seen_through:  # who has just begun must not tell members that they hold nothing
+        if owes or not group.seen_through:  # a new coordinator must not report an empty assignment too early
             term.asking.setdefault(group.name, []).append((client, correlation, name, epoch))
             return
         if member is None:
@@ -322,7 +325,10 @@ class Coordinator(Service):
         *,
         current: bool = False,
     ) -> None:
-        """Tell units that a member holds, under these owner epochs, and how far the group is in them, or an error."""
+        """Pass ``then`` the member's units with their checkpoints, or an error number.
+
+        ``shown`` has the owner epochs.
+        """
         topics = self._topics
         asked: dict[GroupId, dict[Partition, None]] = {}
         for topic, partition, _ in shown:
@@ -340,7 +346,7 @@ class Coordinator(Service):
                 topic, cursor = topics.by_id.get(unit[0]), partitions.get(unit[:2], {}).get(unit[2], NEW)
                 if topic is None:
                     continue
-                if cursor.owner_epoch < owner_epoch and not current:  # told by who had yet to hear of the claim
+                if cursor.owner_epoch < owner_epoch and not current:  # that node has not applied the claim yet
                     self._assignment(term, name, shown, then, current=True)
                     return
                 assigned.append(
@@ -352,7 +358,7 @@ class Coordinator(Service):
             then(tuple(assigned), OK)
 
         questions = {number: CursorsOf(name, tuple(some)) for number, some in asked.items()}
-        self._questions.ask(None, CURSORS, questions, PLACES_S, told, current=current)
+        self._questions.ask(None, CURSORS, questions, QUERY_S, told, current=current)
 
     # -- driving --------------------------------------------------------------------------------------------------
 
@@ -369,7 +375,7 @@ class Coordinator(Service):
         for member in group.show():
             if member.session is not None and not member.session.closed:
                 member.session.push(GroupChanged(name, member.stored.member), ())
-        if group.looks_left:
+        if group.checks_left:
             term.dirty[name] = None
         if group.seen_through:
             self._answer_waiting(term, group)
@@ -379,7 +385,7 @@ class Coordinator(Service):
             self._answer(term, group, *waiting)
 
     def _plans(self, term: Term, group: ConsumerGroup, until: float) -> bool:
-        """Whether it is being decided who should hold what: that is enough for one turn."""
+        """Continue planning. Return True if planning is pending or has used up this iteration."""
         if group.stale:
             if group.seen_through and self._host.clock.now() < group.planned_at + group.plan_interval_s:
                 self._answer_waiting(term, group)
@@ -389,23 +395,23 @@ class Coordinator(Service):
             return True
         if not group.planning:
             return False
-        while group.go_on_planning() and self._host.clock.now() <= until:
+        while group.plan_step() and self._host.clock.now() <= until:
             pass
         term.dirty[group.name] = None
         return True
 
     def _begin_plan(self, term: Term, group: ConsumerGroup) -> None:
-        """Or ask first for the units that are to be shared out."""
-        wishes = self._wishes(group)
-        wanted: set[TopicId] = set().union(*wishes.values()) if wishes else set()
+        """Start a plan, or first query the units if they are not known."""
+        subscriptions = self._subscriptions(group)
+        wanted: set[TopicId] = set().union(*subscriptions.values()) if subscriptions else set()
         key = (frozenset(wanted), group.slices)
         if group.units_of != key and group.units_asked != key:
             self._ask_units(term, group, key)
         if group.units_of == key:
             group.planned_at = self._host.clock.now()
-            group.plan(wishes)
+            group.plan(subscriptions)
 
-    def _wishes(self, group: ConsumerGroup) -> dict[str, frozenset[TopicId]]:
+    def _subscriptions(self, group: ConsumerGroup) -> dict[str, frozenset[TopicId]]:
         topics = self._topics
         return {
             name: frozenset(found.topic for text in member.stored.topics if (found := topics.get(text)) is not None)
@@ -413,8 +419,7 @@ class Coordinator(Service):
         }
 
     def _ask_units(self, term: Term, group: ConsumerGroup, key: tuple[frozenset[TopicId], int]) -> None:
-        """Find the units of all partitions of these topics that are open: as this node knows, or else as their leaders
-        have applied."""
+        """Find the units of the open partitions of these topics: locally if possible, otherwise from their leaders."""
         topics, slices = self._topics, range(max(group.slices, 1))
         known: list[Partition] = []
         asked: dict[GroupId, list[Partition]] = {}
@@ -428,11 +433,11 @@ class Coordinator(Service):
 
         def told(found: Told[Partitions]) -> None:
             if group.units_asked is not key:
-                return  # topics have changed since
+                return  # the topics have changed in the meantime
             group.units_asked = None
             if found.errors:
                 self._terms.probe(term, found.errors)
-                return  # tried again with the next look at the group
+                return  # retried at the group's next check
             group.units_of = key
             there = sorted([*known, *(place for one in found.all() for place in one.partitions)])
             group.set_units([(*place, number) for place in there for number in slices])
@@ -442,7 +447,7 @@ class Coordinator(Service):
 
         group.units_asked = key
         questions = {number: Partitions(tuple(some)) for number, some in asked.items()}
-        self._questions.ask(None, OPEN, questions, PLACES_S, told, current=False)
+        self._questions.ask(None, OPEN, questions, QUERY_S, told, current=False)
 
     def _claim(self, term: Term, group: ConsumerGroup, claim: Claim) -> None:
         def ended(error: int) -> None:
@@ -457,7 +462,7 @@ class Coordinator(Service):
         self._host.count("group_claims")
 
     def _save(self, term: Term, group: ConsumerGroup) -> None:
-        """Write the members down; one record at a time."""
+        """Write the group's record. Only one write per group is in flight."""
         name = group.name
         if name in term.saving:
             return
@@ -475,8 +480,8 @@ class Coordinator(Service):
             if outcome.error:
                 term.joining.setdefault(name, [])[:0] = joining
                 if outcome.error == errors.UNSETTLED:
-                    term.dirty[name] = None  # the record is another by now
-                return  # otherwise advance tries again
+                    term.dirty[name] = None  # the record has changed in the meantime
+                return  # otherwise advance() retries
             group.saved(roster, members, epoch)
             term.dirty[name] = None
             for client, correlation, member in joining:

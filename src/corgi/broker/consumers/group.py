@@ -1,15 +1,15 @@
-"""One consumer group as its coordinator sees it: members, who should hold what, and what is on its way.
+"""One consumer group in its coordinator's memory: the members, the target assignment, and moves in progress.
 
-What must outlive the coordinator is elsewhere: the members in the group's record in `__groups`, who holds a unit in
-the unit's cursor. Here are the soft parts: when a member was last heard, what it told that it holds, which assignment
-it was shown. No I/O and no node: the coordinator asks what should be done (``claims``) and tells what became of it.
+Durable state is elsewhere: the members are in the group's record in `__groups`, and each unit's owner is in its cursor.
+This module has the soft state: when a member was last heard from, which units it reported, and which assignment it was
+shown. It does no I/O. The coordinator asks for work (``claims``) and reports the outcomes.
 
-Who should hold what is planned anew when members or partitions change, in short steps, and nothing is given to anybody
-meanwhile; otherwise only those units are looked at that something happened to, at most LOOKS_MAX in one turn. So
-neither a plan nor a heartbeat holds up a turn, in a group of any size.
+The target assignment is recomputed in short steps when members or partitions change, and no unit is claimed during that
+time. Otherwise only units affected by an event are checked, at most CHECKS_MAX per event loop iteration. So neither a
+plan nor a heartbeat blocks the loop, however large the group is.
 
-Invariant: a unit is claimed for a member only when no other living member holds it, or the one that does has had its
-time to let go; a member is shown a unit only while the unit's cursor names it, and the record tells of the member.
+Invariant: a unit is claimed for a member only if no other live member holds it, or the holder's time to release it has
+run out. A member is shown a unit only while the unit's cursor names it and the record contains it.
 """
 
 from __future__ import annotations
@@ -29,17 +29,17 @@ from corgi.state.consumer_groups import GROUP_BYTES_MAX
 from corgi.state.cursors import Cursor
 from corgi.wire.group_messages import GroupHeartbeat
 
-FIRST_ANSWER_S = 0.25  # for which a new member waits to be told at once what it gets
-CLOSED_GRACE_S = 3.0  # a member whose connection closed may come back on another within this time
+FIRST_ANSWER_S = 0.25  # how long a new member's first reply may be held, so that it includes an assignment
+CLOSED_GRACE_S = 3.0  # a member whose connection closes may reconnect within this time
 INTERVAL_MS_MAX = 3_000  # between two heartbeats
 PATROL_S = 1.0
 PATROL_UNITS = 100
-LOOKS_MAX = 250  # units looked at in one turn, and claims begun
-RECORD_BYTES_MAX = GROUP_BYTES_MAX - 1024  # of all members together
+CHECKS_MAX = 250  # units checked, and claims started, in one iteration
+RECORD_BYTES_MAX = GROUP_BYTES_MAX - 1024  # for all members together
 
 
 class KafkaHeartbeat(GroupHeartbeat, frozen=True, array_like=True, gc=False):
-    """The heartbeat of a KIP-848 member, with what only that protocol has. It is never sent over the wire."""
+    """The heartbeat of a KIP-848 member, with the fields specific to that protocol. It is never sent over the wire."""
 
     pattern: str = ""
     named: tuple[str, ...] = ()
@@ -55,8 +55,11 @@ class Claim(NamedTuple):
 
 
 class Member:
-    """A member and what it was told. ``serial`` numbers the assignments shown to it; ``epochs`` are those of a member
-    that speaks Kafka's protocol, None until it is heard."""
+    """A member's soft state.
+
+    ``serial`` identifies the assignment last shown to it. ``epochs`` is set for a KIP-848 member once this coordinator
+    has heard from it.
+    """
 
     __slots__ = (
         "closed_at", "due", "epochs", "grace_s", "heard_at", "held", "joined_at", "replaced", "seen", "serial",
@@ -70,13 +73,13 @@ class Member:
         self.closed_at: float | None = None
         self.grace_s = CLOSED_GRACE_S
         self.session: ClientSession | None = None
-        self.held: frozenset[Unit] | None = None  # as it last told; None: nothing yet, at least not to this coordinator
-        self.seen = 0  # the serial that its last heartbeat named
+        self.held: frozenset[Unit] | None = None  # as last reported; None until it reports to this coordinator
+        self.seen = 0  # the serial in its last heartbeat
         self.serial = serial
         self.shown: dict[Unit, int] = {}  # unit -> owner epoch
-        self.due: dict[Unit, int] = {}  # what is to be shown next
+        self.due: dict[Unit, int] = {}  # the assignment to show next
         self.epochs: MemberEpochs | None = None
-        self.replaced: frozenset[str] = frozenset()  # members of the same instance whose units it takes over
+        self.replaced: frozenset[str] = frozenset()  # earlier members of the same instance, whose units it inherits
 
     def dies_at(self) -> float:
         silent = self.heard_at + self.stored.session_ms / 1000
@@ -86,8 +89,11 @@ class Member:
 
 
 class ConsumerGroup:
-    """``cursor_of`` reads a unit's cursor as this node has applied it; ``serials`` gives numbers never given before,
-    also by no earlier coordinator."""
+    """The state machine of one group.
+
+    ``cursor_of`` returns a unit's cursor as this node knows it. ``serials`` returns numbers that no coordinator has
+    used before.
+    """
 
     def __init__(
         self,
@@ -104,30 +110,30 @@ class ConsumerGroup:
         self.stored: tuple[StoredMember, ...] = stored.members if stored else ()
         self._recorded = frozenset([one.member for one in self.stored])
         self.units: tuple[Unit, ...] = ()
-        self.units_of: tuple[frozenset[TopicId], int] | None = None  # the topics and slices that they are of
-        self.units_asked: tuple[frozenset[TopicId], int] | None = None  # … and of those that are being looked for
-        self.units_again_at = float("inf")  # some were not open
+        self.units_of: tuple[frozenset[TopicId], int] | None = None  # the topics and slice count behind ``units``
+        self.units_asked: tuple[frozenset[TopicId], int] | None = None  # the same for the query in progress
+        self.units_again_at = float("inf")  # when to look again for partitions that were not open
         self.plan_interval_s = 0.0  # consumer.assignment.interval.ms
         self.planned_at = float("-inf")
-        self.stale = True  # to be planned anew, also while that is being done
+        self.stale = True  # a new plan is needed, even if one is running
         self._planning: Generator[None, None, dict[Unit, str]] | None = None
-        self.seen_through = False  # members are shown what they hold: before, nothing may be concluded from it
+        self.seen_through = False  # true once ``shown`` is complete; it means nothing before
         self.claiming: dict[Unit, str] = {}
-        self._given: set[Unit] = set()  # what was ever claimed here
-        self.bytes = 0  # of the members in the record
-        self._roster = self._roster_saved = 0  # changes of the members
+        self._given: set[Unit] = set()  # every unit that this coordinator has claimed
+        self.bytes = 0  # size of the members in the record
+        self._roster = self._roster_saved = 0  # revision of the member list, and the last one saved
         self._by_session: dict[ClientSession, dict[str, None]] = {}
         self._target: dict[Unit, str] = {}
-        self._barred: set[Unit] = set()  # nobody gets these for now: they are being reset
+        self._barred: set[Unit] = set()  # unassigned while they are being reset
         self._due_to: dict[Unit, str] = {}
         self._news: dict[str, None] = {}  # members whose ``due`` has changed
-        self._leaving: dict[str, dict[Unit, float]] = {}  # holder -> units to let go, and until when
-        self._look: dict[Unit, None] = {}
-        self._leaves: dict[Unit, str] = {}  # unit -> who has to let it go
+        self._leaving: dict[str, dict[Unit, float]] = {}  # holder -> units to release, with their deadlines
+        self._to_check: dict[Unit, None] = {}
+        self._leaves: dict[Unit, str] = {}  # unit -> the member that must release it
         self._patrol: Iterator[Unit] = iter(())
         self._patrol_at = 0.0
-        self._failed: dict[Unit, None] = {}  # claims without a known outcome
-        self._death_at = 0.0  # nobody dies before
+        self._failed: dict[Unit, None] = {}  # claims with an unknown outcome
+        self._death_at = 0.0  # no session expires before this
         self._cursor_of = cursor_of
         self._serials = serials
         for one in self.stored:
@@ -136,8 +142,8 @@ class ConsumerGroup:
 
     # -- members --------------------------------------------------------------------------------------------------
 
-    def room_for(self, message: GroupHeartbeat) -> bool:
-        """Whether the group's record takes the member as it says it is."""
+    def has_space_for(self, message: GroupHeartbeat) -> bool:
+        """Return whether the group's record stays within its size limit after this heartbeat."""
         known = self.members.get(message.member)
         stored = _stored(message)
         if known is not None and known.stored == stored:
@@ -145,7 +151,7 @@ class ConsumerGroup:
         return self.bytes + len(encode_record(stored)) - (known.size if known else 0) <= RECORD_BYTES_MAX
 
     def heard(self, message: GroupHeartbeat, session: ClientSession, now: float) -> bool:
-        """A heartbeat of a member, or of one that wants to be; True if the group's record has to change for it."""
+        """Process the heartbeat of a new or existing member. Return whether the group's record must change."""
         name = message.member
         stored = _stored(message)
         member = self.members.get(name)
@@ -180,14 +186,14 @@ class ConsumerGroup:
         self._death_at = min(self._death_at, member.dies_at())
         if name in self._leaving:
             units = self._leaving[name]
-            if member.seen == member.serial:  # from now on it has its time; before, it could not know
+            if member.seen == member.serial:  # it now knows of the revocation, so its deadline starts
                 until = now + member.stored.rebalance_ms / 1000
                 units.update({unit: min(units[unit], until) for unit in units if unit not in member.shown})
-            self._look.update(dict.fromkeys(units))
+            self._to_check.update(dict.fromkeys(units))
         return changed
 
     def remove(self, name: str) -> bool:
-        """True if it was there."""
+        """Remove a member. Return whether it existed."""
         member = self.members.pop(name, None)
         if member is None:
             return False
@@ -203,17 +209,17 @@ class ConsumerGroup:
         return True
 
     def pause(self, name: str, now: float) -> None:
-        """The process of this instance ends, and the next one takes its place."""
+        """Keep a static member's units for its next process."""
         member = self.members[name]
         self._disconnect(name, member)
         member.session, member.closed_at = None, now
 
     def check_instance(self, name: str, instance: str) -> None:
-        """Raises "instance-fenced" while another member of this instance is connected."""
+        """Raise "instance-fenced" if another member with this instance id is connected."""
         for other, member in self.members.items():
             taken = instance and other != name and member.stored.instance == instance
             if taken and member.session is not None and not member.session.closed:
-                raise CorgiError("instance-fenced", f"{other!r} is there as instance {instance!r}")
+                raise CorgiError("instance-fenced", f"member {other!r} is connected as instance {instance!r}")
 
     def session_closed(self, session: ClientSession, now: float) -> None:
         for name in self._by_session.pop(session, ()):
@@ -222,8 +228,8 @@ class ConsumerGroup:
             member.closed_at = now
             self._death_at = min(self._death_at, member.dies_at())
 
-    def bury(self, now: float) -> None:
-        """Remove who is dead."""
+    def remove_expired(self, now: float) -> None:
+        """Remove the members whose sessions have expired."""
         if now < self._death_at:
             return
         for name in [name for name, member in self.members.items() if member.dies_at() < now]:
@@ -232,7 +238,7 @@ class ConsumerGroup:
 
     @property
     def unsaved(self) -> bool:
-        """Whether the record does not tell the members as they are."""
+        """Whether the members differ from those in the record."""
         return self._roster != self._roster_saved
 
     @property
@@ -242,15 +248,15 @@ class ConsumerGroup:
         return max(ASSIGNORS, key=votes.__getitem__)
 
     def wants(self, topics: Collection[str]) -> bool:
-        """Whether a member wants one of these topics."""
+        """Return whether any member subscribes to one of these topics."""
         return any(topic in topics for member in self.members.values() for topic in member.stored.topics)
 
     def roster(self) -> tuple[int, tuple[StoredMember, ...]]:
-        """The members for the record; the number says which state of them this is."""
+        """Return the revision of the member list, and the members to store."""
         return self._roster, tuple([member.stored for _, member in sorted(self.members.items())])
 
     def saved(self, roster: int, members: tuple[StoredMember, ...], epoch: int) -> None:
-        """The record with these members is applied: now units may be given to them."""
+        """Note that the record with these members is applied, so units may now be assigned to them."""
         self._roster_saved = roster
         self.stored = members
         self._recorded = frozenset([one.member for one in members])
@@ -258,10 +264,10 @@ class ConsumerGroup:
         self.stale = True
 
     def _first(self) -> str:
-        """Who is alone in a group of which the record tells nobody else: "" if there is none.
+        """Return the group's only member if it is new and replaces no other; otherwise "".
 
-        Units are claimed for it while it is written down. If that fails, or the coordinator does, they belong to
-        somebody who was never shown them, and so to whoever comes.
+        Units are claimed for this member while its record is still being written. If the write or the coordinator
+        fails, the units belong to a member that was never shown them, so the next member simply takes them.
         """
         if len(self.members) != 1:
             return ""
@@ -283,20 +289,20 @@ class ConsumerGroup:
             if not mine:
                 self._by_session.pop(member.session, None)
 
-    # -- members of Kafka's protocol ------------------------------------------------------------------------------
+    # -- KIP-848 members -----------------------------------------------------------------------------------------------
 
     def check_member(self, name: str, epoch: int) -> None:
-        """Raises "unknown-member", and "member-epoch-over" for an epoch that the member was never told."""
+        """Raise "unknown-member", or "member-epoch-over" for an epoch that the member was never given."""
         member = self.members.get(name)
         if member is None:
-            raise CorgiError("unknown-member", f"{name!r} is no member of {self.name!r}")
+            raise CorgiError("unknown-member", f"{name!r} is not a member of {self.name!r}")
         if member.epochs is not None and epoch > member.epochs.epoch:
-            raise CorgiError("member-epoch-over", f"the member is in epoch {member.epochs.epoch}, not {epoch}")
+            raise CorgiError("member-epoch-over", f"the member's epoch is {member.epochs.epoch}, not {epoch}")
 
     def check_move(self, name: str, epoch: int, unit: Unit, cursor: Cursor) -> None:
-        """Whether a member in this epoch may move the checkpoint of a unit: its own, or one that nobody shares.
+        """Check that a member in this epoch may commit for a unit: it holds the unit, or the unit is unassigned.
 
-        Raises "member-epoch-over" if a later epoch may help, which clients try, and "unknown-member" otherwise.
+        Raises "member-epoch-over" if a later epoch may succeed (clients then retry), and "unknown-member" otherwise.
         """
         if unit not in self._target and unit not in self._barred and cursor.member not in self.members:
             return
@@ -305,36 +311,36 @@ class ConsumerGroup:
             epochs.check(epoch)
         held = unit not in self._given if epochs is None else epochs.holds(unit, cursor.owner_epoch)
         if cursor.member != name or not held:
-            raise CorgiError("unknown-member", f"{name!r} does not hold the partition any more")
+            raise CorgiError("unknown-member", f"{name!r} no longer holds the partition")
 
     def kept_by(self, name: str, units: Iterable[Unit]) -> dict[Unit, int]:
-        """Those of ``units`` that the member has held since before this coordinator, with their owner epochs."""
+        """Return the owner epochs of those ``units`` that the member has held since before this coordinator."""
         found = [(unit, self._cursor_of(unit)) for unit in units if unit not in self._given]
         return {unit: cursor.owner_epoch for unit, cursor in found if cursor.member == name}
 
     # -- units ----------------------------------------------------------------------------------------------------
 
     def owner_epoch(self, unit: Unit) -> int:
-        """Under which the unit is held, or was last."""
+        """Return the unit's current or last owner epoch."""
         return self._cursor_of(unit).owner_epoch
 
     @property
     def busy(self) -> bool:
-        """Whether there is something to do now."""
-        return bool(self._look or self.stale or self.planning or self.unsaved or self._news)
+        """Whether the group has work to do now."""
+        return bool(self._to_check or self.stale or self.planning or self.unsaved or self._news)
 
     @property
     def planning(self) -> bool:
-        """Whether a plan was begun and is not done."""
+        """Whether a plan is in progress."""
         return self._planning is not None
 
     @property
-    def looks_left(self) -> bool:
-        """Whether this turn was too short for all that happened."""
-        return bool(self._look)
+    def checks_left(self) -> bool:
+        """Whether units are still waiting to be checked."""
+        return bool(self._to_check)
 
     def set_units(self, units: Iterable[Unit]) -> None:
-        """The units of all topics wanted, as far as their partitions are open."""
+        """Set the units to assign: those of the open partitions of all subscribed topics."""
         found = tuple(units)
         for unit in set(self.units).difference(found):
             self._hide(unit)
@@ -343,42 +349,45 @@ class ConsumerGroup:
         self.stale = True
 
     def forget_units(self) -> None:
-        """Other partitions may be open by now."""
+        """Discard the list of units, because the set of open partitions may have changed."""
         self.units_of = self.units_asked = None
         self.units_again_at = float("inf")
         self.stale = True
 
-    def plan(self, wishes: Mapping[str, frozenset[TopicId]]) -> None:
-        """Begin to decide who should hold what, anew if that was going on. ``wishes``: of all members."""
+    def plan(self, subscriptions: Mapping[str, frozenset[TopicId]]) -> None:
+        """Start or restart computing the target assignment. ``subscriptions`` covers all members."""
         self.stale = False
-        self._planning = self._plan(wishes)
+        self._planning = self._plan(subscriptions)
 
-    def go_on_planning(self) -> bool:
-        """One step; False when it was the last."""
+    def plan_step(self) -> bool:
+        """Run one step of the plan. Return False after the last one."""
         assert self._planning is not None
         try:
             next(self._planning)
         except StopIteration as end:
             self._planning = None
             self._target = end.value
-            self._look = dict.fromkeys(self.units)
+            self._to_check = dict.fromkeys(self.units)
         return self.planning
 
-    def _plan(self, wishes: Mapping[str, frozenset[TopicId]]) -> Generator[None, None, dict[Unit, str]]:
-        """Owners may change between two steps: afterwards all units are looked at. When anything else does, the plan is
-        ``stale``, and begun anew."""
+    def _plan(self, subscriptions: Mapping[str, frozenset[TopicId]]) -> Generator[None, None, dict[Unit, str]]:
+        """Compute the target assignment in steps.
+
+        Owners may change between steps, so all units are checked afterwards. Any other change marks the plan ``stale``,
+        which restarts it.
+        """
         found = self.units
-        living = {one.member: wishes[one.member] for one in self.stored if one.member in self.members}
+        living = {one.member: subscriptions[one.member] for one in self.stored if one.member in self.members}
         if first := self._first():
-            living[first] = wishes[first]
-        heirs = {old: name for name, member in self.members.items() for old in member.replaced}
+            living[first] = subscriptions[first]
+        successors = {old: name for name, member in self.members.items() for old in member.replaced}
         owners: dict[Unit, str] = {}
         for work, unit in enumerate(found, start=1):
             if not work % STEP:
                 yield
             owner = self.claiming.get(unit) or self._cursor_of(unit).member
-            owners[unit] = heirs.get(owner, owner)
-        # What an instance held is kept for its new process until the record tells of that.
+            owners[unit] = successors.get(owner, owner)
+        # The units of a replaced instance are reserved for its new process until the record contains that process.
         ready = [unit for unit in found if owners[unit] in living or owners[unit] not in self.members]
         yield
         if self.assignor == RANGE:
@@ -388,15 +397,15 @@ class ConsumerGroup:
         return (yield from assigning(living, ready, owners))
 
     def claims(self, now: float) -> list[Claim]:
-        """What is to be claimed now; each is in ``claiming`` until ``claimed``."""
-        if len(self._look) <= LOOKS_MAX:
-            looks, self._look = self._look, {}
+        """Return the claims to submit now. Each stays in ``claiming`` until ``claimed`` is called."""
+        if len(self._to_check) <= CHECKS_MAX:
+            checks, self._to_check = self._to_check, {}
         else:
-            looks = dict.fromkeys(islice(self._look, LOOKS_MAX))
-            self._look = dict.fromkeys(islice(self._look, LOOKS_MAX, None))
+            checks = dict.fromkeys(islice(self._to_check, CHECKS_MAX))
+            self._to_check = dict.fromkeys(islice(self._to_check, CHECKS_MAX, None))
         found = []
-        for unit in looks:
-            claim = self._look_at(unit, now)
+        for unit in checks:
+            claim = self._check_unit(unit, now)
             if claim is not None:
                 self.claiming[unit] = claim.member
                 self._given.add(unit)
@@ -404,40 +413,42 @@ class ConsumerGroup:
         return found
 
     def claimed(self, unit: Unit, *, known: bool) -> None:
-        """It has an outcome: who holds the unit, the cursor tells. ``known`` False: or not, try again later."""
+        """Finish a claim. If its outcome is ``known``, the cursor names the owner; otherwise it is retried later."""
         self.claiming.pop(unit, None)
         if unit in self._target:
-            (self._look if known else self._failed)[unit] = None
+            (self._to_check if known else self._failed)[unit] = None
 
     def expire(self, now: float, patrol_s: float = PATROL_S) -> None:
-        """Look at what members had time to let go, try again what failed, and see every ``patrol_s`` whether owners are
-        as thought: an earlier coordinator's claim may have been on its way for long."""
-        self._look.update(self._failed)
+        """Queue overdue revocations and failed claims for a check.
+
+        Every ``patrol_s``, also verify some owners, because a delayed claim of an earlier coordinator may still arrive.
+        """
+        self._to_check.update(self._failed)
         self._failed.clear()
         for units in self._leaving.values():
-            self._look.update({unit: None for unit, until in units.items() if now >= until})
+            self._to_check.update({unit: None for unit, until in units.items() if now >= until})
         if now >= self._patrol_at:
             self._patrol_at = now + patrol_s
-            self._look.update(dict.fromkeys(self._strange(PATROL_UNITS)))
+            self._to_check.update(dict.fromkeys(self._misassigned(PATROL_UNITS)))
 
     def bar(self, units: Iterable[Unit]) -> bool:
-        """Take units from whoever holds them; False if some are on their way to somebody."""
+        """Take these units out of the assignment. Return False if one is being claimed, or is barred already."""
         wanted = set(units)
         if wanted & self._barred or any(unit in self.claiming for unit in wanted):
             return False
         self._barred |= wanted
-        self._look.update(dict.fromkeys(unit for unit in wanted if unit in self._target))
+        self._to_check.update(dict.fromkeys(unit for unit in wanted if unit in self._target))
         return True
 
     def unbar(self, units: Iterable[Unit]) -> None:
         for unit in units:
             self._barred.discard(unit)
             if unit in self._target:
-                self._look[unit] = None
+                self._to_check[unit] = None
 
     def show(self) -> list[Member]:
-        """Members whose assignment has become another; none while there are units to look at."""
-        if self._look or self.stale or self.planning:
+        """Publish pending assignments, and return the members affected. Do nothing while units are unchecked."""
+        if self._to_check or self.stale or self.planning:
             return []
         self.seen_through = True
         changed: list[Member] = []
@@ -453,23 +464,23 @@ class ConsumerGroup:
         return changed
 
     def owes(self, member: Member, now: float) -> bool:
-        """Whether a new member is likely to be told soon what it gets."""
+        """Return whether a new member's first assignment is expected shortly."""
         return not member.shown and now < member.joined_at + FIRST_ANSWER_S and bool(self.claiming or self.busy)
 
     @property
     def state(self) -> str:
-        """ "empty", "stable" or "rebalancing"."""
+        """One of "empty", "stable" and "rebalancing"."""
         if not self.members:
             return "empty"
         moving = self.claiming or self._leaving or self._barred or self._failed
         return "rebalancing" if moving or self.busy else "stable"
 
-    def _look_at(self, unit: Unit, now: float) -> Claim | None:
+    def _check_unit(self, unit: Unit, now: float) -> Claim | None:
         cursor = self._cursor_of(unit)
         owner = cursor.member
         wanted = self._target.get(unit)
         barred = unit in self._barred
-        if unit in self.claiming:  # looked at again when that is decided
+        if unit in self.claiming:  # checked again when the claim is decided
             self._hide(unit)
             self._settled(unit)
             return None
@@ -490,22 +501,22 @@ class ConsumerGroup:
             if self._leaves.get(unit) != owner:
                 self._settled(unit)
                 self._leaves[unit] = owner
-                # Whoever does not even take note of it within its session has no more time than that besides.
+                # A member that never even sees the revocation gets its session timeout plus its rebalance timeout.
                 patience_ms = holder.stored.session_ms + holder.stored.rebalance_ms
                 self._leaving.setdefault(owner, {})[unit] = now + patience_ms / 1000
-            if now < self._leaving[owner][unit] and not self._let_go(holder, unit):
+            if now < self._leaving[owner][unit] and not self._has_released(holder, unit):
                 return None
         self._settled(unit)
         return Claim(unit, cursor.owner_epoch + 1, wanted)
 
-    def _let_go(self, holder: Member, unit: Unit) -> bool:
-        """It knows that it has to, and has told that it has."""
+    def _has_released(self, holder: Member, unit: Unit) -> bool:
+        """Return whether the holder has seen the revocation and reported that it released the unit."""
         told = holder.held is not None and holder.seen == holder.serial
         return told and unit not in holder.shown and unit not in (holder.held or ())
 
-    def _strange(self, most: int) -> list[Unit]:
-        """Of the next units those with an owner that they should not have."""
-        some = list(islice(self._patrol, most))
+    def _misassigned(self, limit: int) -> list[Unit]:
+        """Check the next units of the patrol, and return those with an unexpected owner."""
+        some = list(islice(self._patrol, limit))
         if not some:
             self._patrol = iter(self.units)
         found = []
@@ -525,7 +536,7 @@ class ConsumerGroup:
             self._news[name] = None
 
     def _settled(self, unit: Unit) -> None:
-        """Nobody has to let it go."""
+        """Clear any pending revocation of the unit."""
         name = self._leaves.pop(unit, None)
         if name is not None:
             del self._leaving[name][unit]

@@ -17,9 +17,9 @@ from corgi.base.errors import OK, UNSETTLED, CorgiError
 from corgi.base.ids import GROUPS, GroupId, TopicId
 from corgi.base.levels import Level
 from corgi.base.ports import ClientSession
+from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.questions import SHARES, ShareRecord
 from corgi.broker.consumers.records import StoredShare, check_group_name, encode_record, kept_in, settings_key
-from corgi.broker.consumers.terms import SUBMIT_TIMEOUT_S
 from corgi.broker.service.group_settings import (
     CONSUMER,
     MemberTiming,

@@ -1,4 +1,4 @@
-"""How far behind consumer groups are, in the partitions that this node leads: numbers to watch and to be woken by."""
+"""Consumer lag in the partitions that this node leads, for metrics and alerts."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from corgi.broker.service.host import PaxosGroup
 from corgi.state.index import PartitionLog
 from corgi.state.transaction_rules import control_batch
 
-LOOKS_MAX = 2_000  # places of groups in partitions, for one answer: 5 ms
-MARKERS_MAX = 10  # ends of transactions behind the last message that are left out
+POSITIONS_MAX = 2_000  # pairs of group and partition in one result: 5 ms
+MARKERS_MAX = 10  # trailing transaction markers that are not counted as lag
 _MARKER_BYTES = len(control_batch(0, 0, 0, commit=True))
 
 
 class Lag(NamedTuple):
-    """Of a consumer group in a topic. ``behind_s``: how old its oldest message is that is not done."""
+    """A group's lag in a topic. ``behind_s`` is the age of its oldest unprocessed message."""
 
     group: str
     topic: str
@@ -26,9 +26,9 @@ class Lag(NamedTuple):
 
 
 def lags(groups: Iterable[PaxosGroup], names: dict[TopicId, str], now_ms: int) -> list[Lag]:
-    """Of the first ``LOOKS_MAX`` places."""
-    worst: dict[tuple[str, TopicId, int], tuple[int, int]] = {}  # messages, and since when, by partition
-    for group, log, offset, left in islice(_places(groups), LOOKS_MAX):
+    """Return the lags, computed from at most ``POSITIONS_MAX`` positions."""
+    worst: dict[tuple[str, TopicId, int], tuple[int, int]] = {}  # by partition: message count and oldest timestamp
+    for group, log, offset, left in islice(_positions(groups), POSITIONS_MAX):
         end = _end(log)
         left = min(left, end - offset)
         key = group, log.topic, log.partition
@@ -47,8 +47,8 @@ def lags(groups: Iterable[PaxosGroup], names: dict[TopicId, str], now_ms: int) -
     return list(sums.values())
 
 
-def _places(groups: Iterable[PaxosGroup]) -> Iterator[tuple[str, PartitionLog, Offset, int]]:
-    """Consumer group, partition, the first offset that is not done, and how many are not."""
+def _positions(groups: Iterable[PaxosGroup]) -> Iterator[tuple[str, PartitionLog, Offset, int]]:
+    """Yield the consumer group, the partition, the first unprocessed offset, and the number of unprocessed messages."""
     for group in groups:
         if not group.replica.leading:
             continue
@@ -58,15 +58,15 @@ def _places(groups: Iterable[PaxosGroup]) -> Iterator[tuple[str, PartitionLog, O
             if log is not None and cursor.offset >= 0:
                 offset = Offset(max(cursor.offset, log.start))
                 yield key.group, log, offset, log.end - offset - sum(stop - first for first, stop in cursor.ranges)
-        for place, settled in machine.settled.items():
-            log = machine.partitions.get((place.topic, place.partition))
+        for (name, topic, partition), settled in machine.settled.items():
+            log = machine.partitions.get((topic, partition))
             if log is not None:
                 offset = Offset(max(settled.floor, log.start))
-                yield place.group, log, offset, settled.count_open(offset, log.end)
+                yield name, log, offset, settled.count_open(offset, log.end)
 
 
 def _end(log: PartitionLog) -> Offset:
-    """Without the ends of transactions behind the last message, which no consumer gets."""
+    """Return the end of the log without its trailing transaction markers, which no consumer receives."""
     end = log.end
     if log.transactions is not None:
         for i in range(log.count - 1, max(log.count - 1 - MARKERS_MAX, -1), -1):

@@ -1,10 +1,10 @@
-"""Who holds the units of consumer groups, as their coordinator knows in one term.
+"""A coordinator's view of which member owns each unit, during one term.
 
-The leaders of all Paxos groups tell it when the term begins, the outcomes of the coordinator's own claims from then on,
-and the leaders again where one was refused. Somebody else may still claim: an earlier coordinator, whose command was on
-its way for long. So the leaders are asked again from time to time, one after the other.
+It is loaded from the leaders of all Paxos groups when the term begins. It is then updated from the outcomes of the
+coordinator's own claims, and from the leader whenever a claim is refused. A delayed claim of an earlier coordinator may
+still be applied, so the leaders are also polled in rotation.
 
-Invariant: an answer does not replace what was learned after its question was asked.
+Invariant: an answer never overwrites anything learned after its query was sent.
 """
 
 from __future__ import annotations
@@ -24,36 +24,37 @@ from corgi.state.cursors import NEW, Cursor
 from corgi.state.outcomes import Outcome
 from corgi.state.topics import Topics
 
-TOLD_S = 5.0  # in which a leader has to answer
-ROUND_S = 1.0  # until every leader was asked again …
-CURSOR_S = 0.000_2  # … and so much longer for each cursor that they tell of: 2 % of a core
+SUBMIT_TIMEOUT_S = 5.0
+QUERY_S = 5.0  # timeout for a leader's answer
+ROUND_S = 1.0  # time to poll every leader once ...
+CURSOR_S = 0.000_2  # ... plus this much per cursor reported, which keeps polling to 2 % of a core
 
 
 class Owners:
-    """Cursors without their checkpoints: owner epoch and member of each unit."""
+    """The owner epoch and owner of each unit: cursors without their checkpoints."""
 
     __slots__ = ("_by_group", "_changed", "_changes", "_host", "_next", "_next_at", "_question", "_questions")
 
     def __init__(self, host: ServiceHost, questions: Questions, home: GroupId) -> None:
-        """Of the consumer groups that are kept in ``home``."""
+        """Track the consumer groups that are stored in ``home``."""
         self._host = host
         self._questions = questions
         self._question = NamesOf(host.options.groups, (home,))
         self._by_group: dict[str, dict[Unit, Cursor]] = {}
-        self._changes = 0  # learned here
-        self._changed: dict[tuple[str, Unit], int] = {}  # the last of those of a unit
-        self._next = 0  # the Paxos group to ask again
+        self._changes = 0  # counts this coordinator's own updates
+        self._changed: dict[tuple[str, Unit], int] = {}  # the value of that counter at each unit's last update
+        self._next = 0  # the Paxos group to poll next
         self._next_at = 0.0
 
-    # -- what is known ------------------------------------------------------------------------------------------------
+    # -- reading -------------------------------------------------------------------------------------------------------
 
     def of(self, name: str) -> dict[Unit, Cursor]:
-        """The units in which a consumer group has a cursor."""
+        """Return the cursors of a consumer group."""
         topics = self._topics.by_id
         return {unit: cursor for unit, cursor in self._by_group.get(name, {}).items() if unit[0] in topics}
 
     def reader(self, name: str) -> Callable[[Unit], Cursor]:
-        """Tells who holds a unit, for as long as the term lasts; for whoever asks often."""
+        """Return a fast lookup of a unit's cursor, valid for the rest of the term."""
         known, topics = self._by_group.setdefault(name, {}), self._topics
 
         def cursor_of(unit: Unit) -> Cursor:
@@ -64,10 +65,10 @@ class Owners:
     def get(self, name: str, unit: Unit) -> Cursor:
         return self._by_group.get(name, {}).get(unit, NEW)
 
-    # -- what is learned ----------------------------------------------------------------------------------------------
+    # -- updating ------------------------------------------------------------------------------------------------------
 
     def load(self, told: Told[Held]) -> Iterator[None]:
-        """What the leaders tell when the term begins, in steps."""
+        """Load the leaders' answers at the start of the term, in steps."""
 
         def take(held: Held) -> int:
             known = self._by_group.setdefault(held.group, {})
@@ -78,7 +79,7 @@ class Owners:
         return in_steps(told.all(), take)
 
     def ended(self, name: str, units: Collection[Unit] | None = None) -> None:
-        """These cursors of a group are gone, or (None) all."""
+        """Forget these cursors of a group, or all of them with None."""
         for unit in list(self._by_group.get(name, ())) if units is None else units:
             self._learn(name, unit, None)
 
@@ -94,16 +95,18 @@ class Owners:
         else:
             known[unit] = cursor
 
-    # -- claims and questions -----------------------------------------------------------------------------------------
+    # -- claims and queries --------------------------------------------------------------------------------------------
 
     def claim(self, number: GroupId, wanted: Owner, timeout_s: float, then: Callable[[int], None]) -> None:
-        """Give a unit to a member. ``then`` hears an error number or 0; behind "consumer-fenced" it is known here who
-        was faster."""
+        """Claim a unit for a member, and pass ``then`` an error number or 0.
+
+        After "consumer-fenced", the winner is known here.
+        """
         name, unit = wanted.group, (TopicId(wanted.topic), wanted.partition, wanted.slice)
 
         def decided(outcome: Outcome) -> None:
             if outcome.error == CONSUMER_FENCED:
-                self.look(name, (unit,), lambda known: then(CONSUMER_FENCED if known else TIMEOUT))
+                self.refresh(name, (unit,), lambda known: then(CONSUMER_FENCED if known else TIMEOUT))
                 return
             if not outcome.error and wanted.owner_epoch >= self.get(name, unit).owner_epoch:
                 self._learn(name, unit, Cursor(wanted.owner_epoch, wanted.member))
@@ -111,8 +114,8 @@ class Owners:
 
         self._host.submit(number, CommandKind.OWNER, encode_owner(wanted), decided, timeout_s=timeout_s)
 
-    def look(self, name: str, units: Collection[Unit], then: Callable[[bool], None]) -> None:
-        """Find out who holds these; ``then`` hears whether all are known."""
+    def refresh(self, name: str, units: Collection[Unit], then: Callable[[bool], None]) -> None:
+        """Query the owners of these units, and pass ``then`` whether all are now known."""
         topics, begun = self._topics, self._changes
         asked: dict[GroupId, dict[Partition, None]] = {}
         for topic, partition, _ in units:
@@ -129,10 +132,10 @@ class Owners:
             then(not found.errors)
 
         questions = {number: CursorsOf(name, tuple(some)) for number, some in asked.items()}
-        self._questions.ask(None, CURSORS, questions, TOLD_S, told)
+        self._questions.ask(None, CURSORS, questions, QUERY_S, told)
 
-    def go_round(self, now: float) -> None:
-        """Ask the leaders whose turn it is whether units are held as it is known here."""
+    def poll_leaders(self, now: float) -> None:
+        """Poll the leaders that are due, to compare their owners with this view."""
         if now < self._next_at:
             return
         everywhere = self._questions.everywhere()
@@ -159,7 +162,7 @@ class Owners:
                     self._put(held.group, unit, Cursor(epoch, member))
             return len(held.units)
 
-        self._questions.ask(None, HELD, {number: self._question}, TOLD_S, told, current=False)
+        self._questions.ask(None, HELD, {number: self._question}, QUERY_S, told, current=False)
 
     @property
     def _topics(self) -> Topics:

@@ -1,10 +1,12 @@
-"""What consumers of Kafka's classic groups say to each other, as far as a broker has a use for it: topics wanted and
-partitions assigned (protocol type "consumer"). To the protocol itself these are just bytes.
+"""The parts of Kafka's "consumer" protocol that the broker reads: subscribed topics and assigned partitions.
+
+The classic group protocol itself treats these as opaque bytes.
 
     subscription  version i16 | topics: count i32, strings | user data | ...
     assignment    version i16 | topics: count i32, (string, partitions: count i32, i32 ...) | user data | ...
 
-A string is length i16 and UTF-8. What does not decode is nothing: whoever wrote it means something else.
+A string is an i16 length followed by UTF-8. Bytes that do not decode are read as empty, since the client may be using
+another format.
 """
 
 from __future__ import annotations
@@ -14,11 +16,11 @@ from collections.abc import Iterable, Sequence
 
 TYPE = "consumer"
 _I16, _I32 = struct.Struct(">h"), struct.Struct(">i")
-EMPTY_ASSIGNMENT = _I16.pack(0) + _I32.pack(0) + _I32.pack(-1)  # some clients do not take nothing for an assignment
+EMPTY_ASSIGNMENT = _I16.pack(0) + _I32.pack(0) + _I32.pack(-1)  # some clients reject an assignment of zero bytes
 
 
 def empty_assignment(protocol_type: str) -> bytes:
-    """For a member that its leader left out."""
+    """Return the assignment for a member that the leader left out."""
     return EMPTY_ASSIGNMENT if protocol_type == TYPE else b""
 
 
@@ -35,7 +37,7 @@ def topics_wanted(subscription: bytes) -> tuple[str, ...]:
 
 
 def partitions_assigned(assignment: bytes) -> tuple[tuple[str, int], ...]:
-    """(topic, partition), in order."""
+    """Return the (topic, partition) pairs of an assignment, in order."""
     found = []
     try:
         count, at = _array(assignment, 2)
@@ -76,10 +78,10 @@ def _numbers(numbers: Sequence[int]) -> bytes:
 
 
 def _array(data: bytes, at: int) -> tuple[int, int]:
-    """Its count, never more than there are bytes for, and where it begins. Raises ValueError, struct.error."""
+    """Return an array's count, checked against the bytes left, and its start. Raises ValueError or struct.error."""
     (count,) = _I32.unpack_from(data, at)
     if count > len(data) - at:
-        raise ValueError("a count beyond the bytes")
+        raise ValueError("an array count exceeds the data")
     return max(count, 0), at + 4
 
 
@@ -87,5 +89,5 @@ def _string(data: bytes, at: int) -> tuple[str, int]:
     (length,) = _I16.unpack_from(data, at)
     end = at + 2 + length
     if length < 0 or end > len(data):
-        raise ValueError("a string beyond the bytes")
+        raise ValueError("a string length exceeds the data")
     return data[at + 2 : end].decode(), end

@@ -1,6 +1,6 @@
-"""What the leader of a Paxos group is asked of consumer groups: what they have done in its partitions, and their names.
+"""Queries to the leader of a Paxos group about consumer groups: their names, cursors and settled sets.
 
-Read from applied state alone; what members told their coordinator is not in it.
+They read only applied state, which does not include what members have reported to their coordinator.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ Partition = tuple[TopicId, int]
 
 
 class CursorsOf(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The cursors of a consumer group in these partitions, and, with ``elsewhere``, in all others where it has some."""
+    """A query for a group's cursors in these partitions, and with ``elsewhere`` in all others too."""
 
     group: str
     partitions: tuple[Partition, ...] = ()
@@ -40,8 +40,10 @@ class CursorsOf(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PartitionCursors(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """An open partition from ``start`` to ``end``, and the group's cursors in it by slice. ``held``: slices whose
-    cursor a transaction moves that has not ended."""
+    """An open partition from ``start`` to ``end``, with the group's cursors by slice.
+
+    ``held`` lists the slices whose cursor is part of an open transaction.
+    """
 
     group: str
     topic: TopicId
@@ -53,8 +55,11 @@ class PartitionCursors(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class SettledIn(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A partition in which a consumer group settles messages one by one. ``done_to``: all before it are done; ``left``:
-    so many are not, from there on; ``workers``: who may have some in hand; ``epoch``: of the partition's leader."""
+    """A partition in which a consumer group settles messages individually.
+
+    All messages before ``done_to`` are settled, and ``left`` after it are not. ``workers`` may have messages in flight.
+    ``epoch`` is the partition's leader epoch.
+    """
 
     group: str
     topic: TopicId
@@ -68,15 +73,18 @@ class SettledIn(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class NamesOf(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Consumer groups that are kept in these of so many ``groups``; None: in any."""
+    """A query for the consumer groups stored in ``homes`` (None for any), out of so many Paxos ``groups``."""
 
     groups: int
     homes: tuple[GroupId, ...] | None = None
 
 
 class Recorded(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What the record of a consumer group says. ``kind``: "native", "classic", "share", or "" if this release does not
-    understand it; ``protocol``: of a classic one."""
+    """A summary of a group's record.
+
+    ``kind`` is "native", "classic", "share", or "" if this release cannot decode it. ``protocol`` is for classic
+    groups.
+    """
 
     kind: str
     members: int = 0
@@ -86,14 +94,14 @@ class Recorded(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Settles(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Topics of which a consumer group settles messages one by one, and who may have some in hand."""
+    """The topics in which a group settles messages individually, and the workers that may have some in flight."""
 
     topics: tuple[TopicId, ...]
     workers: tuple[str, ...]
 
 
 class Named(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A consumer group of which a Paxos group knows: by its record, by what it settles, or (neither) by its cursors."""
+    """A consumer group that a Paxos group knows by its record, its settled sets, or (if neither is set) its cursors."""
 
     name: str
     recorded: Recorded | None = None
@@ -101,20 +109,20 @@ class Named(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Held(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Units in which a consumer group has cursors, each with its owner epoch and the member that holds it."""
+    """The units in which a group has cursors, each with its owner epoch and owner."""
 
     group: str
     units: tuple[tuple[TopicId, int, int, int, str], ...]
 
 
 class Partitions(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """Which of these are open? As an answer: these are."""
+    """In a query, the partitions to check; in the answer, those that are open."""
 
     partitions: tuple[Partition, ...]
 
 
 class ShareRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What was set for a share group, by Kafka's names; None: it is a group of another kind."""
+    """The settings in a record, by Kafka's names. ``settings`` is None if the record is a consumer group's."""
 
     name: str
     version: int
@@ -122,7 +130,7 @@ class ShareRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class GroupPlaces:
-    """Where a consumer group has done something: its cursors, and what it has settled one by one."""
+    """A consumer group's progress: its cursors and its settled sets."""
 
     __slots__ = ("partitions", "sets")
 

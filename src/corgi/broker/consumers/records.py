@@ -1,7 +1,7 @@
-"""What a record in `__groups` says: a consumer group of Corgi's own kind, a classic one of Kafka's, or a share group.
+"""The records of `__groups`: a native consumer group, a classic Kafka group, or group settings.
 
-The first element tells which; fields are only ever added at the end. A record that this release does not understand is
-None: the group's members join anew.
+The first element is the format, and new fields are only ever appended. A record that this release cannot decode is read
+as None, and the group's members rejoin.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ _LEVEL_2_MEMBER_FIELDS = 6
 
 
 def kept_in(group: str, groups: int) -> GroupId:
-    """The Paxos group that keeps the record of a consumer group."""
+    """Return the Paxos group that stores a consumer group's record."""
     return GroupId(zlib.crc32(group.encode()) % groups)
 
 
@@ -62,7 +62,10 @@ class StoredMember(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredGroup(msgspec.Struct, frozen=True, array_like=True, tag=1, tag_field="format"):
-    """Members only: who holds what is in the cursors. ``epoch`` counts the changes of the members."""
+    """A native group.
+
+    It holds only the members, since owners are in the cursors. ``epoch`` counts membership changes.
+    """
 
     slices: int
     epoch: int
@@ -70,7 +73,7 @@ class StoredGroup(msgspec.Struct, frozen=True, array_like=True, tag=1, tag_field
 
 
 class StoredClassicMember(msgspec.Struct, frozen=True, array_like=True):
-    """``protocols`` as the client prefers them, with what it says about itself under each. Times in milliseconds."""
+    """``protocols`` is in the client's order of preference, with the member's metadata for each."""
 
     member: str
     instance: str
@@ -83,7 +86,7 @@ class StoredClassicMember(msgspec.Struct, frozen=True, array_like=True):
 
 
 class StoredClassic(msgspec.Struct, frozen=True, array_like=True, tag=2, tag_field="format"):
-    """``settled``: the leader has assigned; before, members wait for it. No members: the group is empty."""
+    """``settled`` is true once the leader has sent the assignments. An empty group has no members."""
 
     generation: int
     settled: bool
@@ -94,7 +97,7 @@ class StoredClassic(msgspec.Struct, frozen=True, array_like=True, tag=2, tag_fie
 
 
 class StoredShare(msgspec.Struct, frozen=True, array_like=True, tag=3, tag_field="format"):
-    """What is set for a share group, by Kafka's names. Its members are not stored."""
+    """Group settings, by Kafka's names. The members of a share group are not stored."""
 
     settings: dict[str, str]
 

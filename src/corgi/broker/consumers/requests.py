@@ -1,8 +1,8 @@
-"""Requests of consumer groups: heartbeats, and what people and tools want to know or to change.
+"""Consumer group requests: heartbeats, queries and administration.
 
-The coordinator answers for a group as a whole; for cursors and the list of groups any node asks the leaders of the
-Paxos groups concerned. What fails as a whole is told in the reply's own error, so that a client can tell it from a
-broken request.
+The coordinator answers for a group as a whole. Any node answers for cursors and the list of groups, by querying the
+leaders of the Paxos groups concerned. A failure is reported in the reply's own error field, so that a client can
+distinguish it from a malformed request.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.changes import GroupChanges
 from corgi.broker.consumers.classic.group import State
-from corgi.broker.consumers.classic.groups import ClassicGroups, CoordinatedGroup
+from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.group import KafkaHeartbeat
 from corgi.broker.consumers.protocol import topics_wanted
@@ -33,7 +33,7 @@ from corgi.broker.consumers.questions import (
 )
 from corgi.broker.consumers.records import kept_in
 from corgi.broker.consumers.share_groups import ShareGroup, ShareGroups
-from corgi.broker.consumers.terms import Terms
+from corgi.broker.consumers.terms import CoordinatedGroup, Terms
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.questions import Questions, Told
@@ -47,7 +47,7 @@ from corgi.wire import group_messages as g
 
 
 class GroupRequests(Service):
-    """Everything but Commit."""
+    """Handles all consumer group requests except Commit."""
 
     def __init__(
         self,
@@ -111,7 +111,7 @@ class GroupRequests(Service):
         self._questions.ask(client, CURSORS, questions, patience_s, told)
 
     def _by_group(self, units: Iterable[g.Unit]) -> dict[GroupId, dict[Partition, None]]:
-        """Their partitions. Raises CorgiError if one does not exist."""
+        """Group the units' partitions by Paxos group. Raises CorgiError if one does not exist."""
         found: dict[GroupId, dict[Partition, None]] = {}
         for topic, partition, _ in units:
             found.setdefault(self._router.to_write(topic, partition).group, {})[topic, partition] = None
@@ -130,7 +130,7 @@ class GroupRequests(Service):
         self._questions.ask_all(client, NAMES, names, timeout_s(message.timeout_ms), told)
 
     def describe(self, client: ClientSession, correlation: int, message: g.DescribeGroup) -> None:
-        """As far as the leaders of the Paxos groups have applied: it waits for none that stands still."""
+        """Describe a group from the leaders' applied state, without waiting for stalled Paxos groups."""
         name = message.group
 
         def refuse(error: CorgiError) -> None:
@@ -149,7 +149,7 @@ class GroupRequests(Service):
             refuse(error)
 
     def _describe(self, name: str, places: GroupPlaces) -> tuple[g.DescribeGroupReply, Collection[g.Unit]]:
-        """Without its cursors, and the units whose cursors are to be told."""
+        """Return the description without cursors, and the units whose cursors must be added."""
         now = self._host.clock.now()
         having = _units(places.partitions)
         coordinated = self._classic.find(self._terms.begun(name), name)
@@ -173,7 +173,7 @@ class GroupRequests(Service):
 
     @staticmethod
     def _settling(shares: ShareGroup | None, settled: tuple[g.SettledInfo, ...], now: float) -> g.DescribeGroupReply:
-        """A share group of Kafka clients, or one that works on queues."""
+        """Describe a share group, or a group that consumes queues."""
         if shares is not None:
             members = tuple(
                 [
@@ -186,7 +186,7 @@ class GroupRequests(Service):
         return g.DescribeGroupReply(OK, "", state, kind="queues", settled=settled)
 
     def _described(self, coordinated: CoordinatedGroup, now: float) -> g.DescribeGroupReply:
-        """A group of Kafka clients, in the words of ours."""
+        """Describe a classic Kafka group in the native format."""
         group = coordinated.group
         members = [
             g.MemberInfo(
@@ -215,13 +215,13 @@ class GroupRequests(Service):
 
         try:
             if not message.offsets:
-                raise CorgiError("invalid-argument", "no partition is named")
+                raise CorgiError("invalid-argument", "a reset must name at least one partition")
             self.changes.reset(message.group, message.offsets, timeout_s(message.timeout_ms), done)
         except CorgiError as error:
             done(error.kind.number, error.message)
 
     def sessions(self, client: ClientSession, correlation: int, message: g.Sessions) -> None:
-        """The delivery sessions of this node."""
+        """List this node's delivery sessions."""
         found: list[g.SessionInfo] = []
 
         def add(session: DeliverySession) -> None:
@@ -247,7 +247,7 @@ class GroupRequests(Service):
         units: Collection[g.Unit],
         then: Callable[[tuple[g.CursorInfo, ...]], None],
     ) -> None:
-        """The cursors of these units, but for partitions that are gone."""
+        """Pass ``then`` the cursors of these units, leaving out deleted partitions."""
         infos: list[g.CursorInfo] = []
         partitions = {(one.topic, one.partition): one for one in told.all()}
 
@@ -268,10 +268,10 @@ class GroupRequests(Service):
     def _summaries(
         self, client: ClientSession, told: Told[Named], then: Callable[[tuple[g.GroupSummary, ...]], None]
     ) -> None:
-        """Groups with a record, and those that only have cursors or have settled something."""
+        """Summarise all groups, including those that have only cursors or settled sets."""
         found: dict[str, g.GroupSummary] = {}
-        settling: dict[str, set[str]] = {}  # by consumer group: topics of which it settles messages one by one
-        workers: dict[str, set[str]] = {}  # … and who may have some in hand
+        settling: dict[str, set[str]] = {}  # by group: the topics whose messages it settles individually
+        workers: dict[str, set[str]] = {}  # by group: the workers that may have messages in flight
         by_id = self._router.topics.by_id
         for one in told.all():
             if one.settles is not None:
@@ -302,7 +302,7 @@ class GroupRequests(Service):
 
 
 def _units(told: Told[PartitionCursors]) -> list[g.Unit]:
-    """Where there are cursors."""
+    """Return the units that have a cursor."""
     return [(one.topic, one.partition, slice_) for one in told.all() for slice_ in one.cursors]
 
 

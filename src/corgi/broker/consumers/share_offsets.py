@@ -1,6 +1,7 @@
-"""How far share groups are: where the first message lies that they have not settled, and how many there are.
+"""The offsets of share groups: the first unsettled message of each partition, and the lag.
 
-Told by the leaders of the Paxos groups, at any node; set and forgotten only while nobody is a member.
+Any node can read them, by querying the leaders of the Paxos groups. They can be set or deleted only while the group has
+no members.
 """
 
 from __future__ import annotations
@@ -27,8 +28,8 @@ CONFIRM_S = 10.0
 Done = Callable[[int, str], None]
 
 
-class Reached(NamedTuple):
-    """``start``: -1 if the group has settled nothing there."""
+class SharePosition(NamedTuple):
+    """A share group's position in a partition. ``start`` is -1 if it has settled nothing there."""
 
     topic: TopicId
     partition: int
@@ -38,7 +39,7 @@ class Reached(NamedTuple):
 
 
 class ShareOffsets:
-    """Reads and changes where share groups go on."""
+    """Reads and changes the start offsets of share groups."""
 
     def __init__(
         self,
@@ -59,25 +60,25 @@ class ShareOffsets:
         client: ClientSession,
         name: str,
         asked: Sequence[tuple[TopicId, int]] | None,
-        done: Callable[[int, Sequence[Reached]], None],
+        done: Callable[[int, Sequence[SharePosition]], None],
     ) -> None:
-        """``asked``: None for all partitions in which the group has settled something."""
+        """Report the positions in the ``asked`` partitions, or with None in all that the group has settled in."""
 
         def told(found: Told[SettledIn]) -> None:
             if found.errors:
                 done(found.error, ())
                 return
             reached = {
-                (one.topic, one.partition): Reached(one.topic, one.partition, one.done_to, one.epoch, one.left)
+                (one.topic, one.partition): SharePosition(one.topic, one.partition, one.done_to, one.epoch, one.left)
                 for one in found.all()
             }
             places = sorted(reached if asked is None else asked)
-            done(OK, [reached.get(place) or Reached(*place, Offset(-1), LeaderEpoch(-1), -1) for place in places])
+            done(OK, [reached.get(place) or SharePosition(*place, Offset(-1), LeaderEpoch(-1), -1) for place in places])
 
         self._questions.ask_all(client, SETTLED, name, CONFIRM_S, told)
 
     def ask_known(self, name: str, then: Callable[[bool], None]) -> None:
-        """Tell its coordinator whether there is such a group, perhaps without members."""
+        """Report whether the share group exists, with or without members. Only for its coordinator."""
         if self._groups.find(name) is not None:
             then(True)
             return
@@ -95,8 +96,7 @@ class ShareOffsets:
         self._questions.ask(None, SETTLED, everywhere, CONFIRM_S, told, current=False)
 
     def reset(self, name: str, topic: TopicId, partition: int, start: Offset | None, done: Done) -> None:
-        """Go on from ``start``; None: forget the group's place. Raises "group-not-empty", and if there is no such
-        partition."""
+        """Set the start offset, or delete it with None. Raises "group-not-empty", or if the partition is unknown."""
         if self._groups.find(name) is not None:
             raise CorgiError("group-not-empty", f"the share group {name!r} has members")
         number = self._router.group_to_read(topic, partition)

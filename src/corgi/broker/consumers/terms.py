@@ -1,9 +1,9 @@
-"""Terms: for which consumer groups this node is the coordinator, and since when it knows all that it has to.
+"""Coordinator terms: the periods in which this node coordinates the consumer groups stored in one Paxos group.
 
-The leader of the Paxos group in whose `__groups` partition consumer groups are kept coordinates them. A new one first
-asks the leader of every Paxos group who holds what in it, so that it knows all cursors as of its election; who asks
-meanwhile waits. A group that stands still is passed over, and its partitions are not shared out. A term ends when
-another ballot leads, when such a group goes on, or when one more stands still: what was begun in it is over.
+The leader of a Paxos group coordinates the consumer groups in its `__groups` partition. A new coordinator first asks
+the leader of every Paxos group for the owners of its units, so that it knows all cursors as of its election. Requests
+wait until then. A stalled Paxos group is skipped, and its partitions are not assigned. A term ends, with all its
+operations, when the ballot changes, when a skipped Paxos group recovers, or when another one stalls.
 
 Invariant: nothing is coordinated in a term before it has begun or after it has ended.
 """
@@ -13,13 +13,17 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Iterator, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GROUPS, GroupId
 from corgi.base.ports import ClientSession
-from corgi.broker.consumers.owners import Owners
+from corgi.broker.consumers.classic.claims import Claims
+from corgi.broker.consumers.classic.group import ClassicGroup
+from corgi.broker.consumers.classic.member import NEVER
+from corgi.broker.consumers.group import ConsumerGroup
+from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
 from corgi.broker.consumers.questions import HELD, Held, NamesOf
 from corgi.broker.consumers.records import Stored, check_group_name, decode_record, kept_in
 from corgi.broker.service.barriers import memory_in_use
@@ -31,29 +35,24 @@ from corgi.state.commands import guard_group_at
 from corgi.state.consumer_groups import encode_group
 from corgi.state.outcomes import Outcome
 
-if TYPE_CHECKING:
-    from corgi.broker.consumers.classic.groups import CoordinatedGroup
-    from corgi.broker.consumers.group import ConsumerGroup
-
-SUBMIT_TIMEOUT_S = 5.0
-MEMORY_PATIENCE_S = 1.0  # with memory groups, of which a majority may have forgotten votes
-UNSEEN_RETRY_S = 5.0  # until those that stood still are asked again
-WAITING_MAX = 10_000  # requests that wait for a coordinator to become one
-GROUP_COST = 3  # small things that beginning with a group counts for
-TOLD_PER_STEP = 20
+MEMORY_PATIENCE_S = 1.0  # timeout for memory groups, where a majority may have lost its votes
+UNSEEN_RETRY_S = 5.0  # between queries to stalled Paxos groups
+WAITING_MAX = 10_000  # requests that wait for a term to begin
+GROUP_COST = 3  # the cost of loading one group, in the units of STEP
+RESUMED_PER_STEP = 20
 
 
-Records = Mapping[str, Stored | None]  # by group; None: this release does not understand it
+Records = Mapping[str, Stored | None]  # by group; None if this release cannot decode the record
 
 
 class Waiting(NamedTuple):
-    """A request that came before the term had begun."""
+    """A request that arrived before the term had begun."""
 
     client: ClientSession
     go: Callable[[Term], None]
     refuse: Callable[[CorgiError], None]
 
-    def tell(self, term: Term) -> None:
+    def resume(self, term: Term) -> None:
         if self.client.closed:
             return
         try:
@@ -63,50 +62,80 @@ class Waiting(NamedTuple):
 
 
 class Term:
-    """What this node coordinates as the leader of one Paxos group in one ballot."""
+    """The state that this node coordinates as the leader of one Paxos group, in one ballot."""
 
-    def __init__(self, group: GroupId, ballot: int, owners: Owners, told: int = 0) -> None:
-        """``told``: the last serial of an earlier term in this ballot."""
+    def __init__(self, group: GroupId, ballot: int, owners: Owners, last_serial: int = 0) -> None:
+        """``last_serial`` is the last serial used by an earlier term in the same ballot."""
         self.group = group
         self.ballot = ballot
         self.owners = owners
-        self.begun = False  # every leader was asked
+        self.begun = False  # true once every leader has been queried
         self.ended = False
-        self.unseen: set[GroupId] = set()  # Paxos groups that stood still when it began
-        self.look_at = 0.0  # for those
-        self.probing = False  # whether more stand still
+        self.unseen: set[GroupId] = set()  # Paxos groups that were stalled when the term began
+        self.recheck_at = 0.0  # when to query them again
+        self.probing = False  # whether a check for further stalled groups is running
         self.waiting: deque[Waiting] = deque()
         self.groups: dict[str, ConsumerGroup] = {}
         self.classic: dict[str, CoordinatedGroup] = {}
         self.saving: set[str] = set()
         self.dirty: dict[str, None] = {}
-        self.asking: dict[
-            str, list[tuple[ClientSession, int, str, int]]
-        ] = {}  # answered when it is known who holds what
-        self.joining: dict[str, list[tuple[ClientSession, int, str]]] = {}  # answered when the record is saved
-        self.serial = max(ballot << 24, told)
+        self.asking: dict[str, list[tuple[ClientSession, int, str, int]]] = {}  # answered once owners are known
+        self.joining: dict[str, list[tuple[ClientSession, int, str]]] = {}  # answered once the record is saved
+        self.serial = max(ballot << 24, last_serial)
 
     def check_all_seen(self, name: str) -> None:
-        """Raises "no-quorum" if the consumer group may have cursors of which nothing is known."""
+        """Raise "no-quorum" if the consumer group may have cursors in a stalled Paxos group."""
         if self.unseen:
-            text = f"how {name!r} shares partitions cannot change while Paxos group {min(self.unseen)} stands still"
+            text = f"the slices or protocol of {name!r} cannot change while Paxos group {min(self.unseen)} is stalled"
             raise CorgiError("no-quorum", text)
 
     def next_serial(self) -> int:
-        """What tells one assignment of a member from another, of this term or an earlier one."""
+        """Return a new assignment serial, different from all those of this term and earlier ones."""
         self.serial += 1
         return self.serial
 
 
+class CoordinatedGroup:
+    """A classic group and its coordinator's bookkeeping."""
+
+    __slots__ = ("armed_at", "claiming", "claims", "group", "name", "retry_at", "saving", "term")
+
+    def __init__(self, name: str, term: Term, group: ClassicGroup, claims: Claims) -> None:
+        self.name = name
+        self.term = term
+        self.group = group
+        self.claims = claims
+        self.claiming = False  # the claims for the current assignments have started
+        self.saving = False
+        self.retry_at = NEVER  # when to retry a failed write of the record
+        self.armed_at = NEVER
+
+    @property
+    def occupied(self) -> bool:
+        return self.group.occupied
+
+    @property
+    def busy(self) -> bool:
+        """Whether its record has yet to be written."""
+        return self.saving or self.group.unsaved
+
+    @property
+    def dropped(self) -> bool:
+        return self.term.ended or self.term.classic.get(self.name) is not self
+
+
 class Terms(Service):
-    """Those of this node, ``current`` by their Paxos groups. ``when_begun`` hears of each, with the records of its
-    groups, and then ``when_ended``."""
+    """This node's terms, in ``current`` by Paxos group.
+
+    The ``when_begun`` callbacks receive each new term with the records of its groups, and ``when_ended`` each ended
+    one.
+    """
 
     def __init__(self, host: ServiceHost, questions: Questions) -> None:
         self._host = host
         self._questions = questions
         self.current: dict[GroupId, Term] = {}
-        self._told: dict[GroupId, int] = {}  # last serials of terms that have ended
+        self._last_serials: dict[GroupId, int] = {}  # the last serials of ended terms
         self.when_begun: list[Callable[[Term, Records], None]] = []
         self.when_ended: list[Callable[[Term], None]] = []
 
@@ -114,7 +143,10 @@ class Terms(Service):
         return list(self.current.values())
 
     def of(self, name: str) -> Term:
-        """Where a group is coordinated by this node. Raises "not-leader"; if nobody leads, has somebody take over."""
+        """Return the term in which this node coordinates the group, starting one if necessary.
+
+        Raises "not-leader". If the Paxos group has no leader, this also triggers an election.
+        """
         check_group_name(name)
         number = kept_in(name, self._host.options.groups)
         group = self._host.groups[number]
@@ -130,19 +162,19 @@ class Terms(Service):
                 self._host.submit(number, CommandKind.BARRIER, b"", lambda _: None, timeout_s=1.0)
             raise CorgiError("not-leader", f"consumer group {name!r} is coordinated by node {group.replica.route()}")
         owners = Owners(self._host, self._questions, number)
-        term = self.current[number] = Term(number, int(group.replica.ballot), owners, self._told.get(number, 0))
+        term = self.current[number] = Term(number, int(group.replica.ballot), owners, self._last_serials.get(number, 0))
         self._begin(term)
         return term
 
     def begun(self, name: str) -> Term:
-        """As ``of``, also raises "not-leader" while it has not begun."""
+        """Like ``of``, but also raise "not-leader" until the term has begun."""
         term = self.of(name)
         if not term.begun:
             raise CorgiError("not-leader", "the coordinator has just been elected")
         return term
 
     def known(self, name: str) -> Term | None:
-        """The present term over this group, if there is one."""
+        """Return the current term for this group, if there is one."""
         return self.current.get(kept_in(name, self._host.options.groups))
 
     def attend(
@@ -152,18 +184,24 @@ class Terms(Service):
         go: Callable[[Term], None],
         refuse: Callable[[CorgiError], None],
     ) -> None:
-        """Call ``go`` when the term has begun and who came before was told; if at once, what it raises goes up.
-        Raises as ``of``, and "overloaded"."""
+        """Call ``go`` once the term has begun and earlier requests are done.
+
+        If ``go`` runs at once, its exceptions propagate; otherwise they go to ``refuse``. Raises like ``of``, and
+        "overloaded".
+        """
         term = self.of(name)
         if term.begun and not term.waiting:
             go(term)
             return
         if len(term.waiting) >= WAITING_MAX:
-            raise CorgiError("overloaded", "too many consumers wait for their coordinator")
+            raise CorgiError("overloaded", "too many consumers are waiting for their coordinator")
         term.waiting.append(Waiting(client, go, refuse))
 
     def probe(self, term: Term, groups: Collection[GroupId]) -> None:
-        """Find out whether Paxos groups that failed to answer stand still; then the next term does without them."""
+        """Check whether Paxos groups that failed to answer are stalled.
+
+        If so, end the term; the next one skips them.
+        """
 
         def told(found: Told[Held]) -> None:
             term.probing = False
@@ -177,7 +215,7 @@ class Terms(Service):
     # -- records --------------------------------------------------------------------------------------------------
 
     def version(self, term: Term, name: str) -> int:
-        """Of the group's record."""
+        """Return the version of the group's record."""
         return self._host.groups[term.group].machine.consumer_groups.version(name)
 
     def write(
@@ -189,12 +227,12 @@ class Terms(Service):
         done: Callable[[Outcome], None],
         timeout_s: float,
     ) -> None:
-        """Replace the group's record of ``version``; None ends it."""
+        """Replace the group's record if it still has ``version``. A body of None deletes it."""
         batch = encode_group(name, body, self._host.wall_ms())
         command = encode_data([(GROUPS, int(term.group), batch)], [guard_group_at(name, version)])
         self._host.submit(term.group, CommandKind.DATA, command, done, timeout_s=timeout_s)
 
-    # -- facts ----------------------------------------------------------------------------------------------------
+    # -- events --------------------------------------------------------------------------------------------------------
 
     def leader_changed(self, group: PaxosGroup) -> None:
         term = self.current.get(group.id)
@@ -202,12 +240,12 @@ class Terms(Service):
             self._end(term)
 
     def advance(self, now: float) -> None:
-        """End those that are over, and those that began without groups which go on again."""
+        """End terms whose ballot is over, and terms whose skipped Paxos groups have recovered."""
         for term in self.all():
             if not self._lasts(term):
                 self._end(term)
-            elif term.unseen and self._host.clock.now() >= term.look_at:
-                term.look_at = self._host.clock.now() + UNSEEN_RETRY_S
+            elif term.unseen and self._host.clock.now() >= term.recheck_at:
+                term.recheck_at = self._host.clock.now() + UNSEEN_RETRY_S
                 for number in term.unseen:
                     self._ask(term, (number,), SUBMIT_TIMEOUT_S, partial(self._seen, term))
 
@@ -216,7 +254,7 @@ class Terms(Service):
             if term.waiting:
                 term.waiting = deque([waiting for waiting in term.waiting if waiting.client is not client])
 
-    # -- their course ---------------------------------------------------------------------------------------------
+    # -- life cycle ----------------------------------------------------------------------------------------------------
 
     def _lasts(self, term: Term) -> bool:
         replica = self._host.groups[term.group].replica
@@ -226,7 +264,7 @@ class Terms(Service):
         def told(found: Told[Held]) -> None:
             if term.group in found.errors or (found.errors and awaits_topics(self._host)):
                 self._end(term)
-            elif len(self._host.options.durable) > len(durable):  # this node had yet to hear of some
+            elif len(self._host.options.durable) > len(durable):  # this node has just learned of more Paxos groups
                 self._begin(term)
             else:
                 self._begin_in_memory(term, found)
@@ -235,7 +273,7 @@ class Terms(Service):
         self._ask(term, durable, SUBMIT_TIMEOUT_S, told, topics=True)
 
     def _begin_in_memory(self, term: Term, durable: Told[Held]) -> None:
-        """Ask the memory groups, now that it is known whether topics lie there."""
+        """Query the memory groups, now that it is known whether they hold topics."""
 
         def told(found: Told[Held]) -> None:
             term.unseen.update(durable.errors, found.errors)
@@ -244,7 +282,10 @@ class Terms(Service):
         self._ask(term, memory_in_use(self._host), MEMORY_PATIENCE_S, told)
 
     def _begun(self, term: Term, *told: Told[Held]) -> Iterator[None]:
-        """Take what was told and read the records, then tell who waits, in steps: there may be thousands of each."""
+        """Load the owners and records, then resume the waiting requests.
+
+        There may be thousands, so it runs in steps.
+        """
         for found in told:
             yield from term.owners.load(found)
         kept = self._host.groups[term.group].machine.consumer_groups.by_name
@@ -254,12 +295,12 @@ class Terms(Service):
             return
         records = {name: decode_record(record.body) for name, record in kept.items()}
         term.begun = True
-        term.look_at = self._host.clock.now() + UNSEEN_RETRY_S
+        term.recheck_at = self._host.clock.now() + UNSEEN_RETRY_S
         for begun in self.when_begun:
             begun(term, records)
         while term.waiting and not term.ended:
-            term.waiting.popleft().tell(term)
-            if not len(term.waiting) % TOLD_PER_STEP:
+            term.waiting.popleft().resume(term)
+            if not len(term.waiting) % RESUMED_PER_STEP:
                 yield
 
     def _seen(self, term: Term, found: Told[Held]) -> None:
@@ -275,7 +316,7 @@ class Terms(Service):
         *,
         topics: bool = False,
     ) -> None:
-        """Tell who holds what in these Paxos groups, unless the term has ended by then."""
+        """Query the owners in these Paxos groups, and call ``then`` unless the term has ended."""
 
         def told(found: Told[Held]) -> None:
             if not term.ended:
@@ -286,7 +327,7 @@ class Terms(Service):
 
     def _end(self, term: Term) -> None:
         del self.current[term.group]
-        self._told[term.group] = term.serial
+        self._last_serials[term.group] = term.serial
         term.ended = True
         error = CorgiError("not-leader", "the coordinator has changed")
         for waiting in term.waiting:

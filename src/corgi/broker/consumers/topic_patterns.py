@@ -15,7 +15,7 @@ from typing import Protocol
 from corgi.base.errors import CorgiError
 from corgi.broker.service.host import ServiceHost
 
-PATTERN_CHARACTERS_MAX = 4_096
+PATTERN_CHARACTERS_MAX = 1_024
 PROGRAM_SIZE_MAX = 2_000  # RE2 instructions; bounds the time to match one name to a few milliseconds
 UNICODE_CLASSES_MAX = 8
 PATTERNS_MAX = 1_000  # cached per node; the least recently used one is matched again when it is needed

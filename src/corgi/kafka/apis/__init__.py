@@ -1,1 +1,1 @@
-"""One module per Kafka API: its versions, its messages, and what it makes the node do."""
+"""One module per Kafka API, with its versions, messages and handler."""

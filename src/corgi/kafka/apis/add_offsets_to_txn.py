@@ -1,7 +1,7 @@
-"""AddOffsetsToTxn (25), versions 0 to 3: the producer's transaction will move checkpoints of this consumer group.
+"""AddOffsetsToTxn (25), versions 0 to 3: announces that a transaction will commit offsets of a consumer group.
 
-Begins the transaction if none is open. Which checkpoints move is told by TxnOffsetCommit, which opens the transaction
-where they lie; so nothing of the group is noted here.
+It begins the transaction if none is open. Nothing about the group is recorded here: TxnOffsetCommit names the offsets,
+and extends the transaction to the Paxos groups that store them.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from corgi.kafka.transactional import PATIENCE_MS, code_in_transaction
 from corgi.wire.transaction_messages import OpenTransaction
 
 _FLEXIBLE = 3
-_TOLD_FENCED = 2
+_FENCED_SINCE = 2
 
 
 class Request(Body, frozen=True):
@@ -30,7 +30,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when the transaction is open."""
+    """Respond once the transaction is open."""
     request = call.request
     refused = call.refusal(Operation.WRITE, Kind.TRANSACTIONAL_ID, request.name)
     refused = refused or call.refusal(Operation.READ, Kind.GROUP, request.group)
@@ -42,7 +42,7 @@ def handle(call: Call[Request]) -> None:
     )
 
     def opened(error: int, _text: str) -> None:
-        call.answer(Response(0, code_in_transaction(error, call.version, _TOLD_FENCED)))
+        call.answer(Response(0, code_in_transaction(error, call.version, _FENCED_SINCE)))
 
     call.context.services.transactions.transactions.begin(message, opened)
 

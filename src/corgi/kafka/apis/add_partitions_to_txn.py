@@ -1,7 +1,7 @@
-"""AddPartitionsToTxn (24), versions 0 to 3: these partitions take batches of the producer's transaction from now on.
+"""AddPartitionsToTxn (24), versions 0 to 3: lets partitions accept batches of the producer's transaction.
 
-Begins the transaction if none is open. All partitions are added or none: where one does not exist, the others are told
-OPERATION_NOT_ATTEMPTED. Later versions are for brokers among themselves.
+It begins the transaction if none is open. All partitions are added or none: if one does not exist, the others get
+OPERATION_NOT_ATTEMPTED. Later versions are used only between Kafka brokers.
 """
 
 from __future__ import annotations
@@ -12,18 +12,18 @@ from corgi.broker.transactions.transactions import OPEN_OR_NEXT
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64
 from corgi.kafka.errors import Code
-from corgi.kafka.transactional import PATIENCE_MS, Places, code_in_transaction, known
+from corgi.kafka.transactional import PATIENCE_MS, TopicPartitions, code_in_transaction, known
 from corgi.wire.transaction_messages import OpenTransaction
 
 _FLEXIBLE = 3
-_TOLD_FENCED = 2
+_FENCED_SINCE = 2
 
 
 class Request(Body, frozen=True):
     name: str
     producer_id: Int64
     producer_epoch: Int16
-    topics: tuple[Places, ...]
+    topics: tuple[TopicPartitions, ...]
 
 
 class Result(Body, frozen=True):
@@ -42,7 +42,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when the partitions know of the transaction."""
+    """Respond once the partitions are part of the transaction."""
     request = call.request
     refused = call.refusal(Operation.WRITE, Kind.TRANSACTIONAL_ID, request.name)
     if refused:
@@ -64,7 +64,7 @@ def handle(call: Call[Request]) -> None:
     )
 
     def opened(error: int, _text: str) -> None:
-        _answer(call, code_in_transaction(error, call.version, _TOLD_FENCED), {})
+        _answer(call, code_in_transaction(error, call.version, _FENCED_SINCE), {})
 
     call.context.services.transactions.transactions.begin(message, opened)
 

@@ -1,12 +1,12 @@
-"""AlterConfigs (33), versions 0 to 2: all keys of topics anew; what is not named returns to its default."""
+"""AlterConfigs (33), versions 0 to 2: replaces the configuration of topics and groups; omitted keys are reset."""
 
 from __future__ import annotations
 
 from corgi.base.errors import CorgiError
 from corgi.broker.service.group_settings import SETTINGS
 from corgi.kafka.api import Api, Call, bodies
-from corgi.kafka.changes import Response, Settings, change
 from corgi.kafka.codec import Body, Int8
+from corgi.kafka.config_changes import Response, Settings, change
 from corgi.kafka.topic_config import settings_but
 from corgi.state.topics import Topic
 
@@ -32,13 +32,13 @@ class Request(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when the changes are in force everywhere."""
+    """Respond once the changes are in effect everywhere."""
     resources = call.request.resources
 
     def settings(i: int, topic: Topic) -> Settings:
         wanted = {config.name: config.value for config in resources[i].configs}
         if len(wanted) < len(resources[i].configs):
-            raise CorgiError("invalid-argument", "a configuration key is there twice")
+            raise CorgiError("invalid-argument", "a configuration key appears twice")
         return settings_but(wanted) | call.context.topic_keys(topic.config).settings(wanted, call.context.level)
 
     def of_group(i: int) -> Settings:

@@ -1,4 +1,4 @@
-"""AlterShareGroupOffsets (91), version 0: where a share group without members goes on."""
+"""AlterShareGroupOffsets (91), version 0: sets the start offsets of an empty share group."""
 
 from __future__ import annotations
 
@@ -8,17 +8,17 @@ from corgi.base.ids import Offset, TopicId
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Uuid
 from corgi.kafka.errors import Code, share_group_code_of
-from corgi.kafka.several import Several, too_many
+from corgi.kafka.results import ResultCollector, too_many
 
 
-class Place(Body, frozen=True):
+class RequestPartition(Body, frozen=True):
     partition: Int32
     start: Int64
 
 
 class AskedTopic(Body, frozen=True):
     name: str
-    partitions: tuple[Place, ...]
+    partitions: tuple[RequestPartition, ...]
 
 
 class Request(Body, frozen=True):
@@ -46,10 +46,10 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when all is in the log."""
-    said, context = call.request, call.context
-    places = [(topic.name, place) for topic in said.topics for place in topic.partitions]
-    refused = call.refusal(Operation.READ, Kind.GROUP, said.group)
+    """Respond once all offsets are in the log."""
+    request, context = call.request, call.context
+    places = [(topic.name, place) for topic in request.topics for place in topic.partitions]
+    refused = call.refusal(Operation.READ, Kind.GROUP, request.group)
     excess = too_many(len(places))
     if refused or excess is not None:
         call.answer(Response(0, refused or Code.POLICY_VIOLATION, None if excess is None else excess.message))
@@ -61,26 +61,26 @@ def handle(call: Call[Request]) -> None:
             topics.setdefault(name, []).append(one)
         call.answer(Response(topics=tuple([_topic(call, name, some) for name, some in topics.items()])))
 
-    several: Several[Partition] = Several(len(places), answer)
+    collector: ResultCollector[Partition] = ResultCollector(len(places), answer)
 
-    def reset(at: int, name: str, place: Place) -> None:
+    def reset(at: int, name: str, place: RequestPartition) -> None:
         def done(error: int, text: str) -> None:
-            several.set(at, Partition(place.partition, share_group_code_of(error), text or None))
+            collector.set(at, Partition(place.partition, share_group_code_of(error), text or None))
 
-        topic = context.having(name, place.partition)
+        topic = context.topic_with(name, place.partition)
         no = call.refusal(Operation.READ, Kind.TOPIC, name)
         if topic is None or no:
-            several.set(at, Partition(place.partition, no or Code.UNKNOWN_TOPIC_OR_PARTITION))
+            collector.set(at, Partition(place.partition, no or Code.UNKNOWN_TOPIC_OR_PARTITION))
             return
         try:
             start = Offset(max(place.start, 0))
-            context.services.share_offsets.reset(said.group, TopicId(topic.topic), place.partition, start, done)
+            context.services.share_offsets.reset(request.group, TopicId(topic.topic), place.partition, start, done)
         except CorgiError as error:
             done(error.kind.number, error.message)
 
     for at, (name, place) in enumerate(places):
         reset(at, name, place)
-    several.started()
+    collector.started()
 
 
 def _topic(call: Call[Request], name: str, partitions: list[Partition]) -> Topic:

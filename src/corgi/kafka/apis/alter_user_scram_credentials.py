@@ -1,4 +1,4 @@
-"""AlterUserScramCredentials (51), version 0: refused user by user. They stand in the nodes' configuration (KIP-554)."""
+"""AlterUserScramCredentials (51), version 0 (KIP-554): always refused, since users are in the nodes' configuration."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8, Int16, Int32
 from corgi.kafka.errors import Code
 
-WHY = "users stand in the configuration of the nodes, which is read at their start"
+WHY = "to change users, edit the nodes' configuration files and restart the nodes"
 _FLEXIBLE = 0
 
 
@@ -41,7 +41,6 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """At once."""
     refused = call.refusal(Operation.ALTER, Kind.CLUSTER, CLUSTER_NAME)
     code, why = (refused, None) if refused else (Code.POLICY_VIOLATION, WHY)
     names = [one.name for one in call.request.deletions] + [one.name for one in call.request.upsertions]

@@ -1,8 +1,8 @@
-"""ApiVersions (18), versions 0 to 4: which APIs are served in which versions (KIP-35, 511).
+"""ApiVersions (18), versions 0 to 4: lists the supported APIs and their versions (KIP-35, KIP-511).
 
-A version that is not known is answered in version 0 with UNSUPPORTED_VERSION and the whole list, so that the client
-can come back with one that is (the one exception to closing the connection). Who finds no place at the node reads so
-here. No features are told: what ``transaction.version`` and ``group.version`` switch on is not served.
+Unlike with other APIs, an unknown version does not close the connection. It is answered in version 0 with
+UNSUPPORTED_VERSION and the full list, so that the client can retry. A node without capacity for another client also
+reports that here. No feature flags, such as ``transaction.version`` or ``group.version``, are advertised.
 """
 
 from __future__ import annotations
@@ -14,7 +14,6 @@ from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Since
 from corgi.kafka.errors import Code
 from corgi.kafka.login import API_VERSIONS
-from corgi.kafka.session import told_versions
 
 _SOFTWARE = re.compile(r"[a-zA-Z0-9](?:[a-zA-Z0-9\-.]*[a-zA-Z0-9])?")
 _FLEXIBLE = 3
@@ -38,7 +37,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered at once. A call without a request came in a version that is not known."""
+    """Respond at once. The request is None if its version is unknown."""
     error = Code.NONE
     request: Request | None = call.request
     if call.session.refusal is not None:
@@ -47,7 +46,8 @@ def handle(call: Call[Request]) -> None:
         error = Code.UNSUPPORTED_VERSION
     elif call.version >= _FLEXIBLE and not _sound(request):
         error = Code.INVALID_REQUEST
-    call.answer(Response(error, tuple([Versions(*told) for told in told_versions(call.context.apis)])))
+    apis = sorted(call.context.apis.items())
+    call.answer(Response(error, tuple([Versions(key, *api.advertised) for key, api in apis])))
 
 
 def _sound(request: Request) -> bool:

@@ -1,7 +1,7 @@
-"""ConsumerGroupDescribe (69), versions 0 and 1: the members of groups whose partitions the coordinator assigns.
+"""ConsumerGroupDescribe (69), versions 0 and 1: describes groups whose partitions the coordinator assigns.
 
-These are the groups of Corgi's own consumers, whichever protocol their members speak. Of a classic group clients hear
-that there is none of this kind, and ask DescribeGroups.
+These are Corgi's native groups, with native or KIP-848 members. A classic group is reported as not found, and clients
+then use DescribeGroups.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from corgi.kafka.acls import NOT_ASKED
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8, Int16, Int32, Since, Uuid
 from corgi.kafka.errors import Code, group_code_of
-from corgi.kafka.several import with_each
+from corgi.kafka.results import with_each
 
 _STATES = {"empty": "Empty", "stable": "Stable", "rebalancing": "Reconciling"}
 _OF_THIS_PROTOCOL = 1
@@ -72,7 +72,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Asked of each group's coordinator; answered when all are known."""
+    """Respond once all groups are described. Clients send this to each group's coordinator."""
     with_each(
         call.request.groups,
         partial(_describe, call),
@@ -90,7 +90,7 @@ def _describe(call: Call[Request], name: str, done: Callable[[Group], None]) -> 
 
     def go(term: Term) -> None:
         if name not in term.groups:
-            text = f"there is no group {name!r} whose coordinator assigns"
+            text = f"there is no native or KIP-848 consumer group {name!r}"
             done(Group(Code.GROUP_ID_NOT_FOUND, text, name, "Dead"))
             return
         done(_group(call, term.groups[name]))
@@ -102,7 +102,7 @@ def _group(call: Call[Request], group: ConsumerGroup) -> Group:
     topics = {topic for member in group.members.values() for topic in member.stored.topics}
     refused = [code for topic in topics if (code := call.refusal(Operation.DESCRIBE, Kind.TOPIC, topic))]
     if refused:
-        return Group(refused[0], "the group reads topics that you may not see", group.name)
+        return Group(refused[0], "the group reads topics that you may not describe", group.name)
     operations = call.operations(Kind.GROUP, group.name) if call.request.operations else NOT_ASKED
     members = tuple([_member(call, name, member) for name, member in sorted(group.members.items())])
     epoch = max([group.epoch, *[member.epoch for member in members]])

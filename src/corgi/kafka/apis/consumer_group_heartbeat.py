@@ -1,4 +1,4 @@
-"""ConsumerGroupHeartbeat (68), versions 0 and 1: a consumer joins a group, and hears which partitions are its own.
+"""ConsumerGroupHeartbeat (68), versions 0 and 1: membership and assignment in KIP-848 consumer groups.
 
 The members of such a group are members of Corgi's own consumer groups, and partitions move in the same way (ADR 8).
 """
@@ -18,7 +18,7 @@ from corgi.kafka.codec import Body, Int16, Int32, Since, Uuid
 from corgi.kafka.errors import Code, consumer_group_code_of
 
 
-class Places(Body, frozen=True):
+class TopicPartitions(Body, frozen=True):
     topic_id: Uuid
     partitions: tuple[Int32, ...]
 
@@ -33,11 +33,11 @@ class Request(Body, frozen=True):
     topics: tuple[str, ...] | None = None
     pattern: Annotated[str | None, Since(1)] = None
     assignor: str | None = None
-    owned: tuple[Places, ...] | None = None
+    owned: tuple[TopicPartitions, ...] | None = None
 
 
 class Assignment(Body, frozen=True):
-    topics: tuple[Places, ...]
+    topics: tuple[TopicPartitions, ...]
 
 
 class Response(Body, frozen=True):
@@ -58,7 +58,7 @@ def handle(call: Call[Request]) -> None:
 
 
 def _handle(call: Call[Request]) -> None:
-    said = call.request
+    request = call.request
     refused = _refusal(call)
     if refused is not None:
         call.answer(refused)
@@ -67,38 +67,38 @@ def _handle(call: Call[Request]) -> None:
     def heard(told: ConsumerHeartbeatResult) -> None:
         code = consumer_group_code_of(told.error)
         if told.error == BY_CODE["unsupported-version"].number:  # the cluster is below feature level 3
-            code = Code.INVALID_REGULAR_EXPRESSION if said.pattern else Code.UNSUPPORTED_ASSIGNOR
+            code = Code.INVALID_REGULAR_EXPRESSION if request.pattern else Code.UNSUPPORTED_ASSIGNOR
         assignment = None if told.assignment is None else _assignment(call, told)
         call.answer(Response(0, code, told.text or None, told.member or None, told.epoch, told.interval_ms, assignment))
 
     owned = None
-    if said.owned is not None:
-        known = [(call.context.topic_of(one.topic_id), one.partitions) for one in said.owned]
+    if request.owned is not None:
+        known = [(call.context.topic_of(one.topic_id), one.partitions) for one in request.owned]
         owned = [(topic.topic, at) for topic, partitions in known if topic is not None for at in partitions]
     beat = ConsumerHeartbeat(
-        said.member, said.epoch, said.instance, said.rebalance_ms, said.topics, owned, call.client_id,
-        call.host, said.pattern, said.assignor, partial(call.may, Operation.DESCRIBE, Kind.TOPIC),
+        request.member, request.epoch, request.instance, request.rebalance_ms, request.topics, owned, call.client_id,
+        call.host, request.pattern, request.assignor, partial(call.may, Operation.DESCRIBE, Kind.TOPIC),
     )  # fmt: skip
     members = call.context.services.consumer_members
     members.heartbeat(
-        call.session, said.group, beat, lambda message, then: call.ask(message, lambda reply, _: then(reply)), heard
+        call.session, request.group, beat, lambda message, then: call.ask(message, lambda reply, _: then(reply)), heard
     )
 
 
 def _refusal(call: Call[Request]) -> Response | None:
-    said = call.request
-    code = call.refusal(Operation.READ, Kind.GROUP, said.group)
-    for topic in said.topics or ():
+    request = call.request
+    code = call.refusal(Operation.READ, Kind.GROUP, request.group)
+    for topic in request.topics or ():
         code = code or call.refusal(Operation.DESCRIBE, Kind.TOPIC, topic)
     if code:
         return Response(error=code)
-    if said.pattern:
+    if request.pattern:
         try:
-            compile_pattern(said.pattern)
+            compile_pattern(request.pattern)
         except CorgiError as error:
             return Response(error=Code.INVALID_REGULAR_EXPRESSION, message=error.message)
-    if said.assignor and said.assignor not in ASSIGNORS:
-        text = f"unknown assignor {said.assignor[:100]!r}; use {' or '.join(ASSIGNORS)}"
+    if request.assignor and request.assignor not in ASSIGNORS:
+        text = f"unknown assignor {request.assignor[:100]!r}; use {' or '.join(ASSIGNORS)}"
         return Response(error=Code.UNSUPPORTED_ASSIGNOR, message=text)
     return None
 
@@ -107,7 +107,7 @@ def _assignment(call: Call[Request], told: ConsumerHeartbeatResult) -> Assignmen
     by_topic: dict[bytes, list[int]] = {}
     for topic, partition, _ in told.assignment or ():
         by_topic.setdefault(call.context.uuid_of(topic), []).append(partition)
-    return Assignment(tuple([Places(topic, tuple(partitions)) for topic, partitions in by_topic.items()]))
+    return Assignment(tuple([TopicPartitions(topic, tuple(partitions)) for topic, partitions in by_topic.items()]))
 
 
 API = Api(68, "ConsumerGroupHeartbeat", (0, 1), 0, bodies(Request, 0), handle)

@@ -1,4 +1,4 @@
-"""CreateAcls (30), versions 1 to 3: refused one by one. Access rules stand in the configuration of the nodes."""
+"""CreateAcls (30), versions 1 to 3: always refused, since access rules are in the nodes' configuration."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from corgi.kafka.apis.describe_acls import NO_RULES
 from corgi.kafka.codec import Body, Int8, Int16, Int32
 from corgi.kafka.errors import Code
 
-WHY = "access rules stand in the configuration of the nodes, which is read at their start"
+WHY = "to change access rules, edit the nodes' configuration files and restart the nodes"
 _FLEXIBLE = 2
 
 
@@ -37,7 +37,7 @@ class Response(Body, frozen=True):
 
 
 def why_not(call: AnyCall) -> tuple[Code, str]:
-    """Why rules are not changed by request: without any nobody is asked who may (54)."""
+    """Return why rules cannot be changed by a request. Without any rules, the code is SECURITY_DISABLED."""
     if call.context.access is None:
         return Code.SECURITY_DISABLED, NO_RULES
     refused = call.refusal(Operation.ALTER, Kind.CLUSTER, CLUSTER_NAME)
@@ -45,7 +45,6 @@ def why_not(call: AnyCall) -> tuple[Code, str]:
 
 
 def handle(call: Call[Request]) -> None:
-    """At once."""
     call.answer(Response(0, (Result(*why_not(call)),) * len(call.request.rules)))
 
 

@@ -1,7 +1,7 @@
-"""CreatePartitions (37), versions 0 to 3: more partitions for topics; one result each.
+"""CreatePartitions (37), versions 0 to 3: adds partitions to topics, with a result for each topic.
 
-A number that is not higher than the present one is refused (37). An assignment may name any nodes: all of them hold
-every partition.
+A count that is not above the current one gets INVALID_PARTITIONS. A replica assignment is validated but has no effect,
+because a partition is hosted wherever its Paxos group is.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from corgi.base.ports import Message
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32
 from corgi.kafka.errors import Code, code_of
-from corgi.kafka.several import Several, failure_of, repeated, timeout_of, too_many, with_topics
+from corgi.kafka.results import ResultCollector, failure_of, repeated, timeout_of, too_many, with_topics
 from corgi.wire.messages import AlterTopic
 
 _FLEXIBLE = 2
@@ -46,32 +46,32 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when the partitions take writes."""
+    """Respond once the new partitions accept writes."""
     with_topics(call, lambda error: _grow(call, error))
 
 
 def _grow(call: Call[Request], unconfirmed: int) -> None:
     topics = call.request.topics
-    several: Several[Result] = Several(len(topics), lambda results: call.answer(Response(0, results)))
+    collector: ResultCollector[Result] = ResultCollector(len(topics), lambda results: call.answer(Response(0, results)))
     excess = too_many(len(topics))
     twice = repeated([topic.name for topic in topics])
     for i, topic in enumerate(topics):
         if excess is not None:
-            several.set(i, Result(topic.name, Code.POLICY_VIOLATION, excess.message))
+            collector.set(i, Result(topic.name, Code.POLICY_VIOLATION, excess.message))
         elif topic.name in twice:
-            several.set(i, Result(topic.name, Code.INVALID_REQUEST, "the request names this topic twice"))
+            collector.set(i, Result(topic.name, Code.INVALID_REQUEST, "the request names this topic twice"))
         elif unconfirmed:
-            several.set(i, Result(topic.name, code_of(unconfirmed), "the topics could not be confirmed"))
+            collector.set(i, Result(topic.name, code_of(unconfirmed), "the topics could not be confirmed"))
         else:
-            code, why = _judge(call, topic)
+            code, why = _validate(call, topic)
             if code or call.request.validate_only:
-                several.set(i, Result(topic.name, code, why))
+                collector.set(i, Result(topic.name, code, why))
             else:
-                _ask(call, several, i, topic)
-    several.started()
+                _ask(call, collector, i, topic)
+    collector.started()
 
 
-def _judge(call: Call[Request], topic: Wanted) -> tuple[Code, str | None]:
+def _validate(call: Call[Request], topic: Wanted) -> tuple[Code, str | None]:
     refused = call.refusal(Operation.ALTER, Kind.TOPIC, topic.name)
     if refused:
         return refused, f"you may not alter the topic {topic.name!r}"
@@ -84,17 +84,17 @@ def _judge(call: Call[Request], topic: Wanted) -> tuple[Code, str | None]:
     if topic.assignments is not None:
         members = set(call.context.node.options.members)
         if len(topic.assignments) != topic.count - found.partitions:
-            return Code.INVALID_REPLICA_ASSIGNMENT, "there is not one assignment for each new partition"
+            return Code.INVALID_REPLICA_ASSIGNMENT, "each new partition needs exactly one assignment"
         for one in topic.assignments:
             if not one.nodes or len(set(one.nodes)) < len(one.nodes) or not set(one.nodes) <= members:
                 return Code.INVALID_REPLICA_ASSIGNMENT, "an assignment names no nodes, unknown ones, or one twice"
     return Code.NONE, None
 
 
-def _ask(call: Call[Request], several: Several[Result], i: int, topic: Wanted) -> None:
+def _ask(call: Call[Request], collector: ResultCollector[Result], i: int, topic: Wanted) -> None:
     def altered(reply: Message, _payload: object) -> None:
         code, why = failure_of(reply)
-        several.set(i, Result(topic.name, code, why or None))
+        collector.set(i, Result(topic.name, code, why or None))
 
     call.ask(AlterTopic(topic.name, topic.count, timeout_ms=timeout_of(call.request.timeout_ms)), altered)
 

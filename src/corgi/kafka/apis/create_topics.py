@@ -1,8 +1,9 @@
-"""CreateTopics (19), versions 2 to 7: each topic by itself, with a result of its own.
+"""CreateTopics (19), versions 2 to 7: creates topics independently, with a result for each.
 
--1 partitions or replicas are the node's defaults. A replication factor above the cluster's number of replicas becomes
-the topic's own; a lower one is fulfilled and more than that. Of an assignment only the numbers count. Configuration
-keys as in ``kafka.topic_config``. Since version 5 the answer tells the topic's configuration, since 7 its id.
+A partition count or replication factor of -1 selects the node's default. A replication factor above the cluster's
+becomes the topic's own, and a lower one is raised to the cluster's. Of a replica assignment, only the counts matter.
+The configuration keys are in ``kafka.topic_config``. The response includes the configuration from version 5 on, and the
+topic id from version 7 on.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from corgi.base.ports import Message
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import NO_UUID, Body, Int8, Int16, Int32, Since, Tag, Uuid
 from corgi.kafka.errors import Code, code_of
-from corgi.kafka.several import Several, failure_of, repeated, timeout_of, too_many, with_topics
+from corgi.kafka.results import ResultCollector, failure_of, repeated, timeout_of, too_many, with_topics
 from corgi.state.settings import check_topic_name, own_replicas
 from corgi.wire.messages import CreateTopic, TopicReply
 
@@ -47,7 +48,7 @@ class Request(Body, frozen=True):
     validate_only: bool = False
 
 
-class ToldConfig(Body, frozen=True):
+class ResultConfig(Body, frozen=True):
     name: str
     value: str | None
     read_only: bool
@@ -63,7 +64,7 @@ class Result(Body, frozen=True):
     config_error: Annotated[Int16, Tag(0), Since(5)] = 0
     partitions: Annotated[Int32, Since(5)] = -1
     replicas: Annotated[Int16, Since(5)] = -1
-    configs: Annotated[tuple[ToldConfig, ...] | None, Since(5)] = ()
+    configs: Annotated[tuple[ResultConfig, ...] | None, Since(5)] = ()
 
 
 class Response(Body, frozen=True):
@@ -79,9 +80,9 @@ class _RefusedError(Exception):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when all topics take writes, or could not be made."""
+    """Respond once every topic accepts writes or has failed."""
     topics = call.request.topics
-    several: Several[Result] = Several(len(topics), lambda results: call.answer(Response(0, results)))
+    collector: ResultCollector[Result] = ResultCollector(len(topics), lambda results: call.answer(Response(0, results)))
     excess = too_many(len(topics))
     twice = repeated([topic.name for topic in topics])
     for i, topic in enumerate(topics):
@@ -90,13 +91,13 @@ def handle(call: Call[Request]) -> None:
                 raise _RefusedError(Code.POLICY_VIOLATION, excess.message)
             if topic.name in twice:
                 raise _RefusedError(Code.INVALID_REQUEST, "the request names this topic twice")
-            _begin(call, topic, several, i)
+            _begin(call, topic, collector, i)
         except _RefusedError as refused:
-            several.set(i, Result(topic.name, NO_UUID, refused.code, refused.why))
-    several.started()
+            collector.set(i, Result(topic.name, NO_UUID, refused.code, refused.why))
+    collector.started()
 
 
-def _begin(call: Call[Request], topic: Wanted, several: Several[Result], i: int) -> None:
+def _begin(call: Call[Request], topic: Wanted, collector: ResultCollector[Result], i: int) -> None:
     refused = call.refusal(Operation.CREATE, Kind.TOPIC, topic.name)
     if refused and not call.may(Operation.CREATE, Kind.CLUSTER, CLUSTER_NAME):
         raise _RefusedError(refused, f"you may not create the topic {topic.name!r}")
@@ -106,18 +107,18 @@ def _begin(call: Call[Request], topic: Wanted, several: Several[Result], i: int)
     def created(reply: Message, _payload: object) -> None:
         code, why = failure_of(reply)
         if code or not isinstance(reply, TopicReply) or reply.topic is None:
-            several.set(i, Result(topic.name, NO_UUID, code, why or None))
+            collector.set(i, Result(topic.name, NO_UUID, code, why or None))
         else:
             uuid = call.context.uuid_of(reply.topic.topic)
-            several.set(i, _told(call, topic.name, uuid, len(reply.topic.groups), reply.topic.config))
+            collector.set(i, _result(call, topic.name, uuid, len(reply.topic.groups), reply.topic.config))
 
     def confirmed(error: int) -> None:
         if error:
-            several.set(i, Result(topic.name, NO_UUID, code_of(error), "the topics could not be confirmed"))
+            collector.set(i, Result(topic.name, NO_UUID, code_of(error), "the topics could not be confirmed"))
         elif call.context.topic(topic.name) is not None:
-            several.set(i, Result(topic.name, NO_UUID, Code.TOPIC_ALREADY_EXISTS, f"{topic.name!r} exists already"))
+            collector.set(i, Result(topic.name, NO_UUID, Code.TOPIC_ALREADY_EXISTS, f"{topic.name!r} already exists"))
         else:
-            several.set(i, _told(call, topic.name, NO_UUID, partitions, settings))
+            collector.set(i, _result(call, topic.name, NO_UUID, partitions, settings))
 
     if call.request.validate_only:
         with_topics(call, confirmed)
@@ -133,16 +134,16 @@ def _partitions(call: Call[Request], topic: Wanted) -> int:
     nodes = call.context.node.options.members
     if topic.assignments:
         if topic.partitions != -1 or topic.replicas != -1:
-            raise _RefusedError(Code.INVALID_REQUEST, "with an assignment, partitions and replicas are -1")
+            raise _RefusedError(Code.INVALID_REQUEST, "with an assignment, partitions and replicas must be -1")
         if sorted(one.partition for one in topic.assignments) != list(range(len(topic.assignments))):
-            raise _RefusedError(Code.INVALID_REPLICA_ASSIGNMENT, "the partitions assigned are not 0, 1, 2 …")
+            raise _RefusedError(Code.INVALID_REPLICA_ASSIGNMENT, "the assigned partitions must be 0, 1, 2 ...")
         for one in topic.assignments:
             _check_assigned(one.nodes, nodes)
         partitions = len(topic.assignments)
     else:
         partitions = call.context.options.partitions if topic.partitions == -1 else topic.partitions
         if topic.replicas != -1 and not 1 <= topic.replicas <= len(nodes):
-            text = f"a replication factor of {topic.replicas}, there are {len(nodes)} nodes"
+            text = f"the replication factor must be 1 to {len(nodes)}, the number of nodes, not {topic.replicas}"
             raise _RefusedError(Code.INVALID_REPLICATION_FACTOR, text)
     if not 1 <= partitions <= PARTITIONS_MAX:
         raise _RefusedError(Code.INVALID_PARTITIONS, f"a topic has 1 to {PARTITIONS_MAX} partitions, not {partitions}")
@@ -150,7 +151,7 @@ def _partitions(call: Call[Request], topic: Wanted) -> int:
 
 
 def _check_assigned(nodes: tuple[int, ...], members: tuple[int, ...]) -> None:
-    """Raises _RefusedError for replicas that cannot be."""
+    """Raise _RefusedError if the replica list is empty, or has unknown or repeated nodes."""
     if not nodes or len(set(nodes)) < len(nodes) or not set(nodes) <= set(members):
         text = f"replicas on {', '.join(map(str, nodes))}; the nodes are {', '.join(map(str, members))}"
         raise _RefusedError(Code.INVALID_REPLICA_ASSIGNMENT, text)
@@ -158,7 +159,7 @@ def _check_assigned(nodes: tuple[int, ...], members: tuple[int, ...]) -> None:
 
 def _settings(call: Call[Request], topic: Wanted) -> dict[str, str]:
     if len({config.name for config in topic.configs}) < len(topic.configs):
-        raise _RefusedError(Code.INVALID_CONFIG, "a configuration key is there twice")
+        raise _RefusedError(Code.INVALID_CONFIG, "a configuration key appears twice")
     replicas = max([topic.replicas, *(len(one.nodes) for one in topic.assignments)])
     own = {"replicas": str(replicas)} if replicas > call.context.replication() else {}
     try:
@@ -170,12 +171,12 @@ def _settings(call: Call[Request], topic: Wanted) -> dict[str, str]:
     return {key: value for key, value in settings.items() if value is not None} | own
 
 
-def _told(call: Call[Request], name: str, uuid: bytes, partitions: int, settings: dict[str, str]) -> Result:
+def _result(call: Call[Request], name: str, uuid: bytes, partitions: int, settings: dict[str, str]) -> Result:
     refused = call.refusal(Operation.DESCRIBE_CONFIGS, Kind.TOPIC, name)
     if refused:
         return Result(name, uuid, OK, None, refused, configs=None)
     configs = [
-        ToldConfig(told.key, told.value, told.read_only, told.source)
+        ResultConfig(told.key, told.value, told.read_only, told.source)
         for told in call.context.topic_keys(settings).told(settings)
     ]
     return Result(

@@ -1,4 +1,4 @@
-"""DeleteAcls (31), versions 1 to 3: refused filter by filter. Access rules stand in the configuration of the nodes."""
+"""DeleteAcls (31), versions 1 to 3: always refused, since access rules are in the nodes' configuration."""
 
 from __future__ import annotations
 
@@ -47,7 +47,6 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """At once."""
     call.answer(Response(0, (Result(*why_not(call)),) * len(call.request.filters)))
 
 

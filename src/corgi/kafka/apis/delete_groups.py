@@ -1,4 +1,4 @@
-"""DeleteGroups (42), versions 0 to 2: forget groups without members, of either kind, and their checkpoints."""
+"""DeleteGroups (42), versions 0 to 2: deletes empty groups of any protocol, with their committed offsets."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when all are gone, or not."""
+    """Respond once every deletion has succeeded or failed."""
     names = call.request.groups
     if len(names) > GROUPS_MAX:
         call.close(CorgiError("invalid-argument", f"a request names at most {GROUPS_MAX} groups"))

@@ -1,6 +1,6 @@
-"""DeleteRecords (21), versions 0 to 2: partitions begin at an offset from now on; -1 is the high watermark.
+"""DeleteRecords (21), versions 0 to 2: moves the log start of partitions; offset -1 is the high watermark.
 
-The node's own request of that name; answered with the log start that is in force.
+It maps to the native request of the same name, and returns the resulting log start.
 """
 
 from __future__ import annotations
@@ -12,21 +12,21 @@ from corgi.broker.service.bounds import REQUEST_PARTITIONS_MAX
 from corgi.kafka.api import Api, Call, bodies, error_of
 from corgi.kafka.codec import Body, Int16, Int32, Int64
 from corgi.kafka.errors import Code, code_of
-from corgi.kafka.several import timeout_of, with_topics
+from corgi.kafka.results import timeout_of, with_topics
 from corgi.wire.messages import DeleteRecords, DeleteRecordsReply
 
 _FLEXIBLE = 2
 _NO_OFFSET = -1
 
 
-class Place(Body, frozen=True):
+class RequestPartition(Body, frozen=True):
     partition: Int32
     offset: Int64
 
 
 class Topic(Body, frozen=True):
     name: str
-    partitions: tuple[Place, ...]
+    partitions: tuple[RequestPartition, ...]
 
 
 class Request(Body, frozen=True):
@@ -51,7 +51,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when the starts are moved."""
+    """Respond once the log starts have moved."""
     topics = call.request.topics
     if sum(len(topic.partitions) for topic in topics) > REQUEST_PARTITIONS_MAX:
         _answer(call, {}, Code.POLICY_VIOLATION)
@@ -72,7 +72,7 @@ def _ask(call: Call[Request], missing: Code) -> None:
                 continue
             if call.context.topic(topic.name) is None:
                 continue
-            known = call.context.having(topic.name, place.partition)
+            known = call.context.topic_with(topic.name, place.partition)
             if place.offset < _NO_OFFSET:
                 found[i, j] = Result(place.partition, _NO_OFFSET, Code.OFFSET_OUT_OF_RANGE)
             elif known is None:

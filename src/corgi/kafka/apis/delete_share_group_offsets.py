@@ -1,4 +1,4 @@
-"""DeleteShareGroupOffsets (92), version 0: a share group without members forgets what it has settled of topics."""
+"""DeleteShareGroupOffsets (92), version 0: deletes an empty share group's progress in some topics."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from corgi.base.ids import TopicId
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Uuid
 from corgi.kafka.errors import Code, share_group_code_of
-from corgi.kafka.several import Several, too_many
+from corgi.kafka.results import ResultCollector, too_many
 
 
 class AskedTopic(Body, frozen=True):
@@ -35,32 +35,34 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when all is in the log."""
-    said = call.request
-    refused = call.refusal(Operation.DELETE, Kind.GROUP, said.group)
-    excess = too_many(len(said.topics))
+    """Respond once all deletions are in the log."""
+    request = call.request
+    refused = call.refusal(Operation.DELETE, Kind.GROUP, request.group)
+    excess = too_many(len(request.topics))
     if refused or excess is not None:
         call.answer(Response(0, refused or Code.POLICY_VIOLATION, None if excess is None else excess.message))
         return
-    several: Several[Topic] = Several(len(said.topics), lambda topics: call.answer(Response(topics=tuple(topics))))
-    for at, asked in enumerate(said.topics):
-        _delete(call, at, asked.name, several)
-    several.started()
+    collector: ResultCollector[Topic] = ResultCollector(
+        len(request.topics), lambda topics: call.answer(Response(topics=tuple(topics)))
+    )
+    for at, asked in enumerate(request.topics):
+        _delete(call, at, asked.name, collector)
+    collector.started()
 
 
-def _delete(call: Call[Request], at: int, name: str, several: Several[Topic]) -> None:
+def _delete(call: Call[Request], at: int, name: str, collector: ResultCollector[Topic]) -> None:
     topic = call.context.topic(name)
     no = call.refusal(Operation.READ, Kind.TOPIC, name)
     if topic is None or no:
-        several.set(at, Topic(name, error=no or Code.UNKNOWN_TOPIC_OR_PARTITION))
+        collector.set(at, Topic(name, error=no or Code.UNKNOWN_TOPIC_OR_PARTITION))
         return
     number = TopicId(topic.topic)
 
     def done(results: tuple[tuple[int, str], ...]) -> None:
         error, text = max(results)
-        several.set(at, Topic(name, call.context.uuid_of(number), share_group_code_of(error), text or None))
+        collector.set(at, Topic(name, call.context.uuid_of(number), share_group_code_of(error), text or None))
 
-    parts: Several[tuple[int, str]] = Several(topic.partitions, done)
+    parts: ResultCollector[tuple[int, str]] = ResultCollector(topic.partitions, done)
     for partition in range(topic.partitions):
 
         def told(error: int, text: str, partition: int = partition) -> None:

@@ -1,6 +1,6 @@
-"""DescribeAcls (29), versions 1 to 3: the access rules in this node's configuration.
+"""DescribeAcls (29), versions 1 to 3: lists the access rules in this node's configuration.
 
-Without any there is nothing to describe (54), and consoles go on without.
+Without any rules the response is SECURITY_DISABLED, which consoles tolerate.
 """
 
 from __future__ import annotations
@@ -47,8 +47,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """At once."""
-    said, access = call.request, call.context.access
+    request, access = call.request, call.context.access
     if access is None:
         call.answer(Response(0, Code.SECURITY_DISABLED, NO_RULES))
         return
@@ -57,10 +56,11 @@ def handle(call: Call[Request]) -> None:
         call.answer(Response(0, refused, "you may not describe the cluster"))
         return
     wanted = Filter(
-        said.resource, said.name, said.pattern, said.principal, said.host, said.operation, said.permission
+        request.resource, request.name, request.pattern, request.principal, request.host,
+        request.operation, request.permission
     )  # fmt: skip
     if not wanted.sound:
-        call.answer(Response(0, Code.INVALID_REQUEST, "the filter has a number that means nothing"))
+        call.answer(Response(0, Code.INVALID_REQUEST, "the filter has an unknown type or operation"))
         return
     found: dict[tuple[int, str, int], list[Entry]] = {}
     for entry in entries(access):

@@ -1,5 +1,7 @@
-"""DescribeCluster (60), versions 0 to 2: the nodes that this one is connected to; since version 2 also the others, as
-fenced ones, for who asks."""
+"""DescribeCluster (60), versions 0 to 2: lists the nodes that this node is connected to.
+
+From version 2 on, a client can also request the other nodes, which are reported as fenced.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,7 @@ from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8, Int16, Int32, Since
 from corgi.kafka.errors import Code
 
-BROKERS = 1  # the kind of endpoint that clients talk to
+BROKERS = 1  # the endpoint type that clients use
 _CONTROLLERS = 2
 
 
@@ -40,11 +42,10 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered at once."""
     request, context = call.request, call.context
     if request.endpoints != BROKERS:
         code = Code.MISMATCHED_ENDPOINT_TYPE if request.endpoints == _CONTROLLERS else Code.UNSUPPORTED_ENDPOINT_TYPE
-        call.answer(Response(0, code, "every node is a broker and none a controller alone", request.endpoints))
+        call.answer(Response(0, code, "every node is a broker; there are no controller endpoints", request.endpoints))
         return
     alive, labels = context.alive(), context.node.options.labels
     brokers = [

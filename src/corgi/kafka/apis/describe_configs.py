@@ -1,7 +1,7 @@
-"""DescribeConfigs (32), versions 1 to 4: the keys of topics (2) and of this node (4); null keys are all.
+"""DescribeConfigs (32), versions 1 to 4: the configuration of topics, groups and this node; null keys mean all.
 
-A topic's are read after the log confirmed what topics there are. Node keys are read-only, and the node with an empty
-name, which stands for what all nodes share, has none. Nothing told is secret.
+Topics and groups are confirmed through the log first. Node keys are read-only. The node with an empty name, which
+stands for cluster-wide defaults, has no keys. No value is sensitive.
 """
 
 from __future__ import annotations
@@ -13,10 +13,10 @@ from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.broker.consumers.group_configs import StoredSettings
 from corgi.broker.service.group_settings import BOOLEANS, SETTINGS, Setting
 from corgi.kafka.api import Api, Call, bodies
-from corgi.kafka.broker_config import broker_told
+from corgi.kafka.broker_config import broker_entries
 from corgi.kafka.codec import Body, Int8, Int16, Int32, Repeated, Since
 from corgi.kafka.errors import Code, code_of
-from corgi.kafka.several import THINGS_MAX, too_many, with_topics
+from corgi.kafka.results import RESOURCES_MAX, too_many, with_topics
 from corgi.kafka.topic_config import Kind as ValueKind
 from corgi.kafka.topic_config import Source, Told
 
@@ -67,8 +67,8 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when the topics and the groups are confirmed."""
-    names = [one.name for one in call.request.resources[:THINGS_MAX] if one.kind == GROUP]
+    """Respond once the topics and groups are confirmed."""
+    names = [one.name for one in call.request.resources[:RESOURCES_MAX] if one.kind == GROUP]
 
     def told(unconfirmed: int, stored: StoredSettings) -> None:
         if unconfirmed or not any(resource.kind == TOPIC for resource in call.request.resources):
@@ -96,7 +96,7 @@ def _answer(call: Call[Request], unconfirmed: int, stored: StoredSettings) -> No
 
 
 _Alike = dict[tuple[frozenset[tuple[str, str]], tuple[str, ...] | None], tuple[Config, ...]]
-"""What is told of topics with the same settings, by these and the keys asked for."""
+"""Results shared by topics with the same settings, keyed by the settings and the requested keys."""
 
 
 def _result(call: Call[Request], wanted: Resource, unconfirmed: int, alike: _Alike, stored: StoredSettings) -> Result:
@@ -107,7 +107,7 @@ def _result(call: Call[Request], wanted: Resource, unconfirmed: int, alike: _Ali
 
     denied = _refusal(call, wanted)
     if denied:
-        return refused(denied, "you may not see this configuration")
+        return refused(denied, "you may not describe this configuration")
     if wanted.kind == TOPIC:
         if unconfirmed:
             return refused(code_of(unconfirmed), "the topics could not be confirmed")
@@ -122,13 +122,13 @@ def _result(call: Call[Request], wanted: Resource, unconfirmed: int, alike: _Ali
         own = str(context.node.options.node)
         if wanted.name not in ("", own):
             return refused(Code.INVALID_REQUEST, f"this is node {own}; ask node {wanted.name} itself")
-        configs = _configs(call.request, wanted, broker_told(context, call.session.listener) if wanted.name else [])
+        configs = _configs(call.request, wanted, broker_entries(context, call.session.listener) if wanted.name else [])
     elif wanted.kind == GROUP:
         if unconfirmed:
             return refused(code_of(unconfirmed), "the group could not be confirmed")
-        configs = _configs(call.request, wanted, _group_told(stored.get(wanted.name, {})))
+        configs = _configs(call.request, wanted, _group_entries(stored.get(wanted.name, {})))
     else:
-        return refused(Code.INVALID_REQUEST, f"resources of type {wanted.kind} have no configuration here")
+        return refused(Code.INVALID_REQUEST, f"resources of type {wanted.kind} have no configuration in Corgi")
     return Result(Code.NONE, None, wanted.kind, wanted.name, configs)
 
 
@@ -140,7 +140,7 @@ def _refusal(call: Call[Request], wanted: Resource) -> Code:
     return call.refusal(Operation.DESCRIBE_CONFIGS, kinds[wanted.kind], name)
 
 
-def _group_told(stored: Mapping[str, str]) -> list[Told]:
+def _group_entries(stored: Mapping[str, str]) -> list[Told]:
     return [
         Told(
             key, stored.get(key, setting.default), False, Source.GROUP if key in stored else Source.DEFAULT,

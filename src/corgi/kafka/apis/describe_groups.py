@@ -1,7 +1,7 @@
-"""DescribeGroups (15), versions 0 to 6: the members of groups, what they said and what they were assigned.
+"""DescribeGroups (15), versions 0 to 6: the members of groups, with their metadata and assignments.
 
-Asked of each group's coordinator. A group that does not exist is "Dead", since version 6 with an error. A group of
-Corgi's own consumers is told as one of protocol "corgi", its partitions as Kafka's consumers write them.
+Clients send it to each group's coordinator. A missing group is "Dead", from version 6 on with an error. A native group
+is reported with the protocol "corgi", and its assignments are encoded like those of Kafka's consumers.
 """
 
 from __future__ import annotations
@@ -13,11 +13,10 @@ import msgspec
 
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
-from corgi.broker.consumers.classic.groups import CoordinatedGroup
 from corgi.broker.consumers.group import ConsumerGroup
 from corgi.broker.consumers.protocol import TYPE, encode_assignment, encode_subscription
 from corgi.broker.consumers.questions import GroupPlaces
-from corgi.broker.consumers.terms import Term
+from corgi.broker.consumers.terms import CoordinatedGroup, Term
 from corgi.kafka.acls import NOT_ASKED
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Since
@@ -59,7 +58,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when all are known."""
+    """Respond once all groups are described."""
     names = call.request.groups
     if len(names) > GROUPS_MAX:
         call.close(CorgiError("invalid-argument", f"a request names at most {GROUPS_MAX} groups"))

@@ -1,7 +1,7 @@
-"""DescribeLogDirs (35), versions 1 to 5: one folder per node, and the bytes of each partition's batches in it.
+"""DescribeLogDirs (35), versions 1 to 5: one directory per node, with the size of each partition.
 
-The sizes are those of the batches that the partition's index names on this node. Nothing lags behind: a node tells of
-what it has applied.
+A size is the total of the batches in the partition's index on this node. The lag is always 0, because a node reports
+only its applied state.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from corgi.kafka.codec import Body, Int16, Int32, Int64, Since
 from corgi.kafka.errors import Code
 from corgi.state.topics import Topic as TopicState
 
-PARTITIONS_MAX = 10_000  # in one answer that names them; all topics are told whatever their number
+PARTITIONS_MAX = 10_000  # if the request lists partitions; a request for all topics has no limit
 _FLEXIBLE = 2
 
 
@@ -56,7 +56,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when every partition was looked at."""
+    """Respond once every partition has been measured."""
     context, wanted = call.context, call.request.topics
     refused = call.refusal(Operation.DESCRIBE, Kind.CLUSTER, CLUSTER_NAME)
     if refused:
@@ -72,17 +72,17 @@ def handle(call: Call[Request]) -> None:
         found = [(topic, one.partitions) for one in wanted if (topic := context.topic(one.name)) is not None]
     told: list[Topic] = []
 
-    def tell(one: tuple[TopicState, range | tuple[int, ...]]) -> int:
-        told.append(_told(call, *one))
+    def add(one: tuple[TopicState, range | tuple[int, ...]]) -> int:
+        told.append(_describe(call, *one))
         return len(one[1])
 
     def end() -> None:
         call.answer(Response(0, Code.NONE, (Folder(Code.NONE, f"corgi-{context.node.options.node}", tuple(told)),)))
 
-    call.in_steps(found, tell, end)
+    call.in_steps(found, add, end)
 
 
-def _told(call: Call[Request], topic: TopicState, partitions: range | tuple[int, ...]) -> Topic:
+def _describe(call: Call[Request], topic: TopicState, partitions: range | tuple[int, ...]) -> Topic:
     groups = call.context.node.groups
     found = []
     for partition in partitions:

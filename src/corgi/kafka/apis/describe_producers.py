@@ -1,6 +1,7 @@
-"""DescribeProducers (61), version 0: the producers that a partition remembers, and what they have open there (KIP-664).
+"""DescribeProducers (61), version 0 (KIP-664): a partition's known producers and their open transactions.
 
-Confirmed through the log, so any replica tells the same. The time is that of the log when the last batch was stored.
+The state is confirmed through the log, so every replica gives the same answer. A producer's timestamp is the log time
+of its last batch.
 """
 
 from __future__ import annotations
@@ -13,18 +14,18 @@ from corgi.base.ids import GroupId, TopicId
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64
 from corgi.kafka.errors import Code, reading_code_of
-from corgi.kafka.transactional import Places, known
+from corgi.kafka.transactional import TopicPartitions, known
 from corgi.state.index import PartitionLog
 from corgi.state.producers import SEQUENCE_MASK
 
 CONFIRM_S = 10.0
 PARTITIONS_MAX = 10_000
-PRODUCERS_MAX = 10_000  # told of in one answer
+PRODUCERS_MAX = 10_000  # in one response
 _FLEXIBLE = 0
 
 
 class Request(Body, frozen=True):
-    topics: tuple[Places, ...]
+    topics: tuple[TopicPartitions, ...]
 
 
 class Producer(Body, frozen=True):
@@ -54,7 +55,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered behind a barrier in the Paxos groups of the partitions."""
+    """Respond after a barrier in the Paxos groups of the partitions."""
     topics = call.request.topics
     if sum(len(topic.partitions) for topic in topics) > PARTITIONS_MAX:
         call.close(CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions"))
@@ -68,7 +69,7 @@ def handle(call: Call[Request]) -> None:
     def confirmed(errors: dict[GroupId, int]) -> None:
         left = [PRODUCERS_MAX]
         answers = [
-            Answers(topic.name, tuple([_tell(call, one, errors, left) for one in known(call.context, (topic,))]))
+            Answers(topic.name, tuple([_describe(call, one, errors, left) for one in known(call.context, (topic,))]))
             for topic in topics
         ]
         call.answer(Response(0, tuple(answers)))
@@ -76,7 +77,7 @@ def handle(call: Call[Request]) -> None:
     call.context.services.barriers.confirm(call.session, groups, CONFIRM_S, confirmed)
 
 
-def _tell(
+def _describe(
     call: Call[Request], place: tuple[str, int, TopicId | None], errors: dict[GroupId, int], left: list[int]
 ) -> Answer:
     name, partition, topic = place

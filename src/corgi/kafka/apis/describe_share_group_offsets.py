@@ -1,4 +1,4 @@
-"""DescribeShareGroupOffsets (90), versions 0 to 1: how far a share group has settled the messages, and its lag."""
+"""DescribeShareGroupOffsets (90), versions 0 and 1: a share group's start offsets and lag."""
 
 from __future__ import annotations
 
@@ -8,11 +8,11 @@ from typing import Annotated
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
-from corgi.broker.consumers.share_offsets import Reached
+from corgi.broker.consumers.share_offsets import SharePosition
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since, Uuid
 from corgi.kafka.errors import Code, share_group_code_of
-from corgi.kafka.several import Several, too_many
+from corgi.kafka.results import ResultCollector, too_many
 
 
 class AskedTopic(Body, frozen=True):
@@ -57,16 +57,16 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when the log has confirmed them."""
+    """Respond once the offsets are confirmed through the log."""
     groups = call.request.groups
-    several: Several[Group] = Several(len(groups), lambda told: call.answer(Response(0, tuple(told))))
+    collector: ResultCollector[Group] = ResultCollector(len(groups), lambda told: call.answer(Response(0, tuple(told))))
     excess = too_many(sum(1 + sum(len(topic.partitions) for topic in group.topics or ()) for group in groups))
     for place, group in enumerate(groups):
         if excess is not None:
-            several.set(place, Group(group.group, (), Code.POLICY_VIOLATION, excess.message))
+            collector.set(place, Group(group.group, (), Code.POLICY_VIOLATION, excess.message))
         else:
-            _describe(call, group, lambda told, place=place: several.set(place, told))  # type: ignore[misc]
-    several.started()
+            _describe(call, group, lambda told, place=place: collector.set(place, told))  # type: ignore[misc]
+    collector.started()
 
 
 def _describe(call: Call[Request], asked: AskedGroup, done: Callable[[Group], None]) -> None:
@@ -90,7 +90,7 @@ def _describe(call: Call[Request], asked: AskedGroup, done: Callable[[Group], No
             else:
                 places += [(TopicId(found.topic), partition) for partition in topic.partitions]
 
-    def told(error: int, reached: Sequence[Reached]) -> None:
+    def told(error: int, reached: Sequence[SharePosition]) -> None:
         if error:
             done(Group(asked.group, (), share_group_code_of(error)))
             return

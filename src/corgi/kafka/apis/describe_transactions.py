@@ -11,7 +11,7 @@ from corgi.broker.transactions.questions import Named, Names
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64
 from corgi.kafka.errors import Code, transaction_code_of
-from corgi.kafka.transactional import Places, by_topic, state_of
+from corgi.kafka.transactional import TopicPartitions, by_topic, state_of
 
 CONFIRM_S = 10.0
 NAMES_MAX = 10_000
@@ -30,7 +30,7 @@ class State(Body, frozen=True):
     started_ms: Int64 = -1
     producer_id: Int64 = -1
     producer_epoch: Int16 = -1
-    topics: tuple[Places, ...] = ()
+    topics: tuple[TopicPartitions, ...] = ()
 
 
 class Response(Body, frozen=True):
@@ -39,7 +39,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered behind a barrier in the Paxos groups of the records."""
+    """Respond after a barrier in the Paxos groups of the records."""
     names = call.request.names
     if len(names) > NAMES_MAX:
         call.close(CorgiError("invalid-argument", f"a request names at most {NAMES_MAX} transactional ids"))
@@ -51,7 +51,7 @@ def handle(call: Call[Request]) -> None:
         states = []
         for name in names:
             error = records.errors.get(decisions.home(name), 0)
-            states.append(State(transaction_code_of(error), name) if error else _tell(call, name, shown.get(name)))
+            states.append(State(transaction_code_of(error), name) if error else _describe(call, name, shown.get(name)))
         call.answer(Response(0, tuple(states)))
 
     homes: dict[GroupId, list[str]] = {}
@@ -60,7 +60,7 @@ def handle(call: Call[Request]) -> None:
     decisions.ask_shown(call.session, {home: Names(some) for home, some in homes.items()}, CONFIRM_S, told)
 
 
-def _tell(call: Call[Request], name: str, found: Decided | None) -> State:
+def _describe(call: Call[Request], name: str, found: Decided | None) -> State:
     refused = call.refusal(Operation.DESCRIBE, Kind.TRANSACTIONAL_ID, name)
     if refused:
         return State(refused, name)

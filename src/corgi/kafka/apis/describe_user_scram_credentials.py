@@ -1,6 +1,6 @@
-"""DescribeUserScramCredentials (50), version 0: which mechanisms users have, with how many iterations (KIP-554).
+"""DescribeUserScramCredentials (50), version 0 (KIP-554): each user's mechanisms and iteration counts.
 
-Users stand in the nodes' configuration; this node tells of its own.
+Users are defined in the nodes' configuration, and a node reports its own.
 """
 
 from __future__ import annotations
@@ -10,7 +10,7 @@ from corgi.auth.credentials import SCRAM_SHA_256, SCRAM_SHA_512
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8, Int16, Int32
 from corgi.kafka.errors import Code
-from corgi.kafka.several import repeated, too_many
+from corgi.kafka.results import repeated, too_many
 
 MECHANISMS = {SCRAM_SHA_256: 1, SCRAM_SHA_512: 2}
 _FLEXIBLE = 0
@@ -44,7 +44,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """At once. No users named are all."""
+    """Describe the named users, or all users if none is named."""
     refused = call.refusal(Operation.DESCRIBE, Kind.CLUSTER, CLUSTER_NAME)
     names = [wanted.name for wanted in call.request.users or ()]
     excess = too_many(len(names))
@@ -56,10 +56,10 @@ def handle(call: Call[Request]) -> None:
         return
     twice = repeated(names)
     told = dict.fromkeys(names) or dict.fromkeys(call.context.options.security.users)
-    call.answer(Response(0, Code.NONE, None, tuple([_told(call, name, name in twice) for name in told])))
+    call.answer(Response(0, Code.NONE, None, tuple([_describe(call, name, name in twice) for name in told])))
 
 
-def _told(call: Call[Request], name: str, twice: bool) -> Result:
+def _describe(call: Call[Request], name: str, twice: bool) -> Result:
     user = call.context.options.security.users.get(name)
     if twice:
         return Result(name, Code.DUPLICATE_RESOURCE, "the request names this user twice")

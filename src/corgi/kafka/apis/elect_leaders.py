@@ -1,5 +1,8 @@
-"""ElectLeaders (43), versions 0 to 2: never needed (84). Any node takes over by itself, and leaders go home by
-themselves; null partitions, which are all, have no results then, as in Kafka."""
+"""ElectLeaders (43), versions 0 to 2: always answers ELECTION_NOT_NEEDED.
+
+Failover and the return to preferred leaders are automatic. As in Kafka, a request for all partitions (null) then has no
+results.
+"""
 
 from __future__ import annotations
 
@@ -42,7 +45,6 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered at once."""
     refused = call.refusal(Operation.ALTER, Kind.CLUSTER, CLUSTER_NAME)
     results = []
     for topic in call.request.topics or ():
@@ -50,10 +52,10 @@ def handle(call: Call[Request]) -> None:
         for partition in topic.partitions:
             if refused:
                 told.append(Result(partition, refused, "you may not alter the cluster"))
-            elif call.context.having(topic.name, partition) is None:
+            elif call.context.topic_with(topic.name, partition) is None:
                 told.append(Result(partition, Code.UNKNOWN_TOPIC_OR_PARTITION, "there is no such partition"))
             else:
-                told.append(Result(partition, Code.ELECTION_NOT_NEEDED, "leaders are found without being asked to"))
+                told.append(Result(partition, Code.ELECTION_NOT_NEEDED, "leaders are elected automatically"))
         results.append(Results(topic.name, tuple(told)))
     call.answer(Response(0, refused, tuple(results)))
 

@@ -1,8 +1,8 @@
-"""EndTxn (26), versions 0 to 4: commit or abort the producer's transaction; answered when it is so in every partition.
+"""EndTxn (26), versions 0 to 4: commits or aborts the producer's transaction in every partition.
 
-May be repeated: the same outcome is a success, the other one INVALID_TXN_STATE. The protocol of these versions does
-not number transactions, so a request that was delayed beyond the next transaction's beginning ends that one (KIP-890
-tells of it); the native protocol does not have this gap.
+It may be repeated: the same outcome succeeds, and the opposite one gets INVALID_TXN_STATE. These versions do not number
+transactions, so a request that is delayed until the next transaction has begun ends that one (see KIP-890). The native
+protocol does not have this gap.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from corgi.kafka.transactional import PATIENCE_MS, code_in_transaction
 from corgi.wire.transaction_messages import EndTransaction
 
 _FLEXIBLE = 3
-_TOLD_FENCED = 2
+_FENCED_SINCE = 2
 
 
 class Request(Body, frozen=True):
@@ -31,7 +31,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered behind the markers."""
+    """Respond once the markers are written."""
     request = call.request
     refused = call.refusal(Operation.WRITE, Kind.TRANSACTIONAL_ID, request.name)
     if refused:
@@ -42,7 +42,7 @@ def handle(call: Call[Request]) -> None:
     )
 
     def ended(error: int, _text: str) -> None:
-        call.answer(Response(0, code_in_transaction(error, call.version, _TOLD_FENCED)))
+        call.answer(Response(0, code_in_transaction(error, call.version, _FENCED_SINCE)))
 
     call.context.services.transactions.transactions.decide(message, ended)
 

@@ -1,11 +1,12 @@
-"""Fetch (1), versions 4 to 16: a long poll; stored batches leave as they lie, with what was aborted told beside them.
+"""Fetch (1), versions 4 to 16: a long poll that returns stored batches unchanged.
 
-Read and written by hand. Whole batches only, beginning with the one that contains the offset. Any node serves what is
-applied on it; a client with an older leader epoch is told so (74), and finds the leader by new metadata, or since
-version 16 by what stands beside the error (KIP-951). Since version 13 topics are named by their ids (KIP-516); one that
-is not known, as that of a deleted topic, is an error of its partitions (100). Sessions (KIP-227) are refused: the
-session id is always 0, so every fetch is a full one. The holder of read_committed gets everything up to the last stable
-offset and the aborted transactions in it, and leaves those out himself, as Kafka's clients do.
+The messages are decoded and encoded without the generic codec. A response has whole batches, starting with the one that
+contains the offset. Any replica serves its applied state. A client with an older leader epoch gets FENCED_LEADER_EPOCH,
+and finds the leader through Metadata or, from version 16 on, through a hint (KIP-951). From version 13 on, topics are
+named by id (KIP-516); an unknown id, such as a deleted topic's, gives UNKNOWN_TOPIC_ID for its partitions.
+
+Fetch sessions (KIP-227) are declined: the session id is always 0, so every fetch is a full one. A read_committed client
+gets all batches up to the last stable offset and the list of aborted transactions, and filters them itself.
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ _ZSTD = CODECS["zstd"]
 _FULL_EPOCHS = (0, -1)
 _FLEXIBLE = 12
 _BY_ID = 13
-_NO_REPLICA_ID = 15  # it became a tagged field, which only Kafka's own nodes write
+_NO_REPLICA_ID = 15  # it became a tagged field, which only Kafka's brokers send
 _HINTS = 16
 _CURRENT_LEADER = 1  # the tag of a partition's leader
 _INT16, _INT32 = struct.Struct(">h"), struct.Struct(">i")
@@ -52,7 +53,7 @@ _FORMS = {4: struct.Struct(">iqi"), 5: struct.Struct(">iqqi"), 9: struct.Struct(
 
 
 class Wanted(NamedTuple):
-    """One partition of a request. ``epoch`` -1: no check."""
+    """One requested partition. An ``epoch`` of -1 is not checked."""
 
     partition: int
     epoch: int
@@ -61,7 +62,7 @@ class Wanted(NamedTuple):
 
 
 class Named(NamedTuple):
-    """One topic of a request: by its id since version 13, by its name before."""
+    """One requested topic: by id from version 13 on, and by name before."""
 
     name: str
     uuid: bytes
@@ -79,7 +80,7 @@ class Request(NamedTuple):
 
 
 def read(reader: Reader, version: int) -> Request:
-    """By hand; whatever follows the partitions is of no interest here."""
+    """Decode a request, ignoring the fields after the partitions."""
     compact = version >= _FLEXIBLE
     if version < _NO_REPLICA_ID:
         reader.take(_INT32.size)
@@ -93,8 +94,8 @@ def read(reader: Reader, version: int) -> Request:
         partitions = []
         for _ in range(reader.count(compact=compact, bytes_each=form.size)):
             fields = form.unpack(reader.take(form.size))
-            epoch_told = fields[1] if version >= 9 else -1
-            partitions.append(Wanted(fields[0], epoch_told, fields[2] if version >= 9 else fields[1], fields[-1]))
+            client_epoch = fields[1] if version >= 9 else -1
+            partitions.append(Wanted(fields[0], client_epoch, fields[2] if version >= 9 else fields[1], fields[-1]))
             if compact:
                 reader.skip_tags()
         topics.append(Named(name, uuid, partitions))
@@ -104,7 +105,7 @@ def read(reader: Reader, version: int) -> Request:
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered by the node's long polls."""
+    """Start a long poll, which sends the response."""
     request = call.request
     if request.session != NO_SESSION or request.session_epoch not in _FULL_EPOCHS:
         code = Code.FETCH_SESSION_ID_NOT_FOUND if request.session else Code.INVALID_FETCH_SESSION_EPOCH
@@ -113,7 +114,9 @@ def handle(call: Call[Request]) -> None:
         return
     parts = [part for named in request.topics for part in _parts(call, named)]
     if len(parts) > PARTITIONS_MAX:
-        call.close(CorgiError("invalid-argument", f"a fetch of {len(parts)} partitions, {PARTITIONS_MAX} are the most"))
+        call.close(
+            CorgiError("invalid-argument", f"a fetch names at most {PARTITIONS_MAX} partitions, not {len(parts)}")
+        )
         return
 
     def answer(answers: list[PartAnswer], buffers: list[Buffer]) -> None:
@@ -127,7 +130,7 @@ def handle(call: Call[Request]) -> None:
 
 
 class _Refused(Part):
-    """A partition whose error is one of Kafka's own."""
+    """A partition that failed with a Kafka-specific error code."""
 
     __slots__ = ("code",)
 
@@ -165,7 +168,7 @@ def _part(call: Call[Request], topic: Topic | None, wanted: Wanted, unknown: Cod
 def _encode(
     call: Call[Request], code: Code, parts: list[Part], answers: list[PartAnswer], buffers: list[Buffer]
 ) -> list[Buffer]:
-    """The body as buffers: the stored batches are not copied."""
+    """Encode the response as a list of buffers, without copying the stored batches."""
     version, request = call.version, call.request
     hints = Hints(call.session, _CURRENT_LEADER)
     compact = version >= _FLEXIBLE
@@ -225,11 +228,11 @@ def _put_partition(
             if compact:
                 head.append(0)
     if version >= 11:
-        head += _INT32.pack(-1)  # preferred read replica: any node serves, the leader soonest
+        head += _INT32.pack(-1)  # no preferred read replica: any serves, and the leader is earliest
 
 
 def _aborted(part: Part, told: PartAnswer) -> list[tuple[int, int]]:
-    """(producer id, first offset) of what was aborted in the range that is served."""
+    """Return (producer id, first offset) of the aborted transactions in the served range."""
     log = part.log
     if not isinstance(log, PartitionLog) or log.transactions is None or told.onward <= part.offset:
         return []
@@ -254,7 +257,7 @@ def _codecs(batches: bytes, lengths: Sequence[int]) -> Iterator[int]:
 
 
 def _cut(answers: list[PartAnswer], buffers: list[Buffer]) -> Iterator[list[Buffer]]:
-    """The buffers of each partition: none holds bytes of two."""
+    """Yield the buffers of each partition. No buffer spans two partitions."""
     rest = iter(buffers)
     for told in answers:
         left = sum(told.lengths)

@@ -1,8 +1,8 @@
-"""FindCoordinator (10), versions 0 to 6: which node a consumer group or a transactional producer talks to.
+"""FindCoordinator (10), versions 0 to 6: finds the node for a group or a transactional producer.
 
-A group's coordinator is the leader of the Paxos group that keeps it; transactions are taken by every node, and the one
-named is the nearest to their record. There is always somebody to name: a node that is asked and leads nothing takes
-over when nobody does. Share groups are not served.
+A group's coordinator is the leader of the Paxos group that stores it. Every node accepts transaction requests, and the
+one named is closest to the record. There is always a node to name, because a replica that gets a request takes over if
+there is no leader. The key type for share-partition coordinators, which only Kafka's brokers use, is refused.
 """
 
 from __future__ import annotations
@@ -49,17 +49,20 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """From what this node knows of leaders, as soon as they are known to live.
+    """Respond with the known leaders, once they are confirmed to be alive.
 
-    A long poll before it ends at once, since answers leave in order. Else: (1) librdkafka's commit is told that the
-    coordinator has moved, and is queued again 100 ms later; (2) this answer comes after that; (3) the new address fails
-    what is queued; (4) so the client takes the new coordinator for dead, and asks again behind its next poll, for ever.
+    Responses are sent in order, so an earlier long poll on the connection is completed at once. Otherwise:
+
+    1. A commit of librdkafka learns that the coordinator has moved, and is queued again 100 ms later.
+    2. This response arrives after that.
+    3. The new address fails the queued commit.
+    4. The client considers the new coordinator dead and asks again after its next poll, in an endless loop.
     """
     call.context.services.fetches.answer_now(call.session)
-    call.context.when_sure(call, lambda: _tell(call))
+    call.when_leaders_alive(lambda: _respond(call))
 
 
-def _tell(call: Call[Request]) -> None:
+def _respond(call: Call[Request]) -> None:
     if call.version >= 4:
         told = []
         for key in call.request.keys:

@@ -1,4 +1,4 @@
-"""Heartbeat (12), versions 0 to 4: a member lives; it hears whether it has to join again."""
+"""Heartbeat (12), versions 0 to 4: keeps a classic member's session alive, and signals rebalances."""
 
 from __future__ import annotations
 
@@ -25,9 +25,9 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """At once, unless the coordinator is just becoming one."""
-    said = call.request
-    refused = call.refusal(Operation.READ, Kind.GROUP, said.group)
+    """Respond at once, unless the coordinator's term is still starting."""
+    request = call.request
+    refused = call.refusal(Operation.READ, Kind.GROUP, request.group)
     if refused:
         call.answer(Response(0, refused))
         return
@@ -35,8 +35,8 @@ def handle(call: Call[Request]) -> None:
     def told(error: int) -> None:
         call.answer(Response(0, group_code_of(error)))
 
-    who = (said.member, said.instance or "")
-    call.context.services.classic.heartbeat(call.session, said.group, who, said.generation, told)
+    who = (request.member, request.instance or "")
+    call.context.services.classic.heartbeat(call.session, request.group, who, request.generation, told)
 
 
 API = Api(12, "Heartbeat", (0, 4), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -1,12 +1,14 @@
-"""IncrementalAlterConfigs (44), versions 0 to 1: some keys of topics: 0 set, 1 delete, 2 append to, 3 subtract from a
-list. The lists that can be changed are cleanup.policy, which cannot become empty, and corgi.cleanup.groups."""
+"""IncrementalAlterConfigs (44), versions 0 and 1: sets, deletes, appends to or subtracts from individual keys.
+
+The list-valued keys are cleanup.policy, which cannot become empty, and corgi.cleanup.groups.
+"""
 
 from __future__ import annotations
 
 from corgi.base.errors import CorgiError
 from corgi.kafka.api import Api, Call, bodies
-from corgi.kafka.changes import Response, Settings, change
 from corgi.kafka.codec import Body, Int8
+from corgi.kafka.config_changes import Response, Settings, change
 from corgi.kafka.topic_config import list_value
 from corgi.state.topics import Topic
 
@@ -34,21 +36,21 @@ class Request(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when the changes are in force everywhere."""
+    """Respond once the changes are in effect everywhere."""
     resources = call.request.resources
 
     def settings(i: int, topic: Topic) -> Settings:
         wanted: dict[str, str | None] = {}
         for config in resources[i].configs:
             if config.name in wanted:
-                raise CorgiError("invalid-argument", f"{config.name} is there twice")
+                raise CorgiError("invalid-argument", f"{config.name} appears twice")
             wanted[config.name] = _value(config, topic)
         return call.context.topic_keys(topic.config).settings(wanted, call.context.level)
 
     def of_group(i: int) -> Settings:
         for config in resources[i].configs:
             if config.operation not in (SET, DELETE):
-                raise CorgiError("invalid-argument", f"{config.name} is no list")
+                raise CorgiError("invalid-argument", f"{config.name} is not a list")
         return {config.name: None if config.operation == DELETE else config.value for config in resources[i].configs}
 
     named = [(one.kind, one.name) for one in resources]
@@ -63,7 +65,7 @@ def _value(config: Config, topic: Topic) -> str | None:
     if config.operation == SET:
         return config.value
     if config.operation not in (APPEND, SUBTRACT):
-        raise CorgiError("invalid-argument", f"there is no operation {config.operation}")
+        raise CorgiError("invalid-argument", f"unknown operation {config.operation}")
     present = list_value(topic.config, config.name)
     words = [word.strip() for word in config.value.split(",")]
     if config.operation == APPEND:

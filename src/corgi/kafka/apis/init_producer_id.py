@@ -1,9 +1,9 @@
-"""InitProducerId (22), versions 0 to 4: an id for an idempotent or a transactional producer, from any node.
+"""InitProducerId (22), versions 0 to 4: issues an id to an idempotent or transactional producer, on any node.
 
-Without a transactional id it is a fresh one with epoch 0, also for a client that names an old one: its epoch began with
-its id. With one it is the id of that name with the next epoch: the older producer is fenced and what it left open is
-aborted before the answer, so CONCURRENT_TRANSACTIONS is not told. A client that names its id and epoch goes on only if
-nobody has begun since (KIP-360).
+Without a transactional id, the result is a new id with epoch 0, even if the client names an old one. With a
+transactional id, the result is that name's producer id with the next epoch. The previous producer is fenced and its
+open transaction is aborted before the response, so CONCURRENT_TRANSACTIONS is never returned. A client that names its
+id and epoch may continue only if no other producer has started since (KIP-360).
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from corgi.wire.messages import InitProducer, InitProducerReply
 LIFE_MS_MAX = 900_000  # of a transaction (Kafka's transaction.max.timeout.ms)
 NAME_BYTES_MAX = 999
 _FLEXIBLE = 2
-_TOLD_FENCED = 4
+_FENCED_SINCE = 4
 
 
 class Request(Body, frozen=True):
@@ -42,7 +42,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered by the node's own ids, or behind the record of the transactional id."""
+    """Respond with one of the node's own ids, or once the transactional id's record is written."""
     name = call.request.name
     refused = _refusal(call, name)
     if refused:
@@ -58,7 +58,7 @@ def handle(call: Call[Request]) -> None:
 
 
 def _refusal(call: Call[Request], name: str | None) -> Code:
-    """Who may write anywhere may have an idempotent producer (KIP-679)."""
+    """Check permissions. Write access to any topic permits an idempotent producer (KIP-679)."""
     if name is not None:
         return call.refusal(Operation.WRITE, Kind.TRANSACTIONAL_ID, name)
     access = call.context.access
@@ -83,7 +83,7 @@ def _transactional(call: Call[Request], name: str) -> None:
 
     def began(error: int, _text: str, found: Decided | None) -> None:
         if found is None:
-            call.answer(Response(0, code_in_transaction(error, call.version, _TOLD_FENCED)))
+            call.answer(Response(0, code_in_transaction(error, call.version, _FENCED_SINCE)))
         else:
             call.answer(Response(0, Code.NONE, found.producer_id, found.epoch))
 

@@ -1,8 +1,8 @@
-"""JoinGroup (11), versions 0 to 9: become or stay a member; answered when a new generation begins.
+"""JoinGroup (11), versions 0 to 9: joins or rejoins a classic group; the response starts a new generation.
 
-Clients from version 4 on first get a member id to join under (KIP-394); since 5 a member may be an instance that
-outlives its process (KIP-345), since 9 a leader may be told not to assign (KIP-814). Version 0 has no rebalance
-time-out: it is the session's.
+From version 4 on, a client first gets a member id to join with (KIP-394). From version 5 on, a member may be static and
+outlive its process (KIP-345). From version 9 on, a leader may be asked to skip the assignment (KIP-814). Version 0 has
+no rebalance timeout, so the session timeout is used.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Waits in the group."""
+    """Respond when the rebalance completes."""
     said = call.request
     refused = call.refusal(Operation.READ, Kind.GROUP, said.group)
     if refused:

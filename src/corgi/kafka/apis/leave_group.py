@@ -1,4 +1,4 @@
-"""LeaveGroup (13), versions 0 to 5: members go, since version 3 several at once, by member id or instance id."""
+"""LeaveGroup (13), versions 0 to 5: removes a member, or from version 3 on several, by member or instance id."""
 
 from __future__ import annotations
 
@@ -38,13 +38,13 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """At once; the rest of the group hears of it by its heartbeats."""
-    said = call.request
-    refused = call.refusal(Operation.READ, Kind.GROUP, said.group)
+    """Respond at once. The other members learn of the change through their heartbeats."""
+    request = call.request
+    refused = call.refusal(Operation.READ, Kind.GROUP, request.group)
     if refused:
         call.answer(Response(0, refused))
         return
-    leaving = said.members if call.version >= _BATCH_SINCE else (Leaving(said.member),)
+    leaving = request.members if call.version >= _BATCH_SINCE else (Leaving(request.member),)
 
     def left(error: int, errors: list[int]) -> None:
         if error or call.version < _BATCH_SINCE:
@@ -56,7 +56,7 @@ def handle(call: Call[Request]) -> None:
         call.answer(Response(0, Code.NONE, tuple(told)))
 
     who = [(one.member, one.instance or "") for one in leaving]
-    call.context.services.classic.leave(call.session, said.group, who, left)
+    call.context.services.classic.leave(call.session, request.group, who, left)
 
 
 API = Api(13, "LeaveGroup", (0, 5), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -1,7 +1,6 @@
-"""ListGroups (16), versions 0 to 5: the groups that this node coordinates; clients ask every node.
+"""ListGroups (16), versions 0 to 5: lists the groups that this node coordinates; clients ask every node.
 
-Groups of Corgi's own consumers are those of Kafka's consumer protocol (KIP-848); what only has checkpoints has no
-protocol type.
+Native groups are listed as KIP-848 consumer groups. A group that only has committed offsets has no protocol type.
 """
 
 from __future__ import annotations
@@ -19,7 +18,7 @@ from corgi.kafka.codec import Body, Int16, Int32, Since
 from corgi.kafka.errors import Code, group_code_of
 
 if TYPE_CHECKING:
-    from corgi.broker.consumers.classic.groups import CoordinatedGroup
+    from corgi.broker.consumers.terms import CoordinatedGroup
     from corgi.broker.node import Node
 
 CONFIRM_S = 10.0
@@ -50,7 +49,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when the leaders of all Paxos groups have told their names."""
+    """Respond once the leaders of all Paxos groups have reported their group names."""
     node = call.context.node
 
     def told(names: Told[Named]) -> None:
@@ -82,8 +81,10 @@ def handle(call: Call[Request]) -> None:
 
 
 def _coordinated(node: Node, names: Told[Named]) -> list[Coordinated]:
-    """Every group that this node coordinates, perhaps more than once: by its record, by its checkpoints, by what it has
-    settled, and by its members."""
+    """Return the groups that this node coordinates.
+
+    A group may appear several times: for its record, its cursors, its settled sets and its members.
+    """
     services = node.services
     named = sorted(names.all(), key=lambda one: (one.recorded is None, one.settles is not None))
     return [*named, *services.share_groups.groups(), *services.classic.coordinated()]

@@ -1,9 +1,9 @@
-"""ListOffsets (2), versions 1 to 10: a partition's end (-1), start (-2), newest record (-3), or place at a time.
+"""ListOffsets (2), versions 1 to 10: a partition's end (-1), start (-2), newest record (-3), or offset at a time.
 
-The end goes through the log first, so it contains all that was acknowledged before the question; for read_committed it
-is the last stable offset. A time is answered with the first record that is not older, its own offset and time, which
-takes reading its batch. The leader epoch told is that of the batch at the offset. There is no second tier of storage:
--4 (earliest local) is the start, -5 (last tiered) is nothing.
+The end is confirmed through the log, so it covers every write acknowledged before the request. For read_committed it is
+the last stable offset. A timestamp returns the offset and time of the first record that is not older, which requires
+reading its batch. The leader epoch is that of the batch at the offset. There is no tiered storage: -4 (earliest local)
+is the start, and -5 (latest tiered) has no result.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from corgi.auth.access import Kind, Operation
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer
 from corgi.base.errors import OK, CorgiError
-from corgi.base.ids import GroupId
+from corgi.base.ids import GroupId, Offset
 from corgi.base.records import iter_batch
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8, Int16, Int32, Int64, Since
@@ -26,10 +26,10 @@ CONFIRM_S = 10.0
 PARTITIONS_MAX = 10_000
 READ_COMMITTED = 1
 _FLEXIBLE = 6
-_BY_THE_LOG = frozenset((START, LOCAL_START, TIERED))  # known without asking the others
+_BY_THE_LOG = frozenset((START, LOCAL_START, TIERED))  # need no barrier
 
 
-class Place(Body, frozen=True):
+class RequestPartition(Body, frozen=True):
     partition: Int32
     leader_epoch: Annotated[Int32, Since(4)] = -1
     timestamp: Int64 = END
@@ -37,7 +37,7 @@ class Place(Body, frozen=True):
 
 class Topic(Body, frozen=True):
     name: str
-    partitions: tuple[Place, ...]
+    partitions: tuple[RequestPartition, ...]
 
 
 class Request(Body, frozen=True):
@@ -66,7 +66,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when the ends are confirmed and the batches that times need are read."""
+    """Respond once the ends are confirmed, and the batches for timestamp lookups are read."""
     topics = call.request.topics
     if sum(len(topic.partitions) for topic in topics) > PARTITIONS_MAX:
         call.close(CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions"))
@@ -74,18 +74,18 @@ def handle(call: Call[Request]) -> None:
     groups: dict[GroupId, None] = {}
     for topic in topics:
         for place in topic.partitions:
-            found = call.context.having(topic.name, place.partition)
+            found = call.context.topic_with(topic.name, place.partition)
             if found is not None and place.timestamp not in _BY_THE_LOG:
                 groups[found.group_of(place.partition)] = None
 
     def confirmed(errors: dict[GroupId, int]) -> None:
-        _Question(call, errors).begin()
+        _Query(call, errors).begin()
 
     call.context.services.barriers.confirm(call.session, groups, CONFIRM_S, confirmed)
 
 
-class _Question:
-    """A request whose ends are known; batches may have to be read."""
+class _Query:
+    """A request after its barrier. It may still have to read batches."""
 
     def __init__(self, call: Call[Request], errors: dict[GroupId, int]) -> None:
         self._call = call
@@ -103,20 +103,20 @@ class _Question:
             for i, topic in enumerate(self._call.request.topics)
             for j, place in enumerate(topic.partitions)
         ]
-        self._call.in_steps(places, lambda one: self._look(*one), self._done)
+        self._call.in_steps(places, lambda one: self._resolve(*one), self._done)
 
     def set(self, key: tuple[int, int], answer: Answer) -> None:
-        """The answer that took reading a batch."""
+        """Store a result that required reading a batch."""
         self._answers[key] = answer
         self._done()
 
-    def _look(self, key: tuple[int, int], name: str, place: Place) -> None:
+    def _resolve(self, key: tuple[int, int], name: str, place: RequestPartition) -> None:
         context = self._call.context
         refused = self._call.refusal(Operation.DESCRIBE, Kind.TOPIC, name)
         if refused:
             self._answers[key] = Answer(place.partition, refused)
             return
-        topic = context.having(name, place.partition)
+        topic = context.topic_with(name, place.partition)
         if topic is None:
             self._answers[key] = Answer(place.partition, Code.UNKNOWN_TOPIC_OR_PARTITION)
             return
@@ -139,30 +139,30 @@ class _Question:
         else:
             self._find(key, place, group, log)
 
-    def _end(self, place: Place, log: PartitionLog) -> Answer:
+    def _end(self, place: RequestPartition, log: PartitionLog) -> Answer:
         end = log.end
         if self._call.request.isolation == READ_COMMITTED and log.transactions is not None:
             end = log.transactions.stable_end(end)
         return Answer(place.partition, OK, -1, end, _epoch(log, end))
 
-    def _find(self, key: tuple[int, int], place: Place, group: GroupId, log: PartitionLog) -> None:
-        """By time, or the newest record."""
+    def _find(self, key: tuple[int, int], place: RequestPartition, group: GroupId, log: PartitionLog) -> None:
+        """Look up an offset by timestamp, or find the newest record."""
         if log.count == 0 or place.timestamp < NEWEST:
             return
         timestamp = log.entry(log.count - 1).max_timestamp if place.timestamp == NEWEST else place.timestamp
         i = log.find_time(timestamp)
         if i < log.count:
             self._waiting += 1
-            _Look(self, key, place.partition, group, log, i, timestamp).value_ready()
+            _TimestampLookup(self, key, place.partition, group, log, i, timestamp).value_ready()
 
-    def read(self, look: _Look) -> Buffer | CorgiError | None:
-        entry = look.log.entry(look.index)
+    def read(self, lookup: _TimestampLookup) -> Buffer | CorgiError | None:
+        entry = lookup.log.entry(lookup.index)
         values = self._call.context.services.delivering.values
-        return values.get(look.group, entry.slot, look, urgent=False)
+        return values.get(lookup.group, entry.slot, lookup, urgent=False)
 
-    def let_go(self, look: _Look) -> None:
-        """Nobody wants to know any more."""
-        self._call.context.services.delivering.values.forget(look)
+    def cancel(self, lookup: _TimestampLookup) -> None:
+        """Cancel a read, because the client has disconnected."""
+        self._call.context.services.delivering.values.forget(lookup)
 
     @property
     def gone(self) -> bool:
@@ -178,12 +178,12 @@ class _Question:
         self._call.answer(Response(0, tuple(told)))
 
 
-class _Look:
+class _TimestampLookup:
     """Waits for one batch and finds the record in it."""
 
     def __init__(
         self,
-        question: _Question,
+        query: _Query,
         key: tuple[int, int],
         partition: int,
         group: GroupId,
@@ -191,7 +191,7 @@ class _Look:
         index: int,
         timestamp: int,
     ) -> None:
-        self._question = question
+        self._query = query
         self._key = key
         self._partition = partition
         self.group = group
@@ -201,26 +201,26 @@ class _Look:
 
     @property
     def index(self) -> int:
-        """Of the batch now: indices move when the log's start does."""
+        """The batch's current index, which changes when the log start moves."""
         return self.log.find(self._offset)
 
     def value_ready(self) -> None:
-        if self._question.gone:
-            self._question.let_go(self)
+        if self._query.gone:
+            self._query.cancel(self)
             return
         if not self.log.open:
-            self._question.set(self._key, Answer(self._partition, reading_code_of(self.log.why_ended[0])))
+            self._query.set(self._key, Answer(self._partition, reading_code_of(self.log.why_ended[0])))
             return
         if self.index >= self.log.count:
-            self._question.set(self._key, Answer(self._partition, Code.NONE))
+            self._query.set(self._key, Answer(self._partition, Code.NONE))
             return
-        value = self._question.read(self)
+        value = self._query.read(self)
         if value is None:
             return
         if isinstance(value, CorgiError):
-            self._question.set(self._key, Answer(self._partition, reading_code_of(value.kind.number)))
+            self._query.set(self._key, Answer(self._partition, reading_code_of(value.kind.number)))
             return
-        self._question.set(self._key, self._inside(value))
+        self._query.set(self._key, self._inside(value))
 
     def _inside(self, value: Buffer) -> Answer:
         entry = self.log.entry(self.index)
@@ -237,8 +237,8 @@ class _Look:
 
 
 def _epoch(log: PartitionLog, offset: int) -> int:
-    """The leader epoch of the batch at ``offset``, or of the last one before it; -1 if there is none."""
-    return log.epoch or -1 if offset >= log.end else log.entry(log.find(log.start)).epoch
+    """Return the leader epoch of the batch at ``offset``, or at the end that of the last batch; -1 if there is none."""
+    return log.epoch or -1 if offset >= log.end else log.entry(log.find(Offset(offset))).epoch
 
 
 API = Api(2, "ListOffsets", (1, 10), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -1,7 +1,6 @@
-"""ListTransactions (66), versions 0 and 1: the transactional ids whose records this node's Paxos groups keep (KIP-664).
+"""ListTransactions (66), versions 0 and 1 (KIP-664): lists transactional ids.
 
-Clients ask every node and put the answers together, so a node tells of the Paxos groups of which it is the coordinator
-in the eyes of clients.
+Clients ask every node and merge the results. So a node lists only the Paxos groups for which FindCoordinator names it.
 """
 
 from __future__ import annotations
@@ -44,7 +43,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered behind a barrier in the Paxos groups that this node tells of."""
+    """Respond after a barrier in the Paxos groups that this node lists."""
     context = call.context
     unknown = tuple([state for state in call.request.states if state not in STATES])
 
@@ -57,7 +56,7 @@ def handle(call: Call[Request]) -> None:
 
     alive = context.alive()
     mine = context.node.options.node
-    durable = context.node.groups[: context.node.options.groups]  # where the records of transactions are
+    durable = context.node.groups[: context.node.options.groups]  # these store the transaction records
     groups = {group.id: Names(None) for group in durable if context.lead(group.id, alive).leader == mine}
     context.services.transactions.decisions.ask_shown(call.session, groups, CONFIRM_S, told)
 

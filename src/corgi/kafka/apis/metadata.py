@@ -1,10 +1,11 @@
-"""Metadata (3), versions 0 to 12: the nodes, and of topics who leads each partition.
+"""Metadata (3), versions 0 to 12: the nodes, and the leader of each partition.
 
-Encoded by hand and kept: an answer is the same bytes for everybody who asks the same until a topic, a leader or a
-node's liveness changes, and each topic in it until that topic, a leader or a node's liveness does. What has to be made
-is made in steps. There is always a leader to name: when the old one is gone, the replica that takes over, for it takes
-writes too. Topics that do not exist are made if the client and the node's configuration allow it. Since version 10
-topics have ids, since 12 they can be asked for by them.
+Responses are encoded without the generic codec, in steps, and cached. A whole response stays valid until any topic, a
+leader or a node's liveness changes. A topic's part stays valid until that topic, a leader or a node's liveness changes.
+
+A leader is always named. If the old one is gone, it is the replica that will take over, which accepts writes too.
+Missing topics are created if the client and the node's configuration allow it. Topics have ids from version 10 on, and
+can be requested by id from version 12 on.
 """
 
 from __future__ import annotations
@@ -33,8 +34,8 @@ from corgi.wire.messages import CreateTopic, TopicInfo, TopicReply
 CONFIRM_S = 5.0
 CREATE_TIMEOUT_MS = 10_000
 TOPICS_MAX = 10_000  # named in one request
-PARTITIONS_PER_TOPIC = 16  # which count as another topic
-OFFSETS = "__consumer_offsets"  # what Kafka calls the topic that holds the checkpoints of consumer groups
+PARTITIONS_PER_TOPIC = 16  # this many partitions cost as much as one more topic
+OFFSETS = "__consumer_offsets"  # Kafka's name for the topic of committed offsets
 _CHECKPOINTS = SYSTEM_TOPIC_NAMES[CHECKPOINTS]
 _FLEXIBLE = 9
 _META = GroupId(0)
@@ -55,19 +56,19 @@ class Request(Body, frozen=True):
 
 
 def stamp_of(context: KafkaContext) -> tuple[int, object]:
-    """Changes whenever an answer may; its second part whenever that of a topic may which has not changed itself."""
+    """Return the cache stamp of responses. Its second element alone is the stamp of an unchanged topic's part."""
     alive = context.alive()
     leads = tuple([(context.lead(group.id, alive), context.order(group.id)) for group in context.node.groups])
     return context.services.router.topics.end, (alive, leads)
 
 
 def handle(call: Call[memoryview]) -> None:
-    """Tells of no leader that is not known to live: who asks may have lost one, and noticed before this node."""
-    call.context.when_sure(call, lambda: _tell(call))
+    """Name only leaders confirmed to be alive: the client may have noticed a failure before this node did."""
+    call.when_leaders_alive(lambda: _respond(call))
 
 
-def _tell(call: Call[memoryview]) -> None:
-    """From what is kept, or made anew."""
+def _respond(call: Call[memoryview]) -> None:
+    """Respond from the cache, or build the response."""
     key = _key(call)
     found = call.context.metadata.get(stamp_of(call.context), key)
     if found is not None:
@@ -81,27 +82,27 @@ def _tell(call: Call[memoryview]) -> None:
 
 
 def _key(call: Call[memoryview]) -> tuple[str, str, int, bytes]:
-    """Everybody sees the same, as long as there are no rules about who sees what."""
+    """Return the cache key. Without access rules, all users share the cached responses."""
     user = "" if call.context.access is None else call.session.user
     return user, call.session.listener, call.version, bytes(call.request)
 
 
 class _Query:
-    """A request whose answer is not kept."""
+    """A request whose response is not cached."""
 
     def __init__(self, call: Call[memoryview], request: Request) -> None:
         self._call = call
         self._context = call.context
         self._request = request
         self._creating = 0
-        self._uncreated: set[str] = set()  # the client may not make them
+        self._uncreated: set[str] = set()  # the client may not create these
 
     def begin(self) -> None:
         known = not self._missing() and all(self._context.topic_of(one.topic_id) for one in self._by_id())
         if known and not awaits_topics(self._context.node):
             self._answer()
             return
-        # It may just have been made through another node.
+        # The topic may just have been created through another node.
         self._context.services.barriers.confirm(self._call.session, (_META,), CONFIRM_S, self._confirmed)
 
     def _confirmed(self, errors: dict[GroupId, int]) -> None:
@@ -118,7 +119,7 @@ class _Query:
         return [wanted for wanted in self._request.topics or () if wanted.name is None]
 
     def _missing(self) -> list[str]:
-        """Names that could be a topic's and are not, as far as this node knows."""
+        """Return the valid topic names in the request that this node does not know."""
         known = self._context.services.router.topics.by_name
         names = [wanted.name for wanted in self._request.topics or () if wanted.name is not None]
         return [name for name in names if name not in known and self._is_missing(name)]
@@ -148,7 +149,7 @@ class _Query:
             self._answer(error)
 
     def _answer(self, error: int = OK) -> None:
-        """``error``: why it is not known whether unknown topics exist."""
+        """Build the response. ``error`` says why the existence of unknown topics could not be confirmed."""
         call, context, wanted = self._call, self._context, self._request.topics
         stamp = stamp_of(context)
         answer = _Answer(context, call.version, stamp[1])
@@ -168,7 +169,7 @@ class _Query:
             call.in_steps(wanted, lambda one: self._add(answer, one, error), end)
 
     def _add_known(self, answer: _Answer, topic: Topic | None) -> int:
-        """One of all topics, unless it was deleted just now or is not for this client."""
+        """Add a topic to a response for all topics, unless it was just deleted or the client may not describe it."""
         if topic is None or not self._call.may(Operation.DESCRIBE, Kind.TOPIC, topic.name):
             return 1
         return answer.add(topic, self._operations(topic.name))
@@ -202,8 +203,10 @@ def _valid(name: str) -> bool:
 
 
 class _Answer:
-    """The body of an answer, topic by topic; each tells for how many small ones it counts. ``nodes`` changes with who
-    leads and lives. ``lasting``: everybody may be told the same until the cluster looks different."""
+    """A response, built topic by topic. Each ``add`` method returns its cost in steps.
+
+    ``nodes`` is the stamp of leaders and liveness. ``lasting`` says whether the response may be cached.
+    """
 
     def __init__(self, context: KafkaContext, version: int, nodes: object) -> None:
         self.lasting = True
@@ -215,7 +218,7 @@ class _Answer:
         self._topics: list[bytes] = []
 
     def add(self, topic: Topic, operations: int) -> int:
-        """``operations``: what the client may do to the topic."""
+        """Add a user topic. ``operations`` are the client's authorized operations on it."""
         context = self._context
         key = (self._version, topic.topic, topic.version, operations)
         body = context.topics.get(self._nodes, key)
@@ -230,18 +233,18 @@ class _Answer:
         return 1 + topic.partitions // PARTITIONS_PER_TOPIC
 
     def add_system(self, info: TopicInfo, operations: int) -> int:
-        """A topic of Corgi's own."""
+        """Add a system topic."""
         self._topics.append(self._encode(Code.NONE, info.name, self._context.uuid_of(info.topic), info, operations))
         return 1 + len(info.groups) // PARTITIONS_PER_TOPIC
 
     def add_fault(self, code: int, name: str | None, uuid: bytes) -> int:
-        """``name`` None: asked for by an id."""
+        """Add a topic with an error. ``name`` is None if it was requested by id."""
         self.lasting = False
         self._topics.append(self._encode(code, name, uuid, None, NOT_ASKED))
         return 1
 
     def encoded(self, listener: str, operations: int) -> bytes:
-        """``operations``: what the client may do to the cluster."""
+        """Return the body. ``operations`` are the client's authorized operations on the cluster."""
         version = self._version
         out = bytearray()
         length, text, end = _writers(out, self._compact)
@@ -256,7 +259,7 @@ class _Answer:
         return bytes(out)
 
     def _encode(self, code: int, name: str | None, uuid: bytes, info: TopicInfo | None, operations: int) -> bytes:
-        if len(self._parts) < len(self._context.node.groups):  # some were made between two steps
+        if len(self._parts) < len(self._context.node.groups):  # Paxos groups were added between two steps
             self._parts = _group_parts(self._context, self._version, self._compact)
         version, compact, parts = self._version, self._compact, self._parts
         groups = () if info is None else info.groups
@@ -303,7 +306,7 @@ def _put_brokers(
 
 
 def _group_parts(context: KafkaContext, version: int, compact: bool) -> list[bytes]:
-    """What is the same of all partitions in one Paxos group: leader, epoch, replicas."""
+    """Encode, for each Paxos group, the fields that its partitions share: leader, epoch and replicas."""
     alive = context.alive()
     parts = []
     for group in context.node.groups:
@@ -328,7 +331,7 @@ def _group_parts(context: KafkaContext, version: int, compact: bool) -> list[byt
 def _writers(
     out: bytearray, compact: bool
 ) -> tuple[Callable[[int], None], Callable[[str | None], None], Callable[[], None]]:
-    """Appends the length of an array, a nullable string, the end of a struct."""
+    """Return functions that append an array length, a nullable string, and the end of a struct."""
 
     def length(count: int) -> None:
         put_count(out, count, compact=compact)

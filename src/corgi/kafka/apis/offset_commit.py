@@ -1,8 +1,8 @@
-"""OffsetCommit (8), versions 2 to 9: checkpoints of a group's member, or of anybody while the group is empty.
+"""OffsetCommit (8), versions 2 to 9: commits offsets for a member, or for any client while the group is empty.
 
-They are the checkpoints of Corgi's own consumers, with Kafka's leader epoch and text beside them. An offset beyond the
-end of the partition is refused, which Kafka would take. How long they are kept (versions 2 to 4) is not for the client
-to say: until the group or the topic is deleted.
+These are the checkpoints of native consumers, extended with Kafka's leader epoch and metadata. An offset beyond the end
+of the partition is accepted from feature level 2 on. The retention time of versions 2 to 4 is ignored: offsets are kept
+until the group or the topic is deleted.
 """
 
 from __future__ import annotations
@@ -20,12 +20,12 @@ from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since, Until
 from corgi.kafka.errors import Code, group_code_of
 
-PATIENCE_S = 5.0  # what Kafka's offsets.commit.timeout.ms is
+PATIENCE_S = 5.0  # the default of Kafka's offsets.commit.timeout.ms
 PARTITIONS_MAX = 10_000
 _FLEXIBLE = 8
 
 
-class Place(Body, frozen=True):
+class RequestPartition(Body, frozen=True):
     partition: Int32 = 0
     offset: Int64 = -1
     leader_epoch: Annotated[Int32, Since(6)] = -1
@@ -34,7 +34,7 @@ class Place(Body, frozen=True):
 
 class Topic(Body, frozen=True):
     name: str
-    partitions: tuple[Place, ...]
+    partitions: tuple[RequestPartition, ...]
 
 
 class Request(Body, frozen=True):
@@ -62,7 +62,7 @@ class Response(Body, frozen=True):
 
 
 class Asked(Protocol):
-    """A partition of a request, in any version of it."""
+    """A partition of an OffsetCommit or TxnOffsetCommit request."""
 
     @property
     def partition(self) -> int: ...
@@ -76,8 +76,8 @@ class AskedTopic(Protocol):
     def partitions(self) -> Sequence[Asked]: ...
 
 
-def told(topics: Iterable[AskedTopic], codes: Mapping[tuple[str, int], int]) -> tuple[DoneTopic, ...]:
-    """The codes by (topic, partition), in the order in which they were asked for."""
+def results_in_order(topics: Iterable[AskedTopic], codes: Mapping[tuple[str, int], int]) -> tuple[DoneTopic, ...]:
+    """Arrange the codes, keyed by (topic, partition), in request order."""
     return tuple(
         [
             DoneTopic(
@@ -89,18 +89,18 @@ def told(topics: Iterable[AskedTopic], codes: Mapping[tuple[str, int], int]) -> 
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when the checkpoints are applied."""
-    said = call.request
-    places = [(topic.name, place) for topic in said.topics for place in topic.partitions]
+    """Respond once the offsets are applied."""
+    request = call.request
+    places = [(topic.name, place) for topic in request.topics for place in topic.partitions]
     if len(places) > PARTITIONS_MAX:
         call.close(CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions"))
         return
-    no_group = call.refusal(Operation.READ, Kind.GROUP, said.group)
+    no_group = call.refusal(Operation.READ, Kind.GROUP, request.group)
     codes: dict[tuple[str, int], int] = {}
     entries: list[Entry] = []
     asked: list[tuple[str, int]] = []
     for name, place in places:
-        topic = call.context.having(name, place.partition)
+        topic = call.context.topic_with(name, place.partition)
         refused = no_group or call.refusal(Operation.READ, Kind.TOPIC, name)
         if refused or topic is None:
             codes[name, place.partition] = refused or Code.UNKNOWN_TOPIC_OR_PARTITION
@@ -111,9 +111,9 @@ def handle(call: Call[Request]) -> None:
         )
 
     if no_group:
-        call.answer(Response(0, told(said.topics, codes)))
+        call.answer(Response(0, results_in_order(request.topics, codes)))
         return
-    who = Committer(said.group, said.member, said.instance or "", said.generation)
+    who = Committer(request.group, request.member, request.instance or "", request.generation)
     left = len(entries)
 
     def done(first: int, errors: list[int]) -> None:
@@ -122,7 +122,7 @@ def handle(call: Call[Request]) -> None:
             codes[at] = group_code_of(error)
         left -= len(errors)
         if not left:
-            call.answer(Response(0, told(said.topics, codes)))
+            call.answer(Response(0, results_in_order(request.topics, codes)))
 
     def commit(first: int, some: Sequence[Entry]) -> None:
         services.classic_commits.commit(call.session, who, some, PATIENCE_S, partial(done, first))

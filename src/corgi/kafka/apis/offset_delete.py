@@ -1,6 +1,6 @@
-"""OffsetDelete (47), version 0: forget single checkpoints of a group that has no members.
+"""OffsetDelete (47), version 0: deletes individual committed offsets of an empty group.
 
-Kafka also lets it be done while members are there that want other topics; here the group has to be empty.
+Kafka also allows this while the members subscribe only to other topics. Corgi requires the group to be empty.
 """
 
 from __future__ import annotations
@@ -17,13 +17,13 @@ PARTITIONS_MAX = 10_000
 _UNKNOWN_MEMBER = BY_CODE["unknown-member"].number
 
 
-class Place(Body, frozen=True):
+class RequestPartition(Body, frozen=True):
     partition: Int32
 
 
 class Topic(Body, frozen=True):
     name: str
-    partitions: tuple[Place, ...]
+    partitions: tuple[RequestPartition, ...]
 
 
 class Request(Body, frozen=True):
@@ -48,21 +48,21 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when they are gone."""
-    said = call.request
-    if sum(len(topic.partitions) for topic in said.topics) > PARTITIONS_MAX:
+    """Respond once the offsets are deleted."""
+    request = call.request
+    if sum(len(topic.partitions) for topic in request.topics) > PARTITIONS_MAX:
         call.close(CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions"))
         return
-    refused = call.refusal(Operation.DELETE, Kind.GROUP, said.group)
+    refused = call.refusal(Operation.DELETE, Kind.GROUP, request.group)
     if refused:
         call.answer(Response(refused))
         return
     units = {}
     codes: dict[tuple[str, int], Code] = {}
-    for topic in said.topics:
+    for topic in request.topics:
         refused = call.refusal(Operation.READ, Kind.TOPIC, topic.name)
         for place in topic.partitions:
-            found = call.context.having(topic.name, place.partition)
+            found = call.context.topic_with(topic.name, place.partition)
             if refused or found is None:
                 codes[topic.name, place.partition] = refused or Code.UNKNOWN_TOPIC_OR_PARTITION
             else:
@@ -76,11 +76,11 @@ def handle(call: Call[Request]) -> None:
                 topic.name,
                 tuple([Deleted(one.partition, codes[topic.name, one.partition]) for one in topic.partitions]),
             )
-            for topic in said.topics
+            for topic in request.topics
         ]
         call.answer(Response(group_code_of(whole), 0, () if whole else tuple(topics)))
 
-    who = Committer(said.group, "", "", -1)
+    who = Committer(request.group, "", "", -1)
     call.context.services.classic_commits.forget(call.session, who, list(units.values()), PATIENCE_S, done)
 
 

@@ -1,8 +1,8 @@
-"""OffsetFetch (9), versions 1 to 9: where a group goes on, since version 8 of several groups.
+"""OffsetFetch (9), versions 1 to 9: the committed offsets of a group, or from version 8 on of several groups.
 
-Asked of the coordinator and confirmed through the log. No commit is offset -1 without an error. Since version 7 a
-client may ask for what is stable: a checkpoint that a transaction or a claim may still move is UNSTABLE_OFFSET_COMMIT,
-to be asked for again. A group of Corgi's own consumers that cuts partitions into slices is told at its least slice.
+The coordinator confirms them through the log. A partition without a commit has offset -1 and no error. From version 7
+on a client may require stable offsets: one that a transaction or a claim may still move gets the retriable
+UNSTABLE_OFFSET_COMMIT. For a native group that splits partitions into slices, the lowest slice is reported.
 """
 
 from __future__ import annotations
@@ -44,7 +44,7 @@ class Request(Body, frozen=True):
     stable: Annotated[bool, Since(7)] = False
 
 
-class Told(Body, frozen=True):
+class PartitionOffset(Body, frozen=True):
     partition: Int32
     offset: Int64
     leader_epoch: Annotated[Int32, Since(5)]
@@ -52,34 +52,34 @@ class Told(Body, frozen=True):
     error: Int16
 
 
-class ToldTopic(Body, frozen=True):
+class TopicOffsets(Body, frozen=True):
     name: str
-    partitions: tuple[Told, ...]
+    partitions: tuple[PartitionOffset, ...]
 
 
-class ToldGroup(Body, frozen=True):
+class GroupOffsets(Body, frozen=True):
     group: str
-    topics: tuple[ToldTopic, ...]
+    topics: tuple[TopicOffsets, ...]
     error: Int16
 
 
 class Response(Body, frozen=True):
     throttle_ms: Annotated[Int32, Since(3)] = 0
-    topics: Annotated[tuple[ToldTopic, ...], Until(7)] = ()
+    topics: Annotated[tuple[TopicOffsets, ...], Until(7)] = ()
     error: Annotated[Int16, Since(2), Until(7)] = 0
-    groups: Annotated[tuple[ToldGroup, ...], Since(8)] = ()
+    groups: Annotated[tuple[GroupOffsets, ...], Since(8)] = ()
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when all groups are read."""
-    said = call.request
-    groups = said.groups if call.version >= _GROUPS_SINCE else (Group(said.group, topics=said.topics),)
+    """Respond once all groups are read."""
+    request = call.request
+    groups = request.groups if call.version >= _GROUPS_SINCE else (Group(request.group, topics=request.topics),)
     if sum(len(topic.partitions) for group in groups for topic in group.topics or ()) > PARTITIONS_MAX:
         call.close(CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions"))
         return
-    told: dict[int, ToldGroup] = {}
+    told: dict[int, GroupOffsets] = {}
 
-    def read(place: int, group: ToldGroup) -> None:
+    def read(place: int, group: GroupOffsets) -> None:
         told[place] = group
         if len(told) == len(groups):
             _answer(call, [told[i] for i in range(len(groups))])
@@ -90,18 +90,18 @@ def handle(call: Call[Request]) -> None:
         _read(call, group, lambda found, place=place: read(place, found))  # type: ignore[misc]
 
 
-def _answer(call: Call[Request], told: list[ToldGroup]) -> None:
+def _answer(call: Call[Request], told: list[GroupOffsets]) -> None:
     if call.version >= _GROUPS_SINCE:
         call.answer(Response(groups=tuple(told)))
     else:
         call.answer(Response(0, told[0].topics, told[0].error))
 
 
-def _read(call: Call[Request], group: Group, done: Callable[[ToldGroup], None]) -> None:
+def _read(call: Call[Request], group: Group, done: Callable[[GroupOffsets], None]) -> None:
     context = call.context
     refused = call.refusal(Operation.DESCRIBE, Kind.GROUP, group.group)
     if refused:
-        done(ToldGroup(group.group, _refused(group, refused), refused))
+        done(GroupOffsets(group.group, _refused(group, refused), refused))
         return
     units = None
     if group.topics is not None:
@@ -119,43 +119,43 @@ def _read(call: Call[Request], group: Group, done: Callable[[ToldGroup], None]) 
             topics = [_topic(call, topic, found, code) for topic in group.topics]
         else:
             topics = _all(call, found)
-        done(ToldGroup(group.group, tuple(topics), code))
+        done(GroupOffsets(group.group, tuple(topics), code))
 
     who = group.member or "", group.member_epoch
     context.services.classic_commits.fetch(call.session, group.group, units, PATIENCE_S, fetched, *who)
 
 
-def _refused(group: Group, code: Code) -> tuple[ToldTopic, ...]:
+def _refused(group: Group, code: Code) -> tuple[TopicOffsets, ...]:
     return tuple(
         [
-            ToldTopic(topic.name, tuple([Told(at, -1, -1, "", code) for at in topic.partitions]))
+            TopicOffsets(topic.name, tuple([PartitionOffset(at, -1, -1, "", code) for at in topic.partitions]))
             for topic in group.topics or ()
         ]
     )
 
 
-def _topic(call: Call[Request], wanted: Topic, found: dict[tuple[TopicId, int], Found], code: int) -> ToldTopic:
+def _topic(call: Call[Request], wanted: Topic, found: dict[tuple[TopicId, int], Found], code: int) -> TopicOffsets:
     topic = call.context.topic(wanted.name)
     code = call.refusal(Operation.DESCRIBE, Kind.TOPIC, wanted.name) or code
     each = [(at, found.get((topic.topic, at), _NONE) if topic else _NONE) for at in wanted.partitions]
-    return ToldTopic(wanted.name, tuple([_told(call, at, one, code) for at, one in each]))
+    return TopicOffsets(wanted.name, tuple([_partition(call, at, one, code) for at, one in each]))
 
 
-def _all(call: Call[Request], found: dict[tuple[TopicId, int], Found]) -> list[ToldTopic]:
+def _all(call: Call[Request], found: dict[tuple[TopicId, int], Found]) -> list[TopicOffsets]:
     by_id = call.context.services.router.topics.by_id
-    parts: dict[str, list[Told]] = {}
+    parts: dict[str, list[PartitionOffset]] = {}
     for (topic, partition), one in sorted(found.items()):
         if topic in by_id and call.may(Operation.DESCRIBE, Kind.TOPIC, by_id[topic].name):
-            parts.setdefault(by_id[topic].name, []).append(_told(call, partition, one, Code.NONE))
-    return [ToldTopic(name, tuple(partitions)) for name, partitions in parts.items()]
+            parts.setdefault(by_id[topic].name, []).append(_partition(call, partition, one, Code.NONE))
+    return [TopicOffsets(name, tuple(partitions)) for name, partitions in parts.items()]
 
 
-def _told(call: Call[Request], partition: int, found: Found, code: int) -> Told:
+def _partition(call: Call[Request], partition: int, found: Found, code: int) -> PartitionOffset:
     if code:
-        return Told(partition, -1, -1, "", code)
+        return PartitionOffset(partition, -1, -1, "", code)
     if found.unstable and call.request.stable:
-        return Told(partition, -1, -1, "", Code.UNSTABLE_OFFSET_COMMIT)
-    return Told(partition, found.offset, found.leader_epoch, found.metadata, Code.NONE)
+        return PartitionOffset(partition, -1, -1, "", Code.UNSTABLE_OFFSET_COMMIT)
+    return PartitionOffset(partition, found.offset, found.leader_epoch, found.metadata, Code.NONE)
 
 
 API = Api(9, "OffsetFetch", (1, 9), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -1,11 +1,13 @@
-"""OffsetForLeaderEpoch (23), versions 2 to 4: where the records of a leader epoch end (KIP-101, 320).
+"""OffsetForLeaderEpoch (23), versions 2 to 4: the end offset of a leader epoch (KIP-101, KIP-320).
 
-Consumers ask it for their last record's epoch when they move to another leader; an end before their place means to
-them that records were lost. So it is confirmed through the log first: a node that lags must not tell its own end. An
-epoch of which all records are gone ended where the log starts now; one that this node has yet to hear of is told so
-(75). Who knows an older leader epoch only is answered all the same, since what is confirmed is right whoever leads:
-while a leader dies, clients are told of its heir before that has an epoch of its own, and franz-go waits a second after
-an error here. The fetch that follows tells them.
+A consumer that moves to another leader asks for the epoch of its last record, and takes an end before its position as
+data loss. So the answer is confirmed through the log first: a lagging node must not report its own end. An epoch whose
+records are all deleted ends at the current log start. An epoch that this node does not know yet gets
+UNKNOWN_LEADER_EPOCH.
+
+A client with an outdated current epoch is still answered, because a confirmed answer is right under any leader. During
+a failover, clients are sent to the successor before it has its own epoch, and franz-go waits a second after an error
+here. The client's next fetch reports the new epoch.
 """
 
 from __future__ import annotations
@@ -25,7 +27,7 @@ PARTITIONS_MAX = 10_000
 _FLEXIBLE = 4
 
 
-class Place(Body, frozen=True):
+class RequestPartition(Body, frozen=True):
     partition: Int32
     current_epoch: Int32 = -1
     epoch: Int32 = -1
@@ -33,7 +35,7 @@ class Place(Body, frozen=True):
 
 class Topic(Body, frozen=True):
     name: str
-    partitions: tuple[Place, ...]
+    partitions: tuple[RequestPartition, ...]
 
 
 class Request(Body, frozen=True):
@@ -59,7 +61,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered behind a barrier in the Paxos groups of the partitions."""
+    """Respond after a barrier in the Paxos groups of the partitions."""
     topics = call.request.topics
     if sum(len(topic.partitions) for topic in topics) > PARTITIONS_MAX:
         call.close(CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions"))
@@ -67,13 +69,13 @@ def handle(call: Call[Request]) -> None:
     groups: dict[GroupId, None] = {}
     for topic in topics:
         for place in topic.partitions:
-            found = call.context.having(topic.name, place.partition)
+            found = call.context.topic_with(topic.name, place.partition)
             if found is not None:
                 groups[found.group_of(place.partition)] = None
 
     def confirmed(errors: dict[GroupId, int]) -> None:
         told = [
-            Answers(topic.name, tuple([_tell(call, topic.name, place, errors) for place in topic.partitions]))
+            Answers(topic.name, tuple([_result(call, topic.name, place, errors) for place in topic.partitions]))
             for topic in topics
         ]
         call.answer(Response(0, tuple(told)))
@@ -81,12 +83,12 @@ def handle(call: Call[Request]) -> None:
     call.context.services.barriers.confirm(call.session, groups, CONFIRM_S, confirmed)
 
 
-def _tell(call: Call[Request], name: str, place: Place, errors: dict[GroupId, int]) -> Answer:
+def _result(call: Call[Request], name: str, place: RequestPartition, errors: dict[GroupId, int]) -> Answer:
     context = call.context
     refused = call.refusal(Operation.DESCRIBE, Kind.TOPIC, name)
     if refused:
         return Answer(refused, place.partition)
-    topic = context.having(name, place.partition)
+    topic = context.topic_with(name, place.partition)
     if topic is None:
         return Answer(Code.UNKNOWN_TOPIC_OR_PARTITION, place.partition)
     try:
@@ -101,7 +103,7 @@ def _tell(call: Call[Request], name: str, place: Place, errors: dict[GroupId, in
 
 
 def _end(log: PartitionLog, epoch: int) -> tuple[int, int]:
-    """(epoch, end): the largest epoch with records that is not above the one that was asked for."""
+    """Return the largest epoch with records that is not above the requested one, and its end offset."""
     if epoch < 0:
         return -1, -1
     found, end = log.epoch_end(LeaderEpoch(epoch))

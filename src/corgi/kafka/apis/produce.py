@@ -1,10 +1,11 @@
-"""Produce (0), versions 3 to 10 (told from 0: old librdkafka takes a higher floor for a broker without compression).
+"""Produce (0), versions 3 to 10. It is advertised from 0, or old librdkafka would assume there is no compression.
 
-Read and written by hand; batches go to the node as they came. Acks 1 and all both wait for the quorum, acks 0 gets no
-answer, and an error there ends the connection. Any node takes a write and passes it on to the leader, so stale metadata
-never fails one. Each partition has a result of its own. What Kafka refuses of a batch is refused here: more or less
-than one batch in a partition, old formats, control batches, counts that contradict each other, times set by the log.
-Where another node has to be asked, version 10 names it beside the error (KIP-951).
+The messages are decoded and encoded without the generic codec, and batches reach the node unchanged. Both acks=1 and
+acks=all wait for the quorum. With acks=0 there is no response, and an error closes the connection. Any replica accepts
+a write and forwards it to the leader, so stale metadata never fails one. Each partition has its own result.
+
+Batches that Kafka refuses are refused here too: not exactly one batch per partition, old formats, control batches,
+inconsistent counts, and LogAppendTime. If the client must use another node, version 10 adds a leader hint (KIP-951).
 """
 
 from __future__ import annotations
@@ -39,7 +40,7 @@ from corgi.kafka.hints import Hints
 from corgi.kafka.primitives import Reader, put_count, put_text
 from corgi.wire.messages import Produce, ProduceReply
 
-TIMEOUT_MS_MIN = 100  # a client's patience of less would only make outcomes unknown
+TIMEOUT_MS_MIN = 100  # a shorter timeout would only produce unknown outcomes
 TIMEOUT_MS_MAX = 300_000
 QUORUM = 2
 _ZSTD = CODECS["zstd"]
@@ -55,7 +56,7 @@ _PARTITION_BYTES_MIN = 5
 
 
 class Part(NamedTuple):
-    """What is to be appended to one partition; None: nothing."""
+    """The batch for one partition; None if the request has null there."""
 
     partition: int
     batch: memoryview | None
@@ -69,9 +70,9 @@ class Request(NamedTuple):
 
 
 def read(reader: Reader, version: int) -> Request:
-    """By hand: batches stay slices of the request."""
+    """Decode a request. The batches remain views of its buffer."""
     compact = version >= _FLEXIBLE
-    transactional_id = reader.text(compact=compact)  # only to see who may; the batches tell their producer
+    transactional_id = reader.text(compact=compact)  # for authorization only; the batches name their producer
     acks, timeout_ms = _HEAD.unpack(reader.take(_HEAD.size))
     topics = []
     for _ in range(reader.count(compact=compact, bytes_each=2)):
@@ -90,7 +91,7 @@ def read(reader: Reader, version: int) -> Request:
 
 
 class _Result:
-    """What becomes of one partition's batch."""
+    """The outcome of one partition's batch."""
 
     __slots__ = ("bad", "error", "group", "message", "offset", "partition", "start", "time")
 
@@ -99,12 +100,12 @@ class _Result:
         self.group = group
         self.error = error
         self.message = ""
-        self.bad: Sequence[int] = ()  # the records for which the whole batch was refused
+        self.bad: Sequence[int] = ()  # indexes of the records that made the batch fail
         self.offset = self.time = self.start = -1
 
 
 class _Batch(NamedTuple):
-    """A batch that is worth trying, and where its result goes."""
+    """A batch that passed the checks, and its result."""
 
     topic: TopicId
     partition: int
@@ -113,7 +114,7 @@ class _Batch(NamedTuple):
 
 
 class _Pending:
-    """A request until every part of it is answered."""
+    """A request that is waiting for the results of its batches."""
 
     __slots__ = ("_call", "_topics", "_waiting")
 
@@ -123,7 +124,7 @@ class _Pending:
         self._waiting = 1
 
     def give(self, batches: Sequence[_Batch]) -> None:
-        """One Produce of the node's own."""
+        """Submit batches as one native Produce."""
         self._waiting += 1
         payload = batches[0].data if len(batches) == 1 else memoryview(b"".join([one.data for one in batches]))
         timeout_ms = min(max(self._call.request.timeout_ms, TIMEOUT_MS_MIN), TIMEOUT_MS_MAX)
@@ -162,14 +163,16 @@ class _Pending:
             return
         call = self._call
         if call.quiet and any(result.error for _, results in self._topics for result in results):
-            call.close(CorgiError("closed", "a produce with acks=0 failed, and there is no other way to say so"))
+            call.close(
+                CorgiError("closed", "a produce with acks=0 failed, which is reported by closing the connection")
+            )
             return
         body = _encode(call, self._topics)
         call.answer_bytes((body,), len(body))
 
 
 def handle(call: Call[Request]) -> None:
-    """Tries what is sound; the answer comes when all of it is chosen, or refused."""
+    """Submit the valid batches, and respond once each is chosen or refused."""
     request, context, version = call.request, call.context, call.version
     refused = Code.NONE if request.acks in _ACKS else Code.INVALID_REQUIRED_ACKS
     not_in_transaction = call.refusal(Operation.WRITE, Kind.TRANSACTIONAL_ID, request.transactional_id)
@@ -179,13 +182,13 @@ def handle(call: Call[Request]) -> None:
         results = []
         not_here = refused or call.refusal(Operation.WRITE, Kind.TOPIC, name)
         for partition, batch in parts:
-            topic = context.having(name, partition)
+            topic = context.topic_with(name, partition)
             error = not_here or (Code.UNKNOWN_TOPIC_OR_PARTITION if topic is None else _fault(batch, version))
             if not_in_transaction and not error and batch is not None:
                 error = not_in_transaction if parse_header(batch).attributes & ATTRIBUTE_TRANSACTIONAL else error
             group = GroupId(0) if topic is None else topic.group_of(partition)
-            if not error and not call.quiet and context.lies_elsewhere(group):
-                error = Code.NOT_LEADER_OR_FOLLOWER  # else the client would go on taking the detour
+            if not error and not call.quiet and context.hosted_elsewhere(group):
+                error = Code.NOT_LEADER_OR_FOLLOWER  # or the client would keep using this node
             result = _Result(partition, group, error)
             results.append(result)
             if not error and topic is not None and batch is not None:
@@ -198,7 +201,7 @@ def handle(call: Call[Request]) -> None:
 
 
 def _fault(batch: memoryview | None, version: int) -> Code:
-    """What Kafka would say against a batch, as far as the node itself says it otherwise or not at all."""
+    """Return Kafka's error for an invalid batch, where the node's own check would differ or be missing."""
     if batch is None or len(batch) <= _MAGIC_AT:
         return Code.INVALID_RECORD
     if batch[_MAGIC_AT] != MAGIC or len(batch) < HEADER_BYTES:
@@ -220,7 +223,7 @@ def _fault(batch: memoryview | None, version: int) -> Code:
 
 
 def _refused_records(context: KafkaContext, batch: _Batch) -> list[int]:
-    """Those without a key where each needs one; otherwise those whose delay does not make sense."""
+    """Return the indexes of the records that lack a required key, or otherwise of those with an invalid delay."""
     try:
         place = context.services.router.to_write(batch.topic, batch.partition)
     except CorgiError:
@@ -231,8 +234,10 @@ def _refused_records(context: KafkaContext, batch: _Batch) -> list[int]:
 
 
 def _is_unknown(context: KafkaContext, batch: _Batch) -> bool:
-    """Whether the partition has nothing of the producer: its topic was deleted and made again, say. Clients then go on
-    with a new epoch; a gap in what a partition has would end them."""
+    """Return whether the partition has no state for the producer, for example because its topic was recreated.
+
+    Clients then continue with a new epoch, whereas a sequence gap is fatal to them.
+    """
     try:
         log = context.services.router.to_read(batch.topic, batch.partition)[1]
     except CorgiError:
@@ -241,7 +246,7 @@ def _is_unknown(context: KafkaContext, batch: _Batch) -> bool:
 
 
 def _start(context: KafkaContext, topic: TopicId, partition: int) -> int:
-    """The log start offset of a partition, or -1."""
+    """Return the log start offset of a partition, or -1."""
     try:
         return context.services.router.to_read(topic, partition)[1].start
     except CorgiError:

@@ -1,13 +1,13 @@
-"""SaslAuthenticate (36), versions 0 to 2: a token of the mechanism that was chosen (KIP-152, 368).
+"""SaslAuthenticate (36), versions 0 to 2: carries a token of the chosen mechanism (KIP-152, KIP-368).
 
-What fails is answered late (58) and ends the connection. A session lasts as long as its connection (0).
+A failure is reported after a delay, and closes the connection. Sessions do not expire, so their lifetime is 0.
 """
 
 from __future__ import annotations
 
 from typing import Annotated
 
-from corgi.auth.sasl import Known, Onward
+from corgi.auth.sasl import Authenticated, Challenge
 from corgi.base.errors import CorgiError
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int64, Since
@@ -29,13 +29,13 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """When the mechanism has judged the token."""
+    """Respond once the mechanism has processed the token."""
     login = call.session.login
     if login is None:
-        call.answer(Response(Code.ILLEGAL_SASL_STATE, "no login is under way on this connection"))
+        call.answer(Response(Code.ILLEGAL_SASL_STATE, "no login is in progress on this connection"))
         return
 
-    def answered(outcome: Onward | Known) -> None:
+    def answered(outcome: Challenge | Authenticated) -> None:
         call.answer(Response(Code.NONE, None, outcome.token))
 
     def refused(why: str) -> None:

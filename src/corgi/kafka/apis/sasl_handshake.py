@@ -1,7 +1,8 @@
-"""SaslHandshake (17), versions 0 and 1: the mechanism by which the client will say who it is (KIP-43).
+"""SaslHandshake (17), versions 0 and 1: chooses the authentication mechanism (KIP-43).
 
-After version 1 its tokens come in SaslAuthenticate, after version 0 bare. Where nobody is asked, or it is known who the
-client is, there is nothing to choose (34): sessions do not expire, so nobody needs to authenticate anew.
+After version 1 the tokens come in SaslAuthenticate requests, and after version 0 as raw frames. On a listener without
+authentication, or after a login, the response is ILLEGAL_SASL_STATE. Sessions do not expire, so clients never need to
+reauthenticate.
 """
 
 from __future__ import annotations
@@ -12,7 +13,7 @@ from corgi.kafka.codec import Body, Int16
 from corgi.kafka.errors import Code
 from corgi.kafka.login import HANDSHAKE
 
-_TOLD_MAX = 50  # characters of what was asked for
+_SHOWN_MAX = 50  # characters of the requested mechanism that are logged
 
 
 class Request(Body, frozen=True):
@@ -25,7 +26,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """At once. The connection ends behind a refusal, if there is something to choose."""
+    """Respond at once. During a login, a refusal also closes the connection."""
     login = call.session.login
     if login is None:
         offered = call.context.options.security.mechanisms.get(call.session.listener, ())
@@ -35,7 +36,7 @@ def handle(call: Call[Request]) -> None:
     code = login.choose(mechanism, raw=call.version == 0)
     call.answer(Response(code, login.mechanisms))
     if code:
-        wanted = f"the SASL mechanism {mechanism[:_TOLD_MAX]!r} is not offered, or another one was begun"
+        wanted = f"the SASL mechanism {mechanism[:_SHOWN_MAX]!r} is not offered, or another one is in progress"
         call.session.fail(CorgiError("authentication-failed", wanted))
 
 

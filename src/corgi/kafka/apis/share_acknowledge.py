@@ -1,4 +1,4 @@
-"""ShareAcknowledge (79), versions 1 and 2: a member of a share group answers for messages, and takes none."""
+"""ShareAcknowledge (79), versions 1 and 2: a share group member acknowledges messages without fetching."""
 
 from __future__ import annotations
 
@@ -11,7 +11,16 @@ from corgi.broker.queues.share_sessions import SharePart, ShareRequest
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Since, Uuid
 from corgi.kafka.errors import Code, share_code_of
-from corgi.kafka.share import AnsweredTopic, Leader, Node, asked_parts, by_topic, codes_of, leader_of, nodes_of
+from corgi.kafka.share import (
+    AcknowledgedTopic,
+    Leader,
+    Node,
+    by_topic,
+    codes_of,
+    leader_of,
+    nodes_of,
+    requested_partitions,
+)
 
 
 class Request(Body, frozen=True):
@@ -19,7 +28,7 @@ class Request(Body, frozen=True):
     member: str | None
     epoch: Int32
     renew: Annotated[bool, Since(2)] = False
-    topics: tuple[AnsweredTopic, ...] = ()
+    topics: tuple[AcknowledgedTopic, ...] = ()
 
 
 class Partition(Body, frozen=True):
@@ -44,7 +53,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when the answers are in the log."""
+    """Respond once the acknowledgements are in the log."""
     said, context = call.request, call.context
     group = said.group or ""
     refused = call.refusal(Operation.READ, Kind.GROUP, group)
@@ -53,14 +62,14 @@ def handle(call: Call[Request]) -> None:
     if refused:
         call.answer(Response(error=refused))
         return
-    parts, missing = asked_parts(call, said.topics)
+    parts, missing = requested_partitions(call, said.topics)
 
     def done(told: Sequence[SharePart]) -> None:
         topics: dict[bytes, list[Partition]] = {}
         for uuid, some in by_topic(call, told).items():
             for part in some:
-                error, judged = codes_of(part)
-                code = judged or error
+                error, ack_error = codes_of(part)
+                code = ack_error or error
                 leader = leader_of(call, part.topic, part.partition, code)
                 topics.setdefault(uuid, []).append(Partition(part.partition, code, None, leader))
         for (uuid, partition), refusal in missing.items():

@@ -1,6 +1,6 @@
-"""ShareFetch (78), versions 1 and 2: a member of a share group takes messages, and answers for those that it had.
+"""ShareFetch (78), versions 1 and 2: a share group member acknowledges earlier messages and acquires new ones.
 
-Only the messages that are the member's now are sent, in batches of their own, so that no batch goes out many times.
+Only the acquired messages are sent, cut out of their batches, so that a batch is not sent to many members.
 """
 
 from __future__ import annotations
@@ -14,11 +14,20 @@ from corgi.broker.queues.share_sessions import SharePart, ShareRequest
 from corgi.delivery.limits import POLL_BYTES_MAX
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8, Int16, Int32, Int64, Since, Uuid
-from corgi.kafka.errors import share_code_of
-from corgi.kafka.share import AnsweredTopic, Leader, Node, asked_parts, by_topic, codes_of, leader_of, nodes_of
+from corgi.kafka.errors import Code, share_code_of
+from corgi.kafka.share import (
+    AcknowledgedTopic,
+    Leader,
+    Node,
+    by_topic,
+    codes_of,
+    leader_of,
+    nodes_of,
+    requested_partitions,
+)
 
 WAIT_MS_MAX = 60_000
-MOST = 10_000
+RECORDS_MAX = 10_000
 
 
 class Forgotten(Body, frozen=True):
@@ -37,7 +46,7 @@ class Request(Body, frozen=True):
     batch: Int32
     mode: Annotated[Int8, Since(2)] = 0
     renew: Annotated[bool, Since(2)] = False
-    topics: tuple[AnsweredTopic, ...] = ()
+    topics: tuple[AcknowledgedTopic, ...] = ()
     forgotten: tuple[Forgotten, ...] = ()
 
 
@@ -51,8 +60,8 @@ class Partition(Body, frozen=True):
     partition: Int32
     error: Int16 = 0
     message: str | None = None
-    judged: Int16 = 0
-    judged_message: str | None = None
+    ack_error: Int16 = 0
+    ack_message: str | None = None
     leader: Leader = Leader()
     records: bytes = b""
     acquired: tuple[Acquired, ...] = ()
@@ -73,21 +82,23 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when there are messages, or the client has waited for as long as it wants to."""
+    """Respond once there are messages, or the client's maximum wait is over."""
     said, context = call.request, call.context
     group, member = said.group or "", said.member or ""
     refused = call.refusal(Operation.READ, Kind.GROUP, group)
     if refused:
         call.answer(Response(error=refused))
         return
-    parts, missing = asked_parts(call, said.topics)
+    parts, missing = requested_partitions(call, said.topics)
+    acknowledged = {(topic.topic_id, one.partition) for topic in said.topics for one in topic.partitions if one.answers}
 
     def done(told: Sequence[SharePart]) -> None:
         topics: dict[bytes, list[Partition]] = {}
         for uuid, some in by_topic(call, told).items():
             topics[uuid] = [_partition(call, part) for part in some]
         for (uuid, partition), code in missing.items():
-            topics.setdefault(uuid, []).append(Partition(partition, code))
+            ack_error = code if (uuid, partition) in acknowledged else Code.NONE
+            topics.setdefault(uuid, []).append(Partition(partition, code, None, ack_error))
         leaders = [part.leader for some in topics.values() for part in some if part.leader.node >= 0]
         answered = tuple([Topic(uuid, tuple(some)) for uuid, some in topics.items()])
         lock_ms = int(context.services.shares.settings(group).lock_s * 1000)
@@ -101,7 +112,7 @@ def handle(call: Call[Request]) -> None:
     ]
     request = ShareRequest(
         group, member, said.epoch, parts, forgotten, said.epoch >= 0 and not said.renew,
-        min(max(said.records_max, 1), MOST), min(max(said.bytes_max, 1), POLL_BYTES_MAX),
+        min(max(said.records_max, 1), RECORDS_MAX), min(max(said.bytes_max, 1), POLL_BYTES_MAX),
         min(max(said.wait_ms, 0), WAIT_MS_MAX) / 1000, call.client_id,
     )  # fmt: skip
     try:
@@ -111,10 +122,10 @@ def handle(call: Call[Request]) -> None:
 
 
 def _partition(call: Call[Request], part: SharePart) -> Partition:
-    error, judged = codes_of(part)
+    error, ack_error = codes_of(part)
     return Partition(
-        part.partition, error, part.text or None if error else None, judged, None,
-        leader_of(call, part.topic, part.partition, error or judged), b"".join(part.buffers),
+        part.partition, error, part.text or None if error else None, ack_error, None,
+        leader_of(call, part.topic, part.partition, error or ack_error), b"".join(part.buffers),
         tuple([Acquired(*one) for one in part.acquired]),
     )  # fmt: skip
 

@@ -1,4 +1,4 @@
-"""ShareGroupDescribe (77), version 1: the members of share groups, and from where they fetch."""
+"""ShareGroupDescribe (77), version 1: the members of share groups and their assignments."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from corgi.kafka.acls import NOT_ASKED
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Uuid
 from corgi.kafka.errors import Code, share_group_code_of
-from corgi.kafka.several import with_each
+from corgi.kafka.results import with_each
 
 ASSIGNOR = "all"  # every member has every partition of its topics
 
@@ -60,7 +60,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Asked of each group's coordinator; answered when all are known."""
+    """Respond once all groups are described. Clients send this to each group's coordinator."""
     with_each(
         call.request.groups,
         partial(_describe, call),

@@ -1,4 +1,4 @@
-"""ShareGroupHeartbeat (76), version 1: a consumer joins a share group, and hears from where to fetch."""
+"""ShareGroupHeartbeat (76), version 1: membership and assignment in share groups."""
 
 from __future__ import annotations
 
@@ -37,9 +37,9 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    said = call.request
-    refused = call.refusal(Operation.READ, Kind.GROUP, said.group)
-    for topic in said.topics or ():
+    request = call.request
+    refused = call.refusal(Operation.READ, Kind.GROUP, request.group)
+    for topic in request.topics or ():
         refused = refused or call.refusal(Operation.DESCRIBE, Kind.TOPIC, topic)
     if refused:
         call.answer(Response(error=refused))
@@ -57,10 +57,10 @@ def handle(call: Call[Request]) -> None:
                 )
             )
         code = share_group_code_of(told.error)
-        call.answer(Response(0, code, told.text or None, said.member, told.epoch, told.interval_ms, assignment))
+        call.answer(Response(0, code, told.text or None, request.member, told.epoch, told.interval_ms, assignment))
 
-    beat = ShareHeartbeat(said.member, said.epoch, said.topics, call.client_id, call.host)
-    call.context.services.share_groups.heartbeat(call.session, said.group, beat, heard)
+    beat = ShareHeartbeat(request.member, request.epoch, request.topics, call.client_id, call.host)
+    call.context.services.share_groups.heartbeat(call.session, request.group, beat, heard)
 
 
 API = Api(76, "ShareGroupHeartbeat", (1, 1), 0, bodies(Request, 0), handle)

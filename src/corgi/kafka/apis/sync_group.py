@@ -1,7 +1,4 @@
-"""SyncGroup (14), versions 0 to 5: the leader tells who is assigned what, everybody hears its own part.
-
-Answered when the assignments are in the group's record and the partitions in them belong to their members.
-"""
+"""SyncGroup (14), versions 0 to 5: the leader sends all assignments, and each member receives its own."""
 
 from __future__ import annotations
 
@@ -40,7 +37,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Waits in the group."""
+    """Respond once the assignments are in the group's record and their partitions are claimed."""
     said = call.request
     refused = call.refusal(Operation.READ, Kind.GROUP, said.group)
     if refused:

@@ -1,9 +1,9 @@
-"""TxnOffsetCommit (28), versions 0 to 3: checkpoints of a consumer group that move when the transaction commits.
+"""TxnOffsetCommit (28), versions 0 to 3: stages offsets that are committed together with the transaction.
 
-To be sent to the group's coordinator, which judges the member and its generation (since version 3; older clients do not
-tell) as OffsetCommit does. The checkpoints are staged where they lie, in the transaction that is open: until it ends
-nobody else moves them, and reading them with require_stable says that they may change. Without an open transaction
-they are refused (48), so that one which comes late does not join the next.
+It goes to the group's coordinator, which checks the member and generation as for OffsetCommit (from version 3 on; older
+clients do not send them). The offsets are staged in their own Paxos groups, within the open transaction. Until it ends,
+no other client can move them, and a fetch with require_stable reports them as unstable. Without an open transaction the
+result is INVALID_TXN_STATE, so that a late request does not join the next transaction.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.classic.commits import MOVES_MAX, Committer, CursorOwnership
 from corgi.broker.transactions.transactions import OPEN_ONE
 from corgi.kafka.api import NEVER, Api, Call, bodies
-from corgi.kafka.apis.offset_commit import DoneTopic, told
+from corgi.kafka.apis.offset_commit import DoneTopic, results_in_order
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since
 from corgi.kafka.errors import Code, group_code_of
 from corgi.kafka.transactional import PATIENCE_MS, code_in_transaction
@@ -26,15 +26,15 @@ from corgi.state.cursors import METADATA_MAX
 from corgi.state.transaction_rules import CHECKPOINTS_MAX
 from corgi.wire.transaction_messages import Checkpoint, OpenTransaction
 
-PATIENCE_S = 5.0  # of claiming what is to be moved
+PATIENCE_S = 5.0  # timeout for claiming the partitions
 _FLEXIBLE = 3
-_TOLD_FENCED = NEVER  # this API does not know PRODUCER_FENCED
+_FENCED_SINCE = NEVER  # this API never returns PRODUCER_FENCED
 _OF_GROUPS = frozenset(
     BY_CODE[code].number for code in ("consumer-fenced", "transaction-in-progress", "offset-out-of-range")
 )
 
 
-class Place(Body, frozen=True):
+class RequestPartition(Body, frozen=True):
     partition: Int32 = 0
     offset: Int64 = -1
     leader_epoch: Annotated[Int32, Since(2)] = -1
@@ -43,7 +43,7 @@ class Place(Body, frozen=True):
 
 class Topic(Body, frozen=True):
     name: str
-    partitions: tuple[Place, ...]
+    partitions: tuple[RequestPartition, ...]
 
 
 class Request(Body, frozen=True):
@@ -63,7 +63,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    """Answered when the checkpoints are staged."""
+    """Respond once the offsets are staged."""
     places = [(topic.name, place) for topic in call.request.topics for place in topic.partitions]
     if len(places) > CHECKPOINTS_MAX:
         call.close(CorgiError("invalid-argument", f"a request names at most {CHECKPOINTS_MAX} partitions"))
@@ -75,20 +75,20 @@ def handle(call: Call[Request]) -> None:
 
 
 class _Staging:
-    """One request: ``codes`` by (topic, partition) as they become known."""
+    """One request. ``_codes`` collects the results by (topic, partition)."""
 
     def __init__(self, call: Call[Request]) -> None:
         self._call = call
         self._codes: dict[tuple[str, int], int] = {}
-        self._wanted: dict[Unit, tuple[str, Place]] = {}
+        self._wanted: dict[Unit, tuple[str, RequestPartition]] = {}
         self._attempts = 0
-        said = call.request
-        self._refused = call.refusal(Operation.WRITE, Kind.TRANSACTIONAL_ID, said.name) or call.refusal(
-            Operation.READ, Kind.GROUP, said.group
+        request = call.request
+        self._refused = call.refusal(Operation.WRITE, Kind.TRANSACTIONAL_ID, request.name) or call.refusal(
+            Operation.READ, Kind.GROUP, request.group
         )
 
-    def add(self, name: str, place: Place) -> None:
-        topic = self._call.context.having(name, place.partition)
+    def add(self, name: str, place: RequestPartition) -> None:
+        topic = self._call.context.topic_with(name, place.partition)
         refused = self._refused or self._call.refusal(Operation.READ, Kind.TOPIC, name)
         if refused:
             self._codes[name, place.partition] = refused
@@ -106,13 +106,13 @@ class _Staging:
             self._answer()
             return
         self._attempts += 1
-        said = self._call.request
-        who = Committer(said.group, said.member, said.instance or "", said.generation, in_transaction=True)
+        request = self._call.request
+        who = Committer(request.group, request.member, request.instance or "", request.generation, in_transaction=True)
         commits = self._call.context.services.classic_commits
-        commits.ownerships(self._call.session, who, list(self._wanted), PATIENCE_S, self._told_ownerships)
+        commits.ownerships(self._call.session, who, list(self._wanted), PATIENCE_S, self._stage)
 
-    def _told_ownerships(self, ownerships: Mapping[Unit, CursorOwnership | int]) -> None:
-        said = self._call.request
+    def _stage(self, ownerships: Mapping[Unit, CursorOwnership | int]) -> None:
+        request = self._call.request
         checkpoints = []
         for (topic, partition, slice_), (name, place) in self._wanted.items():
             ownership = ownerships[topic, partition, slice_]
@@ -121,7 +121,7 @@ class _Staging:
                 continue
             checkpoints.append(
                 Checkpoint(
-                    said.group, topic, partition, slice_, ownership.owner_epoch, ownership.member, -1,
+                    request.group, topic, partition, slice_, ownership.owner_epoch, ownership.member, -1,
                     Offset(place.offset), (), place.metadata or "", reset=True,
                     leader_epoch=max(place.leader_epoch, -1),
                     beyond=True,
@@ -131,27 +131,27 @@ class _Staging:
             self._answer()
             return
         message = OpenTransaction(
-            said.name, said.producer_id, said.producer_epoch, OPEN_ONE, (), tuple(checkpoints), 0, PATIENCE_MS
+            request.name, request.producer_id, request.producer_epoch, OPEN_ONE, (), tuple(checkpoints), 0, PATIENCE_MS
         )
         self._call.context.services.transactions.transactions.begin(message, self._opened)
 
     def _opened(self, error: int, _text: str) -> None:
-        """All of the others were staged, or none."""
-        if error == CONSUMER_FENCED and self._attempts < MOVES_MAX:  # held otherwise than the coordinator knew
+        """Finish the request. The remaining offsets were all staged, or none was."""
+        if error == CONSUMER_FENCED and self._attempts < MOVES_MAX:  # the coordinator's view of the owner was stale
             commits = self._call.context.services.classic_commits
-            commits.look_again(self._call.request.group, list(self._wanted), self.begin)
+            commits.refresh_owners(self._call.request.group, list(self._wanted), self.begin)
             return
-        code = _code_of(error) if error in _OF_GROUPS else code_in_transaction(error, self._call.version, _TOLD_FENCED)
+        code = _code_of(error) if error in _OF_GROUPS else code_in_transaction(error, self._call.version, _FENCED_SINCE)
         for name, place in self._wanted.values():
             self._codes.setdefault((name, place.partition), code)
         self._answer()
 
     def _answer(self) -> None:
-        self._call.answer(Response(0, told(self._call.request.topics, self._codes)))
+        self._call.answer(Response(0, results_in_order(self._call.request.topics, self._codes)))
 
 
 def _code_of(error: int) -> Code:
-    """Producers know of no member epochs."""
+    """Map a group error to a code for producers, which do not know member epochs."""
     code = group_code_of(error)
     return Code.ILLEGAL_GENERATION if code == Code.STALE_MEMBER_EPOCH else code
 

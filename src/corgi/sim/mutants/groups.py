@@ -147,7 +147,7 @@ def do_not_wait_for_the_owner() -> tuple[object, str, Callable[..., Any]]:
     def gone(self: ConsumerGroup, holder: Member, unit: Unit) -> bool:
         return True
 
-    return ConsumerGroup, "_let_go", gone
+    return ConsumerGroup, "_has_released", gone
 
 
 def keep_a_deadline_that_is_over() -> tuple[object, str, Callable[..., Any]]:

@@ -1,1 +1,1 @@
-"""Groups of Kafka's classic protocol, under the same coordinator."""
+"""Kafka's classic group protocol (JoinGroup and SyncGroup), served by the same coordinator as native groups."""

@@ -1,11 +1,11 @@
-"""Who holds a partition in a classic group: claims of its units for the members of one generation.
+"""Ownership in a classic group: claiming each assigned unit for a member of the current generation.
 
-A classic group's cursors are owned under epochs that tell the generation: 2^16 of them belong to each. When a
-generation has its assignments, each assigned unit is claimed for its member, so that whoever was its owner before, and
-coordinators that are none any more, can move no checkpoint there. A member that commits in a partition of another one
-claims it under the next epoch of the same generation: Kafka lets it, and so does this.
+Owner epochs encode the generation, with 2^16 epochs for each. Once a generation has its assignments, every assigned
+unit is claimed for its member. This fences the previous owner and deposed coordinators, so they cannot move the
+checkpoint. Kafka lets a member commit for another member's partition, so such a member claims it with the next epoch of
+the same generation.
 
-Invariant: a unit is claimed under epochs of the present generation only, and never back from a later one.
+Invariant: a unit is claimed only with epochs of the current generation, and never taken from a later one.
 """
 
 from __future__ import annotations
@@ -16,8 +16,7 @@ from collections.abc import Callable, Iterable
 from corgi.base.errors import CONSUMER_FENCED, NO_QUORUM, OVERLOADED, TIMEOUT, TRANSACTION_IN_PROGRESS, CorgiError
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.classic.member import NEVER
-from corgi.broker.consumers.owners import Owners
-from corgi.broker.consumers.terms import SUBMIT_TIMEOUT_S
+from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
 from corgi.broker.service.host import ServiceHost
 from corgi.state.commands import Owner
 from corgi.state.cursors import Cursor
@@ -32,9 +31,9 @@ def generation_of(owner_epoch: int) -> int:
 
 
 def claim_epoch(cursor: Cursor, generation: int) -> int:
-    """Under which epoch a unit is claimed in a generation. Raises "generation-over" when a later one has it."""
+    """Return the epoch for claiming a unit in a generation. Raises "generation-over" if a later one owns it."""
     if generation_of(cursor.owner_epoch) > generation:
-        raise CorgiError("generation-over", "a later generation of the group has the partition")
+        raise CorgiError("generation-over", "a later generation of the group owns the partition")
     return max(cursor.owner_epoch + 1, generation << GENERATION_BITS)
 
 
@@ -43,7 +42,7 @@ def owns(cursor: Cursor, member: str, generation: int) -> bool:
 
 
 class Claims:
-    """Those of one group; ``changed`` is called when one has its outcome. ``left``: what is not claimed yet."""
+    """The claims of one group. ``changed`` is called after each outcome. ``left`` holds the units not yet claimed."""
 
     def __init__(self, host: ServiceHost, name: str, owners: Owners, changed: Callable[[], None]) -> None:
         self._host = host
@@ -52,40 +51,40 @@ class Claims:
         self._name = name
         self._generation = 0
         self._queue: deque[Unit] = deque()
-        self._under_way = 0
+        self._in_flight = 0
         self._round = 0
         self.left: dict[Unit, str] = {}
         self.retry_at = NEVER
 
     @property
     def tried(self) -> bool:
-        """Whether each was tried once."""
-        return not self._queue and not self._under_way
+        """Whether every claim has been attempted once."""
+        return not self._queue and not self._in_flight
 
     @property
     def ready(self) -> bool:
-        """Whether there is something to submit now."""
+        """Whether there are claims to submit now."""
         return bool(self._queue)
 
     def begin(self, generation: int, wanted: Iterable[tuple[Unit, str]]) -> None:
-        """What was begun for an earlier generation is over."""
+        """Start the claims of a generation, and abandon those of earlier ones."""
         self._round += 1
         self._generation = generation
         self.left = dict(wanted)
         self._queue = deque(self.left)
-        self._under_way = 0
+        self._in_flight = 0
         self.retry_at = NEVER
 
     def again(self, now: float) -> None:
-        """Try those once more that could not be claimed."""
+        """Queue the failed claims again, if their retry is due."""
         if now >= self.retry_at:
             self.retry_at = NEVER
             queued = set(self._queue)
             self._queue.extend(unit for unit in self.left if unit not in queued)
 
-    def submit(self, most: int) -> None:
-        """Claim the next ones."""
-        for _ in range(min(most, len(self._queue))):
+    def submit(self, limit: int) -> None:
+        """Submit up to ``limit`` queued claims."""
+        for _ in range(min(limit, len(self._queue))):
             self._claim(self._queue.popleft())
 
     def _claim(self, unit: Unit) -> None:
@@ -100,25 +99,25 @@ class Claims:
                 del self.left[unit]
                 return
             epoch = claim_epoch(cursor, self._generation)
-        except CorgiError:  # the topic is gone, or this generation is
+        except CorgiError:  # the topic was deleted, or the generation is over
             del self.left[unit]
             return
         begun = self._round
 
         def ended(error: int) -> None:
             if begun == self._round:
-                self._under_way -= 1
+                self._in_flight -= 1
                 self._decided(unit, error)
                 self._changed()
 
-        self._under_way += 1
+        self._in_flight += 1
         self._owners.claim(number, Owner(self._name, *unit, epoch, member), SUBMIT_TIMEOUT_S, ended)
         self._host.count("group_claims")
 
     def _decided(self, unit: Unit, error: int) -> None:
-        if error == CONSUMER_FENCED:  # by whom is known: try again
+        if error == CONSUMER_FENCED:  # the current owner is known now, so retry
             self._queue.append(unit)
         elif error in _LATER:
             self.retry_at = min(self.retry_at, self._host.clock.now() + RETRY_S)
-        else:  # claimed, or the partition is gone
+        else:  # claimed, or the partition was deleted
             self.left.pop(unit, None)

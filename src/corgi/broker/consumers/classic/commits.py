@@ -1,9 +1,9 @@
-"""Checkpoints of Kafka's consumers: the same cursors that native consumers use, slice 0 of each partition.
+"""Committed offsets of Kafka consumers. They are the cursors of native consumers, slice 0 of each partition.
 
-A commit is judged by the group's coordinator and fenced at apply: it names the owner epoch of its generation and the
-member, and where the cursor does not tell so yet, it claims it first. Members of Corgi's own groups that speak Kafka's
-protocol (KIP-848) move what they hold, and claim nothing. Somebody without a group's membership may move checkpoints
-while the group is empty; then the cursor belongs to nobody. Unlike native checkpoints these may go back.
+The coordinator checks a commit, and it is fenced again when it is applied: it names the member and the owner epoch of
+its generation. If the cursor does not name them yet, the unit is claimed first. KIP-848 members commit for the units
+that they hold, and claim nothing. A client that is not a member may commit while the group is empty, and the cursor
+then has no owner. Unlike native checkpoints, these offsets may move backwards.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from corgi.base.ids import CHECKPOINTS, GroupId, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.classic.claims import claim_epoch, generation_of, owns
-from corgi.broker.consumers.classic.groups import ClassicGroups, CoordinatedGroup
+from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.classic.member import Fault
 from corgi.broker.consumers.group import ConsumerGroup
 from corgi.broker.consumers.questions import CURSORS, CursorsOf, Partition, PartitionCursors
-from corgi.broker.consumers.terms import Term
+from corgi.broker.consumers.terms import CoordinatedGroup, Term
 from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.questions import Questions, Told
@@ -32,17 +32,16 @@ from corgi.state.commands import Owner
 from corgi.state.cursors import METADATA_MAX, NEW, CheckpointRecord, Cursor, CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
 
-ATTEMPTS_MAX = 3  # of claiming what somebody else claims at the same moment
-MOVES_MAX = 2  # attempts to move a checkpoint whose cursor is held otherwise than was known
+ATTEMPTS_MAX = 3  # attempts at a claim that races with another
+MOVES_MAX = 2  # attempts at a commit whose cursor turns out to have another owner
 ENTRIES_PER_COMMAND = 256
 UNKNOWN_MEMBER = BY_CODE["unknown-member"].number
 
 
 class Committer(NamedTuple):
-    """Who moves checkpoints of a group: a member in a generation or member epoch, or (no name, generation -1) nobody in
-    particular.
+    """The client that commits: a member in a generation or member epoch, or a non-member (no id, generation -1).
 
-    ``in_transaction``: they move when a transaction commits; old clients do not tell who they are then.
+    With ``in_transaction``, the offsets move when a transaction commits. Old clients do not identify themselves then.
     """
 
     group: str
@@ -61,14 +60,14 @@ class Entry(NamedTuple):
 
 
 class CursorOwnership(NamedTuple):
-    """Under what the cursor of a unit is held; names it to who moves it."""
+    """The owner of a cursor, which a commit must name."""
 
     owner_epoch: int
     member: str
 
 
 class Found(NamedTuple):
-    """A checkpoint; ``offset`` -1: there is none. ``unstable``: somebody may yet move it."""
+    """A committed offset, or -1 if there is none. ``unstable``: a transaction or claim may still move it."""
 
     offset: int
     leader_epoch: int
@@ -80,7 +79,7 @@ OnOwnerships = Callable[[Mapping[Unit, CursorOwnership | int]], None]
 
 
 class ClassicCommits:
-    """Moves and reads checkpoints for Kafka's protocol."""
+    """Commits and fetches offsets for Kafka's protocol."""
 
     def __init__(self, host: ServiceHost, router: PartitionRouter, questions: Questions, groups: ClassicGroups) -> None:
         self._host = host
@@ -88,7 +87,7 @@ class ClassicCommits:
         self._questions = questions
         self._groups = groups
 
-    # -- moving ---------------------------------------------------------------------------------------------------
+    # -- committing ----------------------------------------------------------------------------------------------------
 
     def commit(
         self,
@@ -98,7 +97,7 @@ class ClassicCommits:
         patience_s: float,
         done: Callable[[list[int]], None],
     ) -> None:
-        """``done``: an error for each entry."""
+        """Commit offsets. ``done`` receives an error number for each entry."""
         errors = [_fault(entry) for entry in entries]
         places = {(one.topic, one.partition, 0): place for place, one in enumerate(entries) if not errors[place]}
 
@@ -119,7 +118,7 @@ class ClassicCommits:
         patience_s: float,
         done: Callable[[list[int]], None],
     ) -> None:
-        """End the cursors of units while the group is empty. ``done``: an error for each."""
+        """Delete the cursors of an empty group. ``done`` receives an error number for each unit."""
         places = {unit: place for place, unit in enumerate(units)}
         self._move(client, who, places, [OK] * len(units), lambda place, ownership: None, patience_s, done)
 
@@ -134,7 +133,7 @@ class ClassicCommits:
         done: Callable[[list[int]], None],
         attempts: int = MOVES_MAX,
     ) -> None:
-        """Append a record for each unit, or (None) the end of its cursor; ``errors`` at its place tells what failed."""
+        """Append a record for each unit (None deletes the cursor), and store failures in ``errors`` at its index."""
 
         def told(ownerships: Mapping[Unit, CursorOwnership | int]) -> None:
             appends: dict[GroupId, list[tuple[int, bytes]]] = {}
@@ -147,7 +146,7 @@ class ClassicCommits:
                     continue
                 try:
                     group = self._router.to_write(unit[0], unit[1]).group
-                except CorgiError as error:  # its topic was deleted while others were claimed
+                except CorgiError as error:  # the topic was deleted while other units were claimed
                     errors[place] = error.kind.number
                     continue
                 record = record_of(place, ownership)
@@ -163,7 +162,7 @@ class ClassicCommits:
                 owners.ended(who.group, [unit for unit in ending if not errors[places[unit]]])
             fenced = {unit: place for unit, place in places.items() if errors[place] == CONSUMER_FENCED}
             if not fenced or attempts <= 1:
-                done(self._as_told(who, errors))
+                done(self._client_errors(who, errors))
                 return
 
             def again() -> None:
@@ -171,20 +170,20 @@ class ClassicCommits:
                     errors[place] = OK
                 self._move(client, who, fenced, errors, record_of, patience_s, done, attempts - 1)
 
-            self.look_again(who.group, list(fenced), again)
+            self.refresh_owners(who.group, list(fenced), again)
 
         self.ownerships(client, who, list(places), patience_s, told)
 
-    def look_again(self, name: str, units: Sequence[Unit], then: Callable[[], None]) -> None:
-        """Cursors turned out to be held otherwise than was known here: find out how, and go on."""
+    def refresh_owners(self, name: str, units: Sequence[Unit], then: Callable[[], None]) -> None:
+        """Query the owners of cursors that turned out to differ from this node's view, then call ``then``."""
         owners = self._groups.owners(name)
         if owners is None:
-            then()  # elsewhere, as whoever asks will be told
+            then()  # no longer the coordinator; the caller's next step reports that
         else:
-            owners.look(name, units, lambda _: then())
+            owners.refresh(name, units, lambda _: then())
 
-    def _as_told(self, who: Committer, errors: list[int]) -> list[int]:
-        """A member whose unit went to another at the same moment hears the same as later."""
+    def _client_errors(self, who: Committer, errors: list[int]) -> list[int]:
+        """Give a KIP-848 member that races with a reassignment the same error as it would get afterwards."""
         if not who.member or not self._groups.shares_natively(who.group):
             return errors
         return [UNKNOWN_MEMBER if error == CONSUMER_FENCED else error for error in errors]
@@ -192,9 +191,11 @@ class ClassicCommits:
     def ownerships(
         self, client: ClientSession, who: Committer, units: Sequence[Unit], patience_s: float, done: OnOwnerships
     ) -> None:
-        """Under what the cursors of ``units`` are held by who wants to move them, claimed where need be: for each an
-        error number or a CursorOwnership. Fails as a whole with "not-leader", "unknown-member", "instance-fenced",
-        "generation-over", "member-epoch-over", "rebalancing"."""
+        """Pass ``done`` a CursorOwnership or an error number for each unit, claiming units where necessary.
+
+        All units fail together with "not-leader", "unknown-member", "instance-fenced", "generation-over",
+        "member-epoch-over" or "rebalancing".
+        """
 
         def refused(error: int) -> None:
             done(dict.fromkeys(units, error))
@@ -204,7 +205,7 @@ class ClassicCommits:
             native = term.groups.get(who.group) if coordinated is None and who.member else None
             if native is not None:
                 native.check_member(who.member, who.generation)
-            fault = self._judge(term, coordinated, who) if native is None else OK
+            fault = self._check_committer(term, coordinated, who) if native is None else OK
             if fault:
                 refused(fault)
             else:
@@ -212,7 +213,7 @@ class ClassicCommits:
 
         self._groups.at(client, who.group, go, refused)
 
-    def _judge(self, term: Term, coordinated: CoordinatedGroup | None, who: Committer) -> int:
+    def _check_committer(self, term: Term, coordinated: CoordinatedGroup | None, who: Committer) -> int:
         if coordinated is not None:
             now = self._host.clock.now()
             return coordinated.group.may_commit(
@@ -228,14 +229,14 @@ class ClassicCommits:
         return OK
 
     def _claim(self, ownerships: _Ownerships, units: list[Unit], patience_s: float) -> None:
-        """Find under what each cursor is held, claim the others, and look again."""
+        """Resolve the ownership of each unit. Claim those that the committer does not own, then resolve those again."""
         ownerships.attempts += 1
         owners, name = ownerships.term.owners, ownerships.who.group
         claims: list[tuple[Unit, GroupId, int]] = []
         for unit in units:
             try:
                 group = self._router.to_write(unit[0], unit[1]).group
-                epoch = ownerships.look(unit, owners.get(name, unit))
+                epoch = ownerships.resolve(unit, owners.get(name, unit))
             except CorgiError as error:
                 ownerships.found[unit] = error.kind.number
                 continue
@@ -300,9 +301,11 @@ class ClassicCommits:
         member: str = "",
         epoch: int = -1,
     ) -> None:
-        """Checkpoints of these partitions, or (None) of all that have one, confirmed through the log; partitions that
-        do not exist are left out. ``member`` and ``epoch``: who asks, if it says so; fails with "unknown-member" and
-        "member-epoch-over" then."""
+        """Fetch the committed offsets of these partitions (None for all), confirmed through the log.
+
+        Partitions that do not exist are left out. If the client gives its ``member`` and ``epoch``, the request may
+        fail with "unknown-member" or "member-epoch-over".
+        """
 
         def refused(error: int) -> None:
             done(error, {})
@@ -327,7 +330,7 @@ class ClassicCommits:
         self._groups.at(client, name, go, refused)
 
     def _by_group(self, units: Iterable[Partition]) -> dict[GroupId, dict[Partition, None]]:
-        """Those that exist. Raises CorgiError if one may yet come to be known."""
+        """Group the existing partitions by Paxos group. Raises CorgiError for one that this node may not know yet."""
         groups: dict[GroupId, dict[Partition, None]] = {}
         for topic, partition in units:
             try:
@@ -349,18 +352,18 @@ class ClassicCommits:
         left = coordinated.claims.left if coordinated is not None else {}
         found: dict[Partition, Found] = {}
 
-        def look(one: PartitionCursors) -> None:
+        def add(one: PartitionCursors) -> None:
             if one.cursors and self._router.exists(one.topic):
                 moving = one.held or any((one.topic, one.partition, slice_) in left for slice_ in one.cursors)
                 checkpoint = _of_slices(one.cursors, unstable=bool(moving))
                 if checkpoint.offset >= 0:
                     found[one.topic, one.partition] = checkpoint
 
-        self._host.steps.run(for_client(client, told.all(), look, lambda: then(found)))
+        self._host.steps.run(for_client(client, told.all(), add, lambda: then(found)))
 
 
 class _Ownerships:
-    """One question under what cursors are held."""
+    """The state of one ``ownerships`` call."""
 
     def __init__(
         self,
@@ -370,7 +373,7 @@ class _Ownerships:
         native: ConsumerGroup | None,
         done: OnOwnerships,
     ) -> None:
-        """``native``: the group, if ``who`` is a member of one of Corgi's own kind."""
+        """``native`` is the group if ``who`` is a KIP-848 member."""
         self.who = who
         self.term = term
         self.coordinated = coordinated
@@ -379,9 +382,11 @@ class _Ownerships:
         self.attempts = 0
         self.found: dict[Unit, CursorOwnership | int] = {}
 
-    def look(self, unit: Unit, cursor: Cursor) -> int:
-        """The epoch to claim the unit under; 0 if it is held by who wants it. Raises "generation-over", and
-        what ``ConsumerGroup.check_move`` does."""
+    def resolve(self, unit: Unit, cursor: Cursor) -> int:
+        """Return the epoch with which to claim the unit, or 0 if no claim is needed.
+
+        Raises "generation-over", and the errors of ``ConsumerGroup.check_move``.
+        """
         who = self.who
         if self.native is not None:
             self.native.check_move(who.member, who.generation, unit, cursor)
@@ -392,7 +397,7 @@ class _Ownerships:
                 self.found[unit] = CursorOwnership(cursor.owner_epoch, cursor.member)
                 return 0
             return claim_epoch(cursor, who.generation)
-        if not cursor.member or who.in_transaction:  # an old client in a transaction takes it as it is held
+        if not cursor.member or who.in_transaction:  # an old transactional client keeps the current owner
             self.found[unit] = CursorOwnership(cursor.owner_epoch, cursor.member)
             return 0
         generation = (
@@ -408,6 +413,6 @@ def _fault(entry: Entry) -> int:
 
 
 def _of_slices(cursors: Mapping[int, Cursor], *, unstable: bool) -> Found:
-    """The checkpoint of a partition; of one that native consumers cut into slices the least that is done in all."""
+    """Return a partition's checkpoint. If native consumers split it into slices, return the lowest one."""
     least: Cursor = min((cursors.get(number, NEW) for number in range(max(cursors) + 1)), key=lambda one: one.offset)
     return Found(least.offset, least.leader_epoch, least.metadata, unstable)

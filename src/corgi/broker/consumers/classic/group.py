@@ -1,15 +1,16 @@
-"""One consumer group as Kafka's classic protocol knows it: members join, their leader assigns, all hear of it.
+"""The state machine of one classic Kafka group: members join, their leader assigns, and all receive the result.
 
-A **generation** is a set of members with one protocol and one leader. Whoever joins, leaves or falls silent makes the
-next: members are asked to join again (PREPARING), the answers to their joins tell the new generation (COMPLETING), its
-leader sends everybody's assignment, and the group is STABLE. A member with an instance id keeps its place through a
-restart (KIP-345). What members say about themselves and are assigned is theirs: bytes that are only passed on.
+A **generation** is a set of members with one protocol and one leader. A member that joins, leaves or times out starts
+the next one. The members are asked to rejoin (PREPARING), their JoinGroup responses announce the new generation
+(COMPLETING), the leader sends all assignments, and the group is STABLE. A member with an instance id keeps its
+membership across a restart (KIP-345). Member metadata and assignments are opaque bytes.
 
-No I/O and no node: whoever drives it writes the record when it is ``unsaved``, tells that it is ``saved``, claims units
-while it is ``settling``, calls ``expire`` at ``due_at``, and ends each turn with ``release``, which lets answers out.
+This module does no I/O. The caller writes the record while the group is ``unsaved`` and then calls ``saved``, claims
+units while it is ``settling``, calls ``expire`` at ``due_at``, and ends each event loop iteration with ``release``,
+which sends the responses.
 
-Invariant: no generation is told to anybody before it is in the record, so that of one generation all members, also of
-different coordinators, know the same protocol and leader. Every callback is called once.
+Invariant: no member learns of a generation before it is in the record. So all members of a generation agree on its
+protocol and leader, even across coordinators. Every callback is called exactly once.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ from collections.abc import Callable, Mapping
 from enum import Enum
 
 from corgi.base.errors import OK
-from corgi.broker.consumers.classic.answers import Answers
 from corgi.broker.consumers.classic.member import (
     NEVER,
     Fault,
@@ -32,18 +32,19 @@ from corgi.broker.consumers.classic.member import (
     bytes_of,
     common,
 )
+from corgi.broker.consumers.classic.responses import PendingResponses
 from corgi.broker.consumers.records import StoredClassic, encode_record
 from corgi.state.consumer_groups import GROUP_BYTES_MAX
 
 MEMBERS_MAX = 1_000
-RECORD_BYTES_MAX = GROUP_BYTES_MAX - 4096  # of all members together
-JOINED_BYTES_MAX = RECORD_BYTES_MAX * 3 // 4  # without what they are assigned
-ASSIGNMENT_BYTES = 16  # around what a member is assigned, or instead of nothing
-WAIT_AGAIN_S = 1.0  # at least, for instances of which none has come back
+RECORD_BYTES_MAX = GROUP_BYTES_MAX - 4096  # for all members together
+JOINED_BYTES_MAX = RECORD_BYTES_MAX * 3 // 4  # the same, without their assignments
+ASSIGNMENT_BYTES = 16  # framing of an assignment, or the size of an empty one
+WAIT_AGAIN_S = 1.0  # minimum extra wait when no static member has rejoined
 
 
 class State(Enum):
-    """The values are Kafka's words."""
+    """The values are Kafka's state names."""
 
     EMPTY = "Empty"
     PREPARING = "PreparingRebalance"
@@ -52,9 +53,10 @@ class State(Enum):
 
 
 class ClassicGroup:
-    """``join_delay_s``: how long the first members of an empty group wait for others. Times are monotonic seconds.
+    """One classic group. Times are monotonic seconds.
 
-    ``floor``: generations begin above it. ``empty_assignment``: for members that the leader leaves out.
+    ``join_delay_s`` is how long the first members of an empty group wait for others. Generations start above ``floor``.
+    ``empty_assignment`` is for members that the leader leaves out.
     """
 
     def __init__(
@@ -72,31 +74,31 @@ class ClassicGroup:
         self.protocol = stored.protocol if stored else ""
         self.leader = stored.leader if stored else ""
         self.members: dict[str, Member] = {}
-        self.settling = False  # assignments are in the record, and units are being claimed
-        self.due_at = NEVER  # ``expire`` is called then at the latest
-        self._settled = True  # the present generation has its assignments
+        self.settling = False  # the assignments are in the record, and units are being claimed
+        self.due_at = NEVER  # when ``expire`` must next be called
+        self._settled = True  # the current generation has its assignments
         self._instances: dict[str, str] = {}
-        self._named: dict[str, float] = {}  # ids given to clients that have not come back, and until when
+        self._named: dict[str, float] = {}  # member ids issued but not used yet, with their expiry
         self._join_until = NEVER
-        self._join_limit = NEVER  # of waiting for the first members
+        self._join_limit = NEVER  # the end of the initial wait for members
         self._join_delay_s = join_delay_s
         self._delaying = self._more_came = False
         self._sync_until = NEVER
         self._revision = self._saved = 0
         self._body = b""
-        self._answers = Answers()
+        self._responses = PendingResponses()
         self._empty_assignment = empty_assignment
         if stored and stored.members:
             self._restore(stored, now)
 
     def _restore(self, stored: StoredClassic, now: float) -> None:
-        """Go on where an earlier coordinator was when it wrote the record; members get their time in full."""
+        """Resume from an earlier coordinator's record. Every member's session timeout restarts."""
         for one in stored.members:
-            says = Join(
+            request = Join(
                 one.member, one.instance, one.client, one.host, one.session_ms, one.rebalance_ms, stored.protocol_type,
                 one.protocols,
             )  # fmt: skip
-            member = self.members[one.member] = Member(one.member, says, now)
+            member = self.members[one.member] = Member(one.member, request, now)
             member.assignment = one.assignment
             member.joined = True
             if one.instance:
@@ -110,30 +112,30 @@ class ClassicGroup:
 
     @property
     def occupied(self) -> bool:
-        """Whether somebody is in it or on the way."""
+        """Whether the group has members, or clients that are about to join."""
         return bool(self.members or self._named)
 
     # -- joining --------------------------------------------------------------------------------------------------
 
     def join(self, request: Join, name: str, done: OnJoined, now: float) -> None:
-        """``name``: for a member that has none yet; not used before."""
-        fault = self._unfit(request, request.member or name)
+        """Handle JoinGroup. ``name`` is a fresh member id, used if the client has none."""
+        fault = self._join_error(request, request.member or name)
         if fault:
-            self._answers.refuse_join(done, fault, request.member)
+            self._responses.refuse_join(done, fault, request.member)
         elif request.member:
             self._join_again(request, done, now)
         elif request.instance in self._instances:
             self._replace(request, name, done, now)
         elif len(self.members) + len(self._named) >= MEMBERS_MAX:
-            self._answers.refuse_join(done, Fault.OVERLOADED, "")
+            self._responses.refuse_join(done, Fault.OVERLOADED, "")
         elif request.takes_ids and not request.instance:
             self._named[name] = now + request.session_ms / 1000
             self._wake(self._named[name])
-            self._answers.refuse_join(done, Fault.MEMBER_ID_REQUIRED, name)
+            self._responses.refuse_join(done, Fault.MEMBER_ID_REQUIRED, name)
         else:
             self._add(name, request, done, now)
 
-    def _unfit(self, request: Join, name: str) -> int:
+    def _join_error(self, request: Join, name: str) -> int:
         names = {name for name, _ in request.protocols}
         own = request.member or self._instances.get(request.instance, "")
         others = [member for member in self.members.values() if member.name != own]
@@ -149,18 +151,18 @@ class ClassicGroup:
         if self._named.pop(name, None) is not None:
             self._add(name, request, done, now)
             return
-        fault = self._stranger(name, request.instance)
+        fault = self._identity_error(name, request.instance)
         if fault:
-            self._answers.refuse_join(done, fault, name)
+            self._responses.refuse_join(done, fault, name)
             return
         member = self.members[name]
         member.heard_at = now
         same = member.protocols == request.protocols
         if same and (
             self.state is State.COMPLETING or (self.state is State.STABLE and name != self.leader and member.joined)
-        ):  # the answer was lost on its way, or it asks without news
-            member.says(request)
-            self._answers.joined(self._revision, member, done, self._joined(member))
+        ):  # the response was lost, or nothing has changed
+            member.update(request)
+            self._responses.joined(self._revision, member, done, self._joined(member))
         else:
             self._wait(member, request, done, now)
 
@@ -174,9 +176,9 @@ class ClassicGroup:
         self._wait(member, request, done, now)
 
     def _wait(self, member: Member, request: Join, done: OnJoined, now: float) -> None:
-        member.says(request)
+        member.update(request)
         if member.join is not None:
-            self._answers.refuse_join(member.join, Fault.REBALANCING, member.name)
+            self._responses.refuse_join(member.join, Fault.REBALANCING, member.name)
         member.join = done
         self._wake(member.dies_at())
         if self.state is not State.PREPARING:
@@ -184,7 +186,7 @@ class ClassicGroup:
         self._complete_if_all(now)
 
     def _replace(self, request: Join, name: str, done: OnJoined, now: float) -> None:
-        """A new process of an instance takes the place of the old one."""
+        """Replace a static member by its new process."""
         old_leader, old_name = self.leader, self._instances[request.instance]
         old = self.members.pop(old_name)
         self._cut(old, Fault.INSTANCE_FENCED)
@@ -198,9 +200,9 @@ class ClassicGroup:
             self._change()
             if request.skips:
                 joined = self._joined(member)._replace(skip_assignment=name == self.leader)
-            else:  # a leader would assign, and nobody would hear of it: it is told that another one leads
+            else:  # as the leader it would compute an assignment that is never sent, so name another leader
                 joined = self._joined(member)._replace(leader=old_leader, members=())
-            self._answers.joined(self._revision, member, done, joined)
+            self._responses.joined(self._revision, member, done, joined)
             self._wake(member.dies_at())
         else:
             self._wait(member, request, done, now)
@@ -208,11 +210,11 @@ class ClassicGroup:
     # -- generations ----------------------------------------------------------------------------------------------
 
     def _prepare(self, now: float) -> None:
-        """Ask everybody to join again."""
+        """Start a rebalance: all members must rejoin."""
         for member in self.members.values():
             if member.sync is not None:
                 member.heard_at = now
-                self._answers.refuse_sync(member.sync, Fault.REBALANCING)
+                self._responses.refuse_sync(member.sync, Fault.REBALANCING)
                 member.sync = None
         self._delaying = self.state is State.EMPTY and self._join_delay_s > 0
         self.state = State.PREPARING
@@ -229,7 +231,7 @@ class ClassicGroup:
             self._complete(now)
 
     def _complete(self, now: float) -> None:
-        """The next generation: those who joined, and instances, which may come back."""
+        """Form the next generation from the members that rejoined, and from static members, which may still return."""
         for member in [one for one in self.members.values() if one.join is None and not one.instance]:
             self._forget(member)
         came = [member for member in self.members.values() if member.join is not None]
@@ -254,12 +256,12 @@ class ClassicGroup:
         self._wake(self._sync_until)
         for member in self.members.values():
             member.joined, member.assignment = True, b""
-            member.synced = member.join is None  # who did not come knows nothing of it
+            member.synced = member.join is None  # a member that did not rejoin is not expected to sync
         self._change()
         for member in came:
             done, member.join = member.join, None
-            assert done is not None, "it came"
-            self._answers.joined(self._revision, member, done, self._joined(member))
+            assert done is not None, "it has rejoined"
+            self._responses.joined(self._revision, member, done, self._joined(member))
 
     def _joined(self, member: Member) -> Joined:
         told = self.members.values() if member.name == self.leader else ()
@@ -269,7 +271,10 @@ class ClassicGroup:
         )  # fmt: skip
 
     def _choose(self) -> str:
-        """Each member votes for the first that all know; of those with most votes the one that was voted for first."""
+        """Elect the protocol.
+
+        Each member votes for its first commonly supported one; a tie goes to the earliest vote.
+        """
         known = common(self.members.values())
         votes: dict[str, int] = {}
         for member in self.members.values():
@@ -280,7 +285,7 @@ class ClassicGroup:
     # -- assignments ----------------------------------------------------------------------------------------------
 
     def sync(self, request: Sync, done: OnSynced, now: float) -> None:
-        fault = self._stranger(request.member, request.instance)
+        fault = self._identity_error(request.member, request.instance)
         if not fault and request.generation != self.generation:
             fault = Fault.GENERATION_OVER
         if not fault and not self._same_protocol(request):
@@ -288,16 +293,16 @@ class ClassicGroup:
         if not fault and (self.state is State.PREPARING or not self.members[request.member].joined):
             fault = Fault.REBALANCING
         if fault:
-            self._answers.refuse_sync(done, fault)
+            self._responses.refuse_sync(done, fault)
             return
         member = self.members[request.member]
         member.heard_at = now
         member.synced = True
         if self.state is State.STABLE:
-            self._tell_assigned(member, done)
+            self._send_assignment(member, done)
             return
         if member.sync is not None:
-            self._answers.refuse_sync(member.sync, Fault.REBALANCING)
+            self._responses.refuse_sync(member.sync, Fault.REBALANCING)
         member.sync = done
         if member.name == self.leader:
             self._assign(request.assignments, now)
@@ -321,17 +326,17 @@ class ClassicGroup:
         for member in members:
             sync, member.sync = member.sync, None
             if sync is not None:
-                self._tell_assigned(member, sync)
+                self._send_assignment(member, sync)
 
-    def _tell_assigned(self, member: Member, done: OnSynced) -> None:
+    def _send_assignment(self, member: Member, done: OnSynced) -> None:
         synced = Synced(OK, self.protocol_type, self.protocol, member.assignment)
-        self._answers.synced(self._revision, member, done, synced, settling=self.settling)
+        self._responses.synced(self._revision, member, done, synced, settling=self.settling)
 
-    # -- staying and leaving --------------------------------------------------------------------------------------
+    # -- heartbeats and leaving ----------------------------------------------------------------------------------------
 
     def heartbeat(self, name: str, instance: str, generation: int, now: float) -> int:
-        """The error to answer with; 0 is none."""
-        fault = self._stranger(name, instance)
+        """Return the error number for the response, or 0."""
+        fault = self._identity_error(name, instance)
         if not fault and generation != self.generation:
             fault = Fault.GENERATION_OVER
         if fault:
@@ -340,22 +345,25 @@ class ClassicGroup:
         return Fault.REBALANCING if self.state is State.PREPARING else OK
 
     def leave(self, name: str, instance: str, now: float) -> int:
-        """As ``heartbeat``. An instance leaves by its own id, whoever its process is, if ``name`` is empty."""
+        """Remove a member and return an error number or 0.
+
+        With an empty ``name``, the instance id alone identifies it.
+        """
         if instance and not name:
             name = self._instances.get(instance, "")
         elif not instance and self._named.pop(name, None) is not None:
             self._complete_if_all(now)
             return OK
-        fault = self._stranger(name, instance)
+        fault = self._identity_error(name, instance)
         if not fault:
             self._remove(self.members[name], now)
         return fault
 
     def may_commit(self, name: str, instance: str, generation: int, now: float, *, in_transaction: bool = False) -> int:
-        """Whether a member, or (no name, generation below 0) nobody in particular, may move checkpoints."""
+        """Return 0 if a member, or a non-member (no id, negative generation), may commit; otherwise an error number."""
         if generation < 0 and not name and not instance:
             return Fault.UNKNOWN_MEMBER if self.members and not in_transaction else OK
-        fault = self._stranger(name, instance)
+        fault = self._identity_error(name, instance)
         if not fault and generation != self.generation:
             fault = Fault.GENERATION_OVER
         if fault:
@@ -363,7 +371,7 @@ class ClassicGroup:
         self.members[name].heard_at = now
         return Fault.REBALANCING if self.state is State.COMPLETING and not in_transaction else OK
 
-    def _stranger(self, name: str, instance: str) -> int:
+    def _identity_error(self, name: str, instance: str) -> int:
         if instance:
             known = self._instances.get(instance)
             if known is not None and known != name:
@@ -377,25 +385,25 @@ class ClassicGroup:
         self._complete_if_all(now)
 
     def _forget(self, member: Member) -> None:
-        """It is no member any more; what it waits for is answered."""
+        """Delete the member and fail its pending requests."""
         del self.members[member.name]
         if self._instances.get(member.instance) == member.name:
             del self._instances[member.instance]
         self._cut(member, Fault.UNKNOWN_MEMBER)
 
     def _cut(self, member: Member, error: int) -> None:
-        """What it waits for is answered by an error."""
+        """Answer the member's pending requests with an error."""
         join, member.join = member.join, None
         sync, member.sync = member.sync, None
         if join is not None:
-            self._answers.refuse_join(join, error, member.name)
+            self._responses.refuse_join(join, error, member.name)
         if sync is not None:
-            self._answers.refuse_sync(sync, error)
+            self._responses.refuse_sync(sync, error)
 
-    # -- time -----------------------------------------------------------------------------------------------------
+    # -- timers --------------------------------------------------------------------------------------------------------
 
     def expire(self, now: float) -> None:
-        """Do what is due."""
+        """Run the timeouts that are due."""
         if now < self.due_at:
             return
         for name in [name for name, until in self._named.items() if until <= now]:
@@ -435,35 +443,38 @@ class ClassicGroup:
 
     @property
     def unsaved(self) -> bool:
-        """Whether the record does not tell what it has to."""
+        """Whether the record is out of date."""
         return self._revision != self._saved
 
     def record(self) -> tuple[int, bytes]:
-        """What to write, and which revision that is."""
+        """Return the current revision and the record to write."""
         return self._revision, self._body
 
     def saved(self, revision: int) -> None:
-        """The record of this revision is applied."""
+        """Note that this revision of the record is applied."""
         self._saved = max(self._saved, revision)
 
     def settled(self) -> None:
-        """Units of the present generation were claimed, as far as that can be."""
+        """Note that every claim of the current generation has been attempted."""
         self.settling = False
 
     def fail(self, error: int) -> None:
-        """Nothing goes on here: whoever waits hears of ``error``."""
+        """Answer all pending requests with ``error``."""
         for member in self.members.values():
             self._cut(member, error)
-        self._answers.fail(error)
+        self._responses.fail(error)
 
     def release(self, now: float) -> None:
-        """Let the answers out that wait for nothing any more."""
-        for member in self._answers.release(self._saved, now, settling=self.settling):
+        """Send the responses that are ready."""
+        for member in self._responses.release(self._saved, now, settling=self.settling):
             self._wake(member.dies_at())
 
     def _change(self) -> None:
-        """The record has to tell how things are now, not what becomes of them until it is written: else somebody who
-        leaves meanwhile would be missed by no later coordinator."""
+        """Encode the record now, not when it is written.
+
+        Otherwise it could omit a member that leaves in between, and no later coordinator would notice its absence and
+        rebalance.
+        """
         self._revision += 1
         members = tuple([member.stored() for member in self.members.values()])
         stored = StoredClassic(self.generation, self._settled, self.protocol_type, self.protocol, self.leader, members)

@@ -1,9 +1,9 @@
-"""All classic groups that this node coordinates: their records are written, their units claimed, their time kept.
+"""The classic groups that this node coordinates: writing their records, claiming their units, running their timers.
 
-A group is coordinated in a term. Each change marks it; at the end of the turn it is driven: write the record, claim
-units, let out the answers that waited for that, and arm the one timer. A coordinator that is none any more does no
-harm: its record names an old version, its claims a generation that is over, and whoever waits at it is told to look
-for another.
+A group is coordinated within a term. Every change marks it dirty, and it is driven at the end of the event loop
+iteration: write the record, claim units, send the responses that waited for those, and set its timer. A deposed
+coordinator is harmless: its record names a stale version, its claims name a past generation, and its waiting clients
+are sent to find the new coordinator.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from corgi.broker.consumers.classic.claims import RETRY_S, Claims, generation_of
 from corgi.broker.consumers.classic.group import ClassicGroup
 from corgi.broker.consumers.classic.member import NEVER, Fault, Join, Joined, OnJoined, OnSynced, Sync, Synced
 from corgi.broker.consumers.coordinator import GROUPS_MAX
-from corgi.broker.consumers.owners import Owners
+from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
 from corgi.broker.consumers.protocol import TYPE, empty_assignment, partitions_assigned
 from corgi.broker.consumers.records import StoredClassic, decode_record
-from corgi.broker.consumers.terms import SUBMIT_TIMEOUT_S, Records, Term, Terms
+from corgi.broker.consumers.terms import CoordinatedGroup, Records, Term, Terms
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.consumer_groups import ABSENT
 from corgi.state.outcomes import Outcome
 
 NAME_MAX = 249
-CLIENT_MAX = 200  # characters of a client's name in a member's
+CLIENT_MAX = 200  # characters of the client id that are used in a member id
 SESSION_MS_MIN, SESSION_MS_MAX = 500, 3_600_000
 CLAIMS_PER_TURN = 250
 TURN_S = 0.002
@@ -36,37 +36,8 @@ TURN_S = 0.002
 Identity = tuple[str, str]  # member, instance
 
 
-class CoordinatedGroup:
-    """A group under its coordinator."""
-
-    __slots__ = ("armed_at", "claiming", "claims", "group", "name", "retry_at", "saving", "term")
-
-    def __init__(self, name: str, term: Term, group: ClassicGroup, claims: Claims) -> None:
-        self.name = name
-        self.term = term
-        self.group = group
-        self.claims = claims
-        self.claiming = False  # claims of the present assignments were begun
-        self.saving = False
-        self.retry_at = NEVER  # of a record that could not be written
-        self.armed_at = NEVER
-
-    @property
-    def occupied(self) -> bool:
-        return self.group.occupied
-
-    @property
-    def busy(self) -> bool:
-        """Whether its record is being written."""
-        return self.saving or self.group.unsaved
-
-    @property
-    def dropped(self) -> bool:
-        return self.term.ended or self.term.classic.get(self.name) is not self
-
-
 class ClassicGroups(Service):
-    """Everything about members; checkpoints are in ``classic_commits``."""
+    """Handles membership in classic groups. Committed offsets are in ``classic.commits``."""
 
     def __init__(self, host: ServiceHost, terms: Terms) -> None:
         self._host = host
@@ -85,7 +56,7 @@ class ClassicGroups(Service):
             coordinated = self.find(term, name)
             if coordinated is None:
                 if request.member:
-                    raise CorgiError("unknown-member", f"{request.member!r} is no member of {name!r}")
+                    raise CorgiError("unknown-member", f"{request.member!r} is not a member of {name!r}")
                 coordinated = self._new(term, name)
             coordinated.group.join(request, self._member_name(request), done, self._host.clock.now())
             self._mark(coordinated)
@@ -112,7 +83,7 @@ class ClassicGroups(Service):
     def leave(
         self, client: ClientSession, name: str, who: Sequence[Identity], done: Callable[[int, list[int]], None]
     ) -> None:
-        """``done``: an error for all, and one for each."""
+        """Remove members. ``done`` receives an error for the whole request, and one for each member."""
 
         def go(term: Term) -> None:
             coordinated = self.find(term, name)
@@ -127,7 +98,7 @@ class ClassicGroups(Service):
         self.at(client, name, go, lambda error: done(error, []))
 
     def at(self, client: ClientSession, name: str, go: Callable[[Term], None], refuse: Callable[[int], None]) -> None:
-        """Call ``go`` where the group is coordinated, when that is this node and its term has begun."""
+        """Call ``go`` once this node's term as the group's coordinator has begun; otherwise call ``refuse``."""
 
         def told(error: CorgiError) -> None:
             refuse(error.kind.number)
@@ -138,38 +109,38 @@ class ClassicGroups(Service):
             told(error)
 
     def find(self, term: Term, name: str) -> CoordinatedGroup | None:
-        """The group in this term, if it is a classic one."""
+        """Return the group if it is a classic one."""
         coordinated = term.classic.get(name)
         if coordinated is None and name not in term.groups:
             kept = self._host.groups[term.group].machine.consumer_groups.by_name.get(name)
             stored = None if kept is None else decode_record(kept.body)
             if isinstance(stored, StoredClassic):
-                coordinated = self._place(term, name, stored, 0)
+                coordinated = self._register(term, name, stored, 0)
         return coordinated
 
     def owners(self, name: str) -> Owners | None:
-        """Who holds the units of a group that this node coordinates."""
+        """Return the unit owners of the current term for this group, if there is one."""
         term = self._terms.known(name)
         return None if term is None else term.owners
 
     def shares_natively(self, name: str) -> bool:
-        """Whether this node coordinates the group, and it is one of Corgi's own kind."""
+        """Return whether this node coordinates the group as a native one."""
         term = self._terms.known(name)
         return term is not None and name in term.groups
 
     def coordinated(self) -> Iterable[CoordinatedGroup]:
-        """Every classic group that this node coordinates."""
+        """Yield every classic group that this node coordinates."""
         for term in self._terms.all():
             if term.begun:
                 yield from term.classic.values()
 
     def drop(self, term: Term, name: str) -> None:
-        """Its record is gone: forget the group, unless somebody has joined it meanwhile."""
+        """Forget a group whose record was deleted, unless a member has joined it since."""
         coordinated = term.classic.get(name)
         if coordinated is not None and not coordinated.occupied and not coordinated.busy:
             del term.classic[name]
 
-    # -- time -----------------------------------------------------------------------------------------------------
+    # -- timers --------------------------------------------------------------------------------------------------------
 
     def advance(self, now: float) -> None:
         while self._timers and self._timers[0][0] <= now:
@@ -184,7 +155,7 @@ class ClassicGroups(Service):
         return self._timers[0][0] if self._timers else None
 
     def flush(self) -> None:
-        """The end of a turn: drive groups in which something happened, those that do not fit into it in the next."""
+        """Drive the dirty groups at the end of an iteration. Those beyond the time budget wait for the next one."""
         if not self._dirty:
             return
         until = self._host.clock.now() + TURN_S
@@ -199,7 +170,7 @@ class ClassicGroups(Service):
     def _load(self, term: Term, records: Records) -> None:
         for name, stored in records.items():
             if isinstance(stored, StoredClassic):
-                self._place(term, name, stored, 0)
+                self._register(term, name, stored, 0)
 
     def _ended(self, term: Term) -> None:
         for coordinated in term.classic.values():
@@ -213,30 +184,30 @@ class ClassicGroups(Service):
         return coordinated
 
     def _new(self, term: Term, name: str) -> CoordinatedGroup:
-        """Raises CorgiError when the name belongs to a group of another kind, or there are too many."""
+        """Create a group. Raises CorgiError if the name is in use by another protocol, or there are too many groups."""
         native = term.groups.get(name)
         owned = term.owners.of(name)
         if native is not None:
             if native.members:
-                raise CorgiError("inconsistent-protocol", f"{name!r} has members that speak Corgi's own protocol")
+                raise CorgiError("inconsistent-protocol", f"{name!r} has native or KIP-848 members")
             if native.unsaved or name in term.saving or name in term.joining:
                 raise CorgiError("unsettled", f"the last member of {name!r} has just left")
             term.check_all_seen(name)
         if any(slice_ for _, _, slice_ in owned):
             raise CorgiError(
                 "inconsistent-protocol",
-                f"the consumer group {name!r} cuts partitions into slices, which Kafka's protocol does not know",
+                f"the consumer group {name!r} splits partitions into slices, which Kafka's protocol does not support",
                 hint=f"corgi group delete {name}, or use another group",
             )
         kept = self._host.groups[term.group].machine.consumer_groups.by_name
         if name not in kept and len(kept.keys() | term.classic.keys()) >= GROUPS_MAX:
-            raise CorgiError("overloaded", f"a Paxos group keeps at most {GROUPS_MAX} consumer groups")
+            raise CorgiError("overloaded", f"a Paxos group stores at most {GROUPS_MAX} consumer groups")
         if native is not None:
             del term.groups[name]
         floor = max((generation_of(cursor.owner_epoch) for cursor in owned.values()), default=0)
-        return self._place(term, name, None, floor)
+        return self._register(term, name, None, floor)
 
-    def _place(self, term: Term, name: str, stored: StoredClassic | None, floor: int) -> CoordinatedGroup:
+    def _register(self, term: Term, name: str, stored: StoredClassic | None, floor: int) -> CoordinatedGroup:
         group = ClassicGroup(
             stored,
             self._host.clock.now(),
@@ -285,7 +256,7 @@ class ClassicGroups(Service):
             and not coordinated.busy
             and self._terms.version(coordinated.term, coordinated.name) == ABSENT
         ):
-            del coordinated.term.classic[coordinated.name]  # nobody stayed, and nothing tells of it
+            del coordinated.term.classic[coordinated.name]  # empty, and it has no record
             return
         if coordinated.claims.ready:
             self._mark(coordinated)
@@ -299,7 +270,7 @@ class ClassicGroups(Service):
             heappush(self._timers, (when, self._timer, coordinated))
 
     def _assigned(self, group: ClassicGroup) -> list[tuple[Unit, str]]:
-        """The units that the members were assigned, where that can be read."""
+        """Return the assigned units with their members, as far as the assignments can be decoded."""
         topics = self._host.meta.topics
         found: list[tuple[Unit, str]] = []
         if group.protocol_type != TYPE:
@@ -312,7 +283,7 @@ class ClassicGroups(Service):
         return found
 
     def _save(self, coordinated: CoordinatedGroup) -> None:
-        """Write the record; one at a time."""
+        """Write the record. Only one write per group is in flight."""
         coordinated.saving = True
         revision, body = coordinated.group.record()
 
@@ -320,7 +291,7 @@ class ClassicGroups(Service):
             coordinated.saving = False
             if not outcome.error:
                 coordinated.group.saved(revision)
-            elif outcome.error != UNSETTLED:  # else the record is another by now
+            elif outcome.error != UNSETTLED:  # otherwise the record has changed; retry at once
                 coordinated.retry_at = self._host.clock.now() + RETRY_S
             self._mark(coordinated)
 
@@ -329,9 +300,11 @@ class ClassicGroups(Service):
 
 
 def _check(request: Join) -> None:
-    """Raises CorgiError "invalid-argument"."""
+    """Validate a JoinGroup request. Raises CorgiError "invalid-session-timeout" or "invalid-argument"."""
     if not SESSION_MS_MIN <= request.session_ms <= SESSION_MS_MAX:
-        raise CorgiError("invalid-session-timeout", f"a session time-out is {SESSION_MS_MIN} to {SESSION_MS_MAX} ms")
+        raise CorgiError(
+            "invalid-session-timeout", f"the session timeout must be {SESSION_MS_MIN} to {SESSION_MS_MAX} ms"
+        )
     names = (request.member, request.instance, request.protocol_type, *[name for name, _ in request.protocols])
     if any(len(name) > NAME_MAX for name in names):
-        raise CorgiError("invalid-argument", f"members and protocols are named by at most {NAME_MAX} characters")
+        raise CorgiError("invalid-argument", f"member and protocol names may have at most {NAME_MAX} characters")

@@ -1,4 +1,4 @@
-"""What members of a classic consumer group ask and are answered, and what the group keeps of each."""
+"""The requests and responses of a classic group's members, and the state kept for each member."""
 
 from __future__ import annotations
 
@@ -8,13 +8,13 @@ from typing import NamedTuple
 from corgi.base.errors import BY_CODE
 from corgi.broker.consumers.records import StoredClassicMember, encode_record
 
-NEW_MEMBER_S = 300.0  # a new member that waits longer for its first generation is taken for dead
+NEW_MEMBER_S = 300.0  # a new member expires if it waits longer than this for its first generation
 NO_GENERATION = -1
 NEVER = float("inf")
 
 
 class Fault:
-    """Error numbers that a group answers with."""
+    """The error numbers in a group's responses."""
 
     UNKNOWN_MEMBER = BY_CODE["unknown-member"].number
     MEMBER_ID_REQUIRED = BY_CODE["member-id-required"].number
@@ -27,8 +27,11 @@ class Fault:
 
 
 class Join(NamedTuple):
-    """A request to join. ``member`` "": its first; ``takes_ids``: it can be asked to join again under a name that is
-    given to it (KIP-394); ``skips``: it can be told to lead without assigning (KIP-814)."""
+    """A JoinGroup request. ``member`` is empty the first time.
+
+    ``takes_ids``: the client can rejoin with an assigned member id (KIP-394). ``skips``: as the leader, it can be asked
+    to skip the assignment (KIP-814).
+    """
 
     member: str
     instance: str
@@ -43,7 +46,7 @@ class Join(NamedTuple):
 
 
 class Joined(NamedTuple):
-    """``members`` (member, instance, what it says under the protocol) is told to the leader only."""
+    """A JoinGroup response. Only the leader receives ``members``: member id, instance id and protocol metadata."""
 
     error: int
     member: str
@@ -56,7 +59,7 @@ class Joined(NamedTuple):
 
 
 class Sync(NamedTuple):
-    """``assignments``: the leader's, by member. Empty protocol names are not checked: old clients do not tell them."""
+    """A SyncGroup request. ``assignments`` come from the leader. Old clients send empty protocol names."""
 
     member: str
     instance: str
@@ -78,7 +81,11 @@ OnSynced = Callable[[Synced], None]
 
 
 class Member:
-    """``joined``: it is of the present generation; ``answers`` to it wait for the record; ``size``: ``bytes_of`` it."""
+    """One member.
+
+    ``joined``: it belongs to the current generation. ``answers``: its responses that are waiting for the record.
+    ``size``: its ``bytes_of``.
+    """
 
     __slots__ = (
         "answers", "assignment", "client", "heard_at", "host", "instance", "join", "joined", "name", "protocols",
@@ -94,10 +101,10 @@ class Member:
         self.join: OnJoined | None = None
         self.sync: OnSynced | None = None
         self.answers = 0
-        self.instance = request.instance  # for good: one that joins again under its name need not say it
-        self.says(request)
+        self.instance = request.instance  # permanent: a member that rejoins by id may omit it
+        self.update(request)
 
-    def says(self, request: Join) -> None:
+    def update(self, request: Join) -> None:
         self.client = request.client
         self.host = request.host
         self.session_ms = request.session_ms
@@ -109,7 +116,7 @@ class Member:
         return next((metadata for name, metadata in self.protocols if name == protocol), b"")
 
     def dies_at(self) -> float:
-        """While it waits for an answer it need not be heard of."""
+        """Return when the session expires. A member that is waiting for a response need not send heartbeats."""
         if self.join is not None and not self.joined:
             return self.heard_at + NEW_MEMBER_S
         if self.join is not None or self.sync is not None or self.answers:
@@ -124,17 +131,23 @@ class Member:
 
 
 def common(members: Iterable[Member]) -> set[str]:
-    """The protocols that all of them know."""
+    """Return the protocols that all members support."""
     sets = [{name for name, _ in member.protocols} for member in members]
     return set.intersection(*sets) if sets else set()
 
 
-def bytes_of(name: str, says: Join) -> int:
-    """What a member takes in the record, without its assignment."""
+def bytes_of(name: str, request: Join) -> int:
+    """Return the size of a member in the record, without its assignment."""
     return len(
         encode_record(
             StoredClassicMember(
-                name, says.instance, says.client, says.host, says.session_ms, says.rebalance_ms, says.protocols
+                name,
+                request.instance,
+                request.client,
+                request.host,
+                request.session_ms,
+                request.rebalance_ms,
+                request.protocols,
             )
         )
     )

@@ -1,8 +1,8 @@
-"""The answers of a classic group that are not out yet: those that wait for its record, and the rest of this turn.
+"""The pending responses of a classic group: held until its record is saved, or until the end of the iteration.
 
-Nothing is told in the middle of a change: who is told may come with the next request at once.
+No response is sent in the middle of a state change, because the client's next request may arrive at once.
 
-Invariant: each callback is called once, by ``release`` or by ``fail``.
+Invariant: each callback is called exactly once, by ``release`` or by ``fail``.
 """
 
 from __future__ import annotations
@@ -13,58 +13,58 @@ from typing import NamedTuple
 from corgi.broker.consumers.classic.member import Joined, Member, OnJoined, OnSynced, Synced
 
 
-class _Answer(NamedTuple):
-    """``tell`` goes out when the record's ``revision`` is saved, and (``claims``) units were claimed."""
+class _Response(NamedTuple):
+    """``send`` is called once ``revision`` of the record is saved and, with ``claims``, the units are claimed."""
 
     revision: int
     claims: bool
     member: Member | None
-    tell: Callable[[], None]
+    send: Callable[[], None]
     refuse: Callable[[int], None]
 
 
-class Answers:
-    """Of one group."""
+class PendingResponses:
+    """The pending responses of one group."""
 
     __slots__ = ("_waiting",)
 
     def __init__(self) -> None:
-        self._waiting: list[_Answer] = []
+        self._waiting: list[_Response] = []
 
     def joined(self, revision: int, member: Member, done: OnJoined, joined: Joined) -> None:
-        """This generation is known when the record is saved."""
+        """Queue a JoinGroup response, which may reveal its generation only once the record is saved."""
 
         def refuse(error: int) -> None:
             done(Joined(error, joined.member))
 
         member.answers += 1
-        self._waiting.append(_Answer(revision, False, member, lambda: done(joined), refuse))
+        self._waiting.append(_Response(revision, False, member, lambda: done(joined), refuse))
 
     def synced(self, revision: int, member: Member, done: OnSynced, synced: Synced, *, settling: bool) -> None:
-        """This assignment is true when the record is saved, and may be worked on when units were claimed."""
+        """Queue a SyncGroup response. It waits for the record and, while ``settling``, for the claims."""
 
         def refuse(error: int) -> None:
             done(Synced(error))
 
         member.answers += 1
-        self._waiting.append(_Answer(revision, settling, member, lambda: done(synced), refuse))
+        self._waiting.append(_Response(revision, settling, member, lambda: done(synced), refuse))
 
     def refuse_join(self, done: OnJoined, error: int, name: str) -> None:
         def refuse(error: int) -> None:
             done(Joined(error, name))
 
-        self._waiting.append(_Answer(0, False, None, lambda: refuse(error), refuse))
+        self._waiting.append(_Response(0, False, None, lambda: refuse(error), refuse))
 
     def refuse_sync(self, done: OnSynced, error: int) -> None:
         def refuse(error: int) -> None:
             done(Synced(error))
 
-        self._waiting.append(_Answer(0, False, None, lambda: refuse(error), refuse))
+        self._waiting.append(_Response(0, False, None, lambda: refuse(error), refuse))
 
     def release(self, saved: int, now: float, *, settling: bool) -> list[Member]:
-        """Tell what waits for nothing any more; whose time begins now."""
-        ready: list[_Answer] = []
-        waiting: list[_Answer] = []
+        """Send the responses that are ready. Return the members whose session timers restart."""
+        ready: list[_Response] = []
+        waiting: list[_Response] = []
         for one in self._waiting:
             waits = one.revision > saved or (one.claims and settling)
             (waiting if waits else ready).append(one)
@@ -74,11 +74,11 @@ class Answers:
             member.answers -= 1
             member.heard_at = now
         for one in ready:
-            one.tell()
+            one.send()
         return members
 
     def fail(self, error: int) -> None:
-        """Nothing goes on here."""
+        """Answer all pending requests with an error."""
         waiting, self._waiting = self._waiting, []
         for one in waiting:
             one.refuse(error)

@@ -1,4 +1,4 @@
-"""Changes of configuration, as both AlterConfigs and IncrementalAlterConfigs answer them: a result per resource."""
+"""The common part of AlterConfigs and IncrementalAlterConfigs: applying the changes, with a result per resource."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from corgi.broker.service.group_settings import SETTINGS, check_setting
 from corgi.kafka.api import AnyCall
 from corgi.kafka.codec import Body, Int8, Int16, Int32
 from corgi.kafka.errors import Code, code_of, group_config_code_of
-from corgi.kafka.several import Several, failure_of, repeated, too_many, with_topics
+from corgi.kafka.results import ResultCollector, failure_of, repeated, too_many, with_topics
 from corgi.state.topics import Topic
 from corgi.wire.messages import AlterTopic
 
@@ -42,8 +42,11 @@ def change(
     *,
     validate_only: bool,
 ) -> None:
-    """Change each (type, name). ``settings`` tells what of a topic, by the index of the resource, and ``of_group`` what
-    of a share group; they raise CorgiError "invalid-argument" for what cannot be."""
+    """Change the configuration of each (type, name) resource.
+
+    ``settings`` returns the changes for a topic and ``of_group`` those for a group, given the resource's index. Both
+    raise CorgiError "invalid-argument" for an invalid change.
+    """
     with_topics(call, lambda error: _Changes(call, resources, settings, of_group, validate_only).begin(error))
 
 
@@ -61,28 +64,30 @@ class _Changes:
         self._resources = resources
         self._settings = settings
         self._validate_only = validate_only
-        self._several: Several[Result] = Several(len(resources), lambda results: call.answer(Response(0, results)))
+        self._several: ResultCollector[Result] = ResultCollector(
+            len(resources), lambda results: call.answer(Response(0, results))
+        )
 
     def begin(self, unconfirmed: int) -> None:
         excess = too_many(len(self._resources))
         twice = repeated(self._resources)
         for i, (kind, name) in enumerate(self._resources):
             if excess is not None:
-                self._tell(i, Code.POLICY_VIOLATION, excess.message)
+                self._set_result(i, Code.POLICY_VIOLATION, excess.message)
             elif (kind, name) in twice:
-                self._tell(i, Code.INVALID_REQUEST, "the request names this resource twice")
+                self._set_result(i, Code.INVALID_REQUEST, "the request names this resource twice")
             elif refused := self._refusal(kind, name):
-                self._tell(i, refused, "you may not alter this configuration")
+                self._set_result(i, refused, "you may not alter this configuration")
             elif kind == BROKER:
-                self._tell(
-                    i, Code.INVALID_CONFIG, "a node's configuration is changed in its file, and read at its start"
+                self._set_result(
+                    i, Code.INVALID_CONFIG, "to change a node's configuration, edit its file and restart it"
                 )
             elif kind == GROUP:
                 self._change_group(i, name)
             elif kind != TOPIC:
-                self._tell(i, Code.INVALID_REQUEST, f"resources of type {kind} have no configuration here")
+                self._set_result(i, Code.INVALID_REQUEST, f"resources of type {kind} have no configuration in Corgi")
             elif unconfirmed:
-                self._tell(i, code_of(unconfirmed), "the topics could not be confirmed")
+                self._set_result(i, code_of(unconfirmed), "the topics could not be confirmed")
             else:
                 self._change(i, name)
         self._several.started()
@@ -98,39 +103,39 @@ class _Changes:
         try:
             check_group_name(name)
         except CorgiError as error:
-            self._tell(i, Code.INVALID_GROUP_ID, error.message)
+            self._set_result(i, Code.INVALID_GROUP_ID, error.message)
             return
         try:
             changes = self._of_group(i)
             for key, value in changes.items():
                 check_setting(key, SETTINGS[key].default if value is None and key in SETTINGS else value or "")
         except CorgiError as error:
-            self._tell(i, Code.INVALID_CONFIG, error.message)
+            self._set_result(i, Code.INVALID_CONFIG, error.message)
             return
 
         def done(error: int, text: str) -> None:
-            self._tell(i, group_config_code_of(error), text)
+            self._set_result(i, group_config_code_of(error), text)
 
         self._call.context.services.group_configs.configure(name, changes, done, validate_only=self._validate_only)
 
     def _change(self, i: int, name: str) -> None:
         topic = self._call.context.topic(name)
         if topic is None:
-            self._tell(i, Code.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {name!r}")
+            self._set_result(i, Code.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {name!r}")
             return
         try:
             settings = self._settings(i, topic)
         except CorgiError as error:
-            self._tell(i, Code.INVALID_CONFIG, error.message)
+            self._set_result(i, Code.INVALID_CONFIG, error.message)
             return
         if self._validate_only or all(topic.config.get(key) == value for key, value in settings.items()):
-            self._tell(i, Code.NONE, "")
+            self._set_result(i, Code.NONE, "")
             return
 
         def altered(reply: Message, _payload: object) -> None:
-            self._tell(i, *failure_of(reply))
+            self._set_result(i, *failure_of(reply))
 
         self._call.ask(AlterTopic(name, config=settings, timeout_ms=TIMEOUT_MS), altered)
 
-    def _tell(self, i: int, code: Code, why: str) -> None:
+    def _set_result(self, i: int, code: Code, why: str) -> None:
         self._several.set(i, Result(code, why or None, *self._resources[i]))

@@ -1,4 +1,4 @@
-"""One answer to a request that asks for several things: it leaves when each has its result, in the order asked."""
+"""Helpers for requests that name several resources: one response, with the results in request order."""
 
 from __future__ import annotations
 
@@ -16,13 +16,13 @@ from corgi.wire.messages import TopicReply
 META = GroupId(0)
 CONFIRM_S = 10.0
 TIMEOUT_MS_MAX = 600_000
-THINGS_MAX = 10_000  # in one request of an administrator
+RESOURCES_MAX = 10_000  # resources in one admin request
 
 R = TypeVar("R")
 
 
-class Several(Generic[R]):
-    """Results by index; ``done`` is called once with all of them. Begin with ``started`` after asking for each."""
+class ResultCollector(Generic[R]):
+    """Collects results by index, and calls ``done`` once with all of them after ``started``."""
 
     __slots__ = ("_done", "_results", "_waiting")
 
@@ -37,7 +37,7 @@ class Several(Generic[R]):
         self._ended()
 
     def started(self) -> None:
-        """All have been asked for."""
+        """Signal that all operations have been started."""
         self._ended()
 
     def _ended(self) -> None:
@@ -47,13 +47,12 @@ class Several(Generic[R]):
 
 
 def timeout_of(timeout_ms: int) -> int:
-    """What Kafka's clients say in the range of Corgi's requests."""
+    """Clamp a Kafka timeout to the range of native requests."""
     return min(max(timeout_ms, 1), TIMEOUT_MS_MAX)
 
 
 def with_topics(call: AnyCall, then: Callable[[int], None]) -> None:
-    """Call ``then`` when this node knows all topics made before the request; with an error number of Corgi's if it
-    cannot know. Answers nothing itself."""
+    """Call ``then`` with 0 once this node knows all topics created before the request, or with an error number."""
 
     def confirmed(errors: dict[GroupId, int]) -> None:
         then(errors.get(META, 0))
@@ -62,24 +61,24 @@ def with_topics(call: AnyCall, then: Callable[[int], None]) -> None:
 
 
 def failure_of(reply: Message) -> tuple[Code, str]:
-    """What went wrong with a change of a topic, in Kafka's words; (NONE, "") if nothing did."""
+    """Return the Kafka code and message for the reply to a topic change; (NONE, "") on success."""
     if isinstance(reply, TopicReply):
         return code_of(reply.error), reply.message
     error = error_of(reply)
     if error is None:
-        return Code.UNKNOWN_SERVER_ERROR, "the node gave another answer"
+        return Code.UNKNOWN_SERVER_ERROR, "the node sent an unexpected reply"
     return code_of(error.kind.number), error.message
 
 
 def too_many(count: int) -> CorgiError | None:
-    """Why a request is refused that asks for too much at once."""
-    if count <= THINGS_MAX:
+    """Return an error if a request names too many resources."""
+    if count <= RESOURCES_MAX:
         return None
-    return CorgiError("invalid-argument", f"a request names at most {THINGS_MAX} of them, this one {count}")
+    return CorgiError("invalid-argument", f"a request may name at most {RESOURCES_MAX} resources, not {count}")
 
 
 def repeated(names: Sequence[object]) -> set[object]:
-    """Those that are there more than once."""
+    """Return the names that occur more than once."""
     seen: set[object] = set()
     return {name for name in names if name in seen or seen.add(name)}  # type: ignore[func-returns-value]
 
@@ -90,12 +89,15 @@ def with_each(
     refuse: Callable[[str, str], R],
     done: Callable[[tuple[R, ...]], None],
 ) -> None:
-    """Ask for each of these, and call ``done`` with all results; ``refuse`` makes those of too many names."""
-    several: Several[R] = Several(len(names), done)
+    """Call ``ask`` for each name, then ``done`` with all results.
+
+    ``refuse`` makes the results if there are too many.
+    """
+    collector: ResultCollector[R] = ResultCollector(len(names), done)
     excess = too_many(len(names))
     for place, name in enumerate(names):
         if excess is not None:
-            several.set(place, refuse(name, excess.message))
+            collector.set(place, refuse(name, excess.message))
         else:
-            ask(name, partial(several.set, place))
-    several.started()
+            ask(name, partial(collector.set, place))
+    collector.started()
