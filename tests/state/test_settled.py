@@ -14,7 +14,17 @@ from corgi.base.records import encode_batch
 from corgi.state.commands import encode_feature_level, encode_partition_open
 from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
-from corgi.state.settled import FULL, PIECE, TRIES_MAX, Settled, SettledKey, Settlement, Try, encode_settlement, settle
+from corgi.state.settled import (
+    FULL,
+    LEVEL_2_TRIES_MAX,
+    PIECE,
+    Settled,
+    SettledKey,
+    Settlement,
+    Try,
+    encode_settlement,
+    settle,
+)
 from corgi.state.snapshot import Capture, Restorer
 
 INBOX = TopicId(20)
@@ -70,15 +80,19 @@ def test_a_message_that_failed_is_remembered_until_it_is_done() -> None:
 def test_what_cannot_be_settled_is_refused(told: Settlement, code: str) -> None:
     settled = settle(Settled(), Settlement(((0, 1), (4, 5))), Offset(10))
     with pytest.raises(CorgiError) as refused:
-        settle(settled, told, Offset(10))
+        settle(settled, told, Offset(10), levels.QUEUES)
     assert refused.value.code == code
 
 
-def test_waiting_messages_are_bounded() -> None:
-    end = Offset(TRIES_MAX + 1)
-    full = settle(Settled(), Settlement(tries=tuple([(offset, 1, 1) for offset in range(TRIES_MAX)])), end)
+def test_a_full_retry_table_rejects_a_settlement_only_at_level_2(monkeypatch: pytest.MonkeyPatch) -> None:
+    limit, end = LEVEL_2_TRIES_MAX, Offset(LEVEL_2_TRIES_MAX + 2)
+    monkeypatch.setattr("corgi.state.settled.TRIES_MAX", limit)
+    full = settle(Settled(), Settlement(tries=tuple([(offset, 1, 1) for offset in range(limit)])), end)
+    more = Settlement(done=((limit + 1, limit + 2),), tries=((0, 9, 2), (limit, 1, 1)))
     with pytest.raises(CorgiError, match="overloaded"):
-        settle(full, Settlement(tries=((TRIES_MAX, 1, 1),)), end)
+        settle(full, more, end, levels.QUEUES)
+    after = settle(full, more, end)
+    assert (after.has(limit + 1), after.tries[0], limit in after.tries) == (True, Try(9, 2), False)
 
 
 class Applied:

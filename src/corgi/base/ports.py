@@ -240,6 +240,39 @@ class SpoolFiles(Protocol):
         ...
 
 
+class DerivedFiles(Protocol):
+    """Files that a node can rebuild from its log: key index runs and queue files.
+
+    They are never synced, so any part of them may be lost or damaged, and readers verify checksums. Appends and deletes
+    take effect in the order of the calls. Every ``done`` is called later, never before the call returns.
+    """
+
+    def sizes(self) -> dict[str, int]:
+        """Return the size of every file, by name."""
+        ...
+
+    def read(self, name: str, offset: int, length: int) -> bytes:
+        """Return these bytes at once, or fewer if they cannot be read.
+
+        This is the only port call that may wait for the disk, as a page fault in a mapped file would.
+        """
+        ...
+
+    def fetch(self, name: str, offset: int, length: int, done: Callable[[bytes], None]) -> None:
+        """Like ``read``, without blocking the event loop."""
+        ...
+
+    def append(self, name: str, data: bytes, done: Stored) -> None:
+        """Add bytes to a file, creating it if necessary. After an error, the file must be deleted."""
+        ...
+
+    def delete(self, name: str) -> None: ...
+
+    def warm_up(self) -> None:
+        """Load the libraries that the key index needs, off the event loop."""
+        ...
+
+
 class Network(Protocol):
     """Links to the other nodes. Each link preserves order. Messages to a disconnected peer are dropped."""
 

@@ -22,6 +22,7 @@ from corgi.broker.delays.requests import TIMER, TIMERS, DelayRequests
 from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.election.liveness import LivenessChecks
 from corgi.broker.election.timekeeper import Timekeeper
+from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.membership.feature_levels import FeatureLevels
 from corgi.broker.membership.moves import ReplicaMover
 from corgi.broker.membership.replica_sets import ReplicaSets
@@ -34,10 +35,14 @@ from corgi.broker.messages.subscriptions import Subscriptions
 from corgi.broker.node_requests import NodeRequests
 from corgi.broker.queues.dead_letters import DeadLetters
 from corgi.broker.queues.hot import HotQueues
+from corgi.broker.queues.inspection import Inspection
 from corgi.broker.queues.leading import Leading
 from corgi.broker.queues.limits import Limits
 from corgi.broker.queues.lookup import Lookup
+from corgi.broker.queues.overtaken import OvertakenGroups
+from corgi.broker.queues.queue_files import QueueFiles
 from corgi.broker.queues.queues import Queues
+from corgi.broker.queues.settling import Settling
 from corgi.broker.queues.shares import Shares
 from corgi.broker.service.answers import Answers, Kind
 from corgi.broker.service.barriers import Barriers
@@ -112,7 +117,6 @@ class Services:
         self.administration = Administration(
             node, self.questions, node.options.memory_groups, lambda: node.levels.noted
         )
-        self.retention = Retention(node, node.timekeeper.settled_ms)
         self.compaction = Compaction(node, node.values.read)
         self.reclaiming = Reclaiming(node, node.values.read)
         self.liveness = LivenessChecks(node, node.detector, node.heartbeat_soon)
@@ -142,12 +146,18 @@ class Services:
             self.classic,
             self.share_groups,
         )
-        self.leading = Leading(node, self.router, self.delivering)
+        self.key_indexes = KeyIndexes(node, self.delivering)
+        self.queue_files = QueueFiles(node, self.key_indexes, self.delivering)
+        self.leading = Leading(node, self.router, self.delivering, self.key_indexes, self.queue_files)
         lookup = Lookup(node.steps, node.values.read)
         letters = DeadLetters(node, node.values.read, self.administration)
-        self.limits = Limits(node, self.router, self.leading, letters, node.timekeeper.settled_ms)
+        self.limits = Limits(
+            node, self.router, self.leading, letters, node.timekeeper.settled_ms, lambda: node.disk_space.restricted
+        )
+        self.retention = Retention(node, node.timekeeper.settled_ms, self.limits.hold)
         self.hot_queues = HotQueues(node, self.leading, lookup)
-        self.queues = Queues(node, self.router, self.leading)
+        self.queues = Queues(node, self.leading)
+        self.settling = Settling(node, self.router, self.leading, self.queues.heard)
         self.shares = Shares(node, self.leading, configs.share_settings, configs.load, letters)
         offsets = OffsetQueries(node, self.router, self.questions)
         self.movers = ReplicaMover(
@@ -188,8 +198,13 @@ class Services:
             Commits(node, self.router),
             FindTogetherService(node, self.router, self.producer_names, node.values.read),
             self.traces,
+            self.key_indexes,
+            self.queue_files,
             self.leading,
             self.queues,
+            self.settling,
+            Inspection(node, self.leading, self.key_indexes),
+            OvertakenGroups(node, self.router, self.leading),
             self.limits,
             self.hot_queues,
             self.shares,
@@ -207,4 +222,4 @@ class Services:
         """Return each consumer group and worker that has the message in flight, if this node leads its partition."""
         leading = self.leading.partitions.get((topic, partition))
         works = {} if leading is None else leading.works
-        return [(name, one.name) for name, work in works.items() for one in work.workers.values() if offset in one.out]
+        return [(name, worker) for name, work in works.items() if (worker := work.dispatch.holder_of(offset))]

@@ -26,6 +26,7 @@ from corgi.kafka.context import KafkaOptions
 from corgi.paxos.messages import Heartbeat, PeerMessage
 from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.clock import MonotonicClock, system_random
+from corgi.runtime.derived_files import DerivedFolder
 from corgi.runtime.disk import DiskLog, DiskOptions, DiskStatistics
 from corgi.runtime.fault import fault_of
 from corgi.runtime.folder import Folder
@@ -143,6 +144,7 @@ class Driver:
         self.disk: DiskLog
         self.snapshots: SnapshotFiles
         self._spool: SpoolFolder
+        self._derived: DerivedFolder
         self.peers: Peers
         self.listener: Listener | None = None
         self.client_limit: ClientLimit
@@ -319,6 +321,7 @@ class Driver:
         self._opened = True
         self.snapshots = SnapshotFiles(self._data, self._loop)
         self._spool = SpoolFolder(self._data, self._loop, self._own, headroom=2 * self.disk.segment_bytes)
+        self._derived = DerivedFolder(self._data, self._loop, self._own, headroom=2 * self.disk.segment_bytes)
         wal: Wal = NodeWal(self.disk, self._own)
         self.node = self._make_node(
             options, self._clock, self._random, wal, self.peers,
@@ -342,6 +345,7 @@ class Driver:
             self._sync_failed = error.code == "disk-failed"
             raise
         self.node.services.spools.open(self._spool, self._spool.sizes())
+        self.node.services.key_indexes.open(self._derived)
         self._started = True
         assert self.listener is not None
         await self.listener.listen()
@@ -414,6 +418,7 @@ class Driver:
         if self._opened:
             self.snapshots.close()
             self._spool.close()
+            self._derived.close()
             rests = self.disk.failed is None
             await self.disk.close()
             if rests and self.failure is None and self._notes is not None and self.disk.at_rest:

@@ -37,7 +37,10 @@ SNAPSHOTS = "snapshots"
 _OF_MEMORY = frozenset({"memory_groups", "kernel", "clean", "memory_lost"})
 _OF_LEVELS = frozenset({"level", "gone", "founders", "members"})
 ASKING = "joining"  # file that holds a node's incarnation until it has joined
-_NOT_OURS = frozenset({LOCK, "lost+found", IDENTITY + UNFINISHED, ASKING})  # allowed in a folder that counts as empty
+DERIVED = "derived"  # files that are rebuilt from the log
+_NOT_OURS = frozenset(
+    {LOCK, DERIVED, "lost+found", IDENTITY + UNFINISHED, ASKING}
+)  # allowed in a folder that counts as empty
 
 Known = dict[str, str | int]  # a member, in the form used by the configuration
 

@@ -70,6 +70,7 @@ class SimDisk:
         self.segments: dict[int, bytearray] = {}
         self.snapshots: dict[SnapshotName, bytes] = {}
         self.spool: dict[SpoolName, bytes] = {}
+        self.derived: dict[str, bytearray] = {}
         self.wipes = 0
         self.freed: set[int] = set()  # segments that the node has deleted
         self.groups = 1  # whose snapshots tell where a scan begins
@@ -177,6 +178,7 @@ class SimDisk:
     def wipe(self) -> None:
         self.wipes += 1
         self.spool.clear()
+        self.derived.clear()
         self.segments.clear()
         self.snapshots.clear()
         self.freed.clear()

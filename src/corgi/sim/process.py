@@ -30,6 +30,7 @@ from corgi.runtime.drive import LATE_S
 from corgi.sim.checks.disk_memory import DiskMemory
 from corgi.sim.checks.findings import Focus
 from corgi.sim.checks.log_starts import Apply
+from corgi.sim.derived_files import SimDerivedFiles
 from corgi.sim.disk import SimDisk, SimWal
 from corgi.sim.snapshots import SimSnapshots
 from corgi.sim.spool import SimSpool
@@ -116,6 +117,7 @@ class Process:
         chance = self.world.stream(f"node/{self.id}/{computer.starts}")
         self.snapshots = SimSnapshots(self.world, computer.disk, self)
         self.spool = SimSpool(self)
+        self.derived = SimDerivedFiles(self)
         self.node = Node(options, self.clock, chance, self.wal, _Port(self), self.snapshots)
         self.seen: list[int] = []  # chosen prefixes that the ledger has checked
         self.held: set[GroupId] = set()  # when the last turn ended
@@ -164,6 +166,7 @@ class Process:
                 self.cluster.log_starts.compare(self.id, group.machine)
             self.node.start()
             self.node.services.spools.open(self.spool, self.spool.sizes())
+            self.node.services.key_indexes.open(self.derived)
         except Exception:  # noqa: BLE001 - whatever a node raises is a finding
             self._failed()
             return False
@@ -375,6 +378,7 @@ class Process:
         self._inbox.clear()
         self.wal.crash()
         self.spool.crash()
+        self.derived.crash()
 
 
 class _Port:

@@ -39,7 +39,7 @@ def _plain(thing: object) -> object:
     match thing:
         case Settled(floor, pieces, tries, workers):
             bits = [(number, piece.to_bytes(PIECE // 8, "little")) for number, piece in sorted(pieces.items())]
-            return floor, bits, sorted(tries.items()), sorted(workers.items())
+            return floor, bits, list(tries.entries()), sorted(workers.items())
         case View():
             return [_plain(part) for part in thing]
         case TimerTable():

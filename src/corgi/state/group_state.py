@@ -248,7 +248,7 @@ class GroupState:
         self.producers_expired_below = other.producers_expired_below
         self.windows = other.windows
         self.cursors = other.cursors
-        other.settled.changed.update(dict.fromkeys(key for key, _ in self.settled.items()))
+        other.settled.changed.reset.update(dict.fromkeys(key for key, _ in self.settled.items()))
         self.settled = other.settled
         other.timers.renewed = True
         self.timers = other.timers
@@ -385,7 +385,7 @@ class GroupState:
 
     def _settle(self, key: SettledKey, value: bytes | None) -> Undo:
         settled = self.settled
-        after = settled.stage(key, value, self.partitions.get((key.topic, key.partition)))
+        after = settled.stage(key, value, self.partitions.get((key.topic, key.partition)), self.level)
         before = settled.find(key)
         settled.put(key, after)
         return lambda: settled.put(key, before)

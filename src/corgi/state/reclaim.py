@@ -130,7 +130,9 @@ def apply_trim_settled(state: GroupState, body: Buffer) -> Verdict:
         log = state.partitions.get((TopicId(topic), partition))
         if log is not None and (start := min(Offset(offset), settled_start(state, log))) > log.start:
             state.moved(log)
+            first = log.start
             state.dropped.extend(log.trim(start))
+            state.settled.trimmed(log, first)
     return _DONE
 
 

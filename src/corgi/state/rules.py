@@ -299,7 +299,9 @@ def _log_start(state: GroupState, body: Buffer) -> Verdict:
         log = state.partitions.get((TopicId(topic), partition))
         if log is not None and offset > log.start:
             state.moved(log)
+            first = log.start
             state.dropped.extend(log.trim(Offset(offset)))
+            state.settled.trimmed(log, first)
     return _DONE
 
 

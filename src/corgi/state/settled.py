@@ -1,16 +1,18 @@
-"""Settled sets: which messages of a queue topic each consumer group is done with, partition by partition.
+"""Settled sets: the messages of a partition that each consumer group has finished with.
 
-A queue is all messages with one key, and any queue may stand still while the others go on. So a group has no one place
-up to which it is done, but a set of offsets: all below ``floor``, and above it one bit for each, in pieces of 65,536.
-Beside it stand the messages that are to be tried again, and the workers that may have messages in hand.
+Any queue may stall while the others continue, so a group's progress is a set of offsets and not one position: all
+offsets below ``floor``, plus one bit per offset above it, in pieces of 65,536. Each set also holds the group's retry
+table and the workers that may have messages in flight.
 
-Sets and their pieces are replaced, never changed: snapshots, and commands that are taken back, hold on to old ones.
+Sets and their pieces are replaced, never changed, because snapshots and rolled-back commands keep the old ones.
 
-Invariant: what is settled stays so, unless somebody opens it again; the floor is the first offset that is not settled.
+Invariant: a settled offset stays settled unless it is reopened or the group is reset. The floor is the first unsettled
+offset.
 """
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from types import MappingProxyType
 from typing import Annotated, Any, NamedTuple
@@ -18,21 +20,28 @@ from typing import Annotated, Any, NamedTuple
 import msgspec
 from msgspec import Meta
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
+from corgi.base.levels import Level
 from corgi.base.records import encode_batch
 from corgi.state.commands import Natural
 from corgi.state.cursors import NAME_MAX, SETTLEMENT, CheckpointKey
 from corgi.state.index import PartitionLog
+from corgi.state.retry_table import NO_RETRIES, RetryTable, Try
 from corgi.state.settings import compacted
+
+__all__ = ["Settled", "SettledKey", "SettledSets", "Settlement", "Try"]
 
 PIECE_BITS = 16
 PIECE = 1 << PIECE_BITS
-FULL = (1 << PIECE) - 1  # one object for all pieces without holes
+FULL = (1 << PIECE) - 1  # shared by all pieces that are completely settled
 _IN_PIECE = PIECE - 1
-SHORT = 64
-TRIES_MAX = 10_000  # messages of one partition that wait for another try, of one group
-WORKERS_MAX = 1_000
+SHORT = 64  # ranges up to this length are added bit by bit
+TRIES_MAX = 2_000_000  # entries in the retry table of one group in one partition
+WORKERS_MAX = 50_000  # client sessions of one group in one partition
+LEVEL_2_TRIES_MAX = 10_000
+LEVEL_2_WORKERS_MAX = 1_000
 SETS_MAX = 10_000  # consumer groups of one partition
 RANGES_MAX = 10_000  # in one settlement
 NOTHING: Mapping[Any, Any] = MappingProxyType({})
@@ -44,65 +53,82 @@ class SettledKey(NamedTuple):
     partition: int
 
 
-class Try(NamedTuple):
-    """A message failed ``attempts`` times. ``not_before_ms`` since 1970: when it may be handled again."""
-
-    not_before_ms: int
-    attempts: int
-
-    @property
-    def orphaned(self) -> bool:
-        """Whether it failed the last time because its worker died: then there is nothing to wait for."""
-        return not self.not_before_ms
-
-
 class Settled(NamedTuple):
-    """What a consumer group has done in one partition. ``workers``: who may have messages, and for how long (ms) after
-    a sign of life."""
+    """The progress of a consumer group in one partition.
+
+    ``workers`` maps each session that may have messages in flight to its session timeout in ms.
+    """
 
     floor: Offset = Offset(0)
     pieces: Mapping[int, int] = NOTHING
-    tries: Mapping[int, Try] = NOTHING
+    tries: RetryTable = NO_RETRIES
     workers: Mapping[str, int] = NOTHING
 
     def has(self, offset: int) -> bool:
-        """Whether this message is done."""
+        """Return whether this offset is settled."""
         if offset < self.floor:
             return True
-        return bool(self.pieces.get(offset >> PIECE_BITS, 0) >> (offset & _IN_PIECE) & 1)
+        bits = self.pieces.get(offset >> PIECE_BITS, 0)
+        return bits is FULL or bool(bits >> (offset & _IN_PIECE) & 1)
+
+    def next_open(self, offset: int) -> Offset:
+        """Return the first unsettled offset at or after ``offset``."""
+        offset = max(offset, self.floor)
+        while bits := self.pieces.get(offset >> PIECE_BITS, 0):
+            if bits is FULL:
+                offset = (offset | _IN_PIECE) + 1
+                continue
+            ahead = (bits >> (offset & _IN_PIECE)) + 1
+            offset += (ahead & -ahead).bit_length() - 1
+            if offset & _IN_PIECE or ahead & 1:
+                break
+        return Offset(offset)
 
     def open_in(self, first: int, end: int) -> Iterator[int]:
-        """The offsets from ``first`` to before ``end`` that are not done, in order."""
+        """Yield the unsettled offsets from ``first`` to before ``end``, in order."""
         first = max(first, self.floor)
         while first < end:
             stop = min(end, (first >> PIECE_BITS) + 1 << PIECE_BITS)
-            bits = self.pieces.get(first >> PIECE_BITS)
-            if bits is None:
-                yield from range(first, stop)
-            elif bits is not FULL:
-                done = (bits >> (first & _IN_PIECE) & (1 << stop - first) - 1).to_bytes(
-                    (stop - first + 7) // 8, "little"
-                )
-                yield from [first + i for i in range(stop - first) if not done[i >> 3] >> (i & 7) & 1]
+            bits = self.pieces.get(first >> PIECE_BITS, 0)
+            if bits is not FULL:
+                bits = bits >> (first & _IN_PIECE) & (1 << stop - first) - 1
+                if bits:
+                    done = bits.to_bytes((stop - first + 7) // 8, "little")
+                    yield from [first + i for i in range(stop - first) if not done[i >> 3] >> (i & 7) & 1]
+                else:
+                    yield from range(first, stop)
             first = stop
 
     def count_open(self, start: int, end: int) -> int:
-        """How many messages from ``start`` to before ``end`` are not done."""
+        """Count the unsettled offsets from ``start`` to before ``end``."""
         start = max(start, self.floor)
         if start >= end:
             return 0
-        done = sum(_cut(bits, number, start, end).bit_count() for number, bits in self.pieces.items())
+        low, high = start >> PIECE_BITS, end - 1 >> PIECE_BITS
+        done = 0
+        for number, bits in self.pieces.items():
+            if low < number < high:
+                done += PIECE if bits is FULL else bits.bit_count()
+            elif number in (low, high):
+                done += _cut(bits, number, start, end).bit_count()
         return end - start - done
 
 
 class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The value of a record in `__checkpoints` that settles messages; null instead of it ends the set.
+    """The value of a `__checkpoints` record that changes a settled set. A null value deletes the set.
 
-    ``tries``: (offset, not before, attempts). ``reopened``: to be handled once more. ``joined``: workers, and how long
-    each may be silent (ms). ``start``: where the group begins if it has no set yet, -1 for the log's start. ``once``:
-    refuse all of it if something in ``done`` is done already. ``given``: as ``tries``, of messages that somebody has
-    now and keeps at most until then. ``by`` whom, and ``why`` (offset, reason) a
-    try failed, or what is done is dead, are for who reads it later.
+    Attributes:
+        done: Sorted half-open ranges of offsets to settle.
+        tries: (offset, not before, attempts) of messages that failed.
+        reopened: Settled offsets to deliver again.
+        joined: Worker sessions to add, with their timeouts in ms.
+        left: Worker sessions to remove.
+        start: Where the group starts if it has no set yet; -1 means the log start.
+        once: Refuse the whole settlement if any offset in ``done`` is already settled.
+        given: Like ``tries``, for messages that are leased until that time.
+        by: Who settled, for traces.
+        why: (offset, reason) for failed attempts and dead letters, for traces.
+        reset: If not -1, settle everything below this offset, reopen the rest and clear the retry table (level 3).
     """
 
     done: tuple[tuple[Natural, Natural], ...] = ()
@@ -115,6 +141,28 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     given: tuple[tuple[Natural, Natural, Natural], ...] = ()
     by: str = ""
     why: tuple[tuple[Natural, str], ...] = ()
+    reset: Annotated[int, Meta(ge=-1, le=2**63 - 1)] = -1
+
+
+class Overtaken(NamedTuple):
+    """The log start moved from ``first`` to ``end``, past messages that were unsettled in ``settled``."""
+
+    key: SettledKey
+    settled: Settled
+    first: Offset
+    end: Offset
+
+
+class Changes:
+    """What happened to the sets since the queue services last looked. Local to this process, not replicated."""
+
+    __slots__ = ("overtaken", "reopened", "reset", "sets")
+
+    def __init__(self) -> None:
+        self.sets: dict[SettledKey, None] = {}
+        self.reset: dict[SettledKey, None] = {}  # reset or deleted
+        self.reopened: deque[tuple[SettledKey, tuple[int, ...]]] = deque(maxlen=SETS_MAX)
+        self.overtaken: deque[Overtaken] = deque(maxlen=SETS_MAX)
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -122,13 +170,13 @@ _settlement = msgspec.msgpack.Decoder(Settlement).decode
 
 
 def encode_settlement(key: SettledKey, settlement: Settlement | None, timestamp_ms: int) -> bytes:
-    """The batch to append to `__checkpoints/i`, i being the Paxos group of the partition; None ends the set."""
+    """Return the batch to append to `__checkpoints/i`, where i is the partition's Paxos group. None deletes the set."""
     name = _encode(CheckpointKey(SETTLEMENT, *key, 0))
     return encode_batch([(name, None if settlement is None else _encode(settlement), (), timestamp_ms)])
 
 
 def ranges_of(offsets: Iterable[int]) -> tuple[tuple[int, int], ...]:
-    """Offsets that follow each other as one range."""
+    """Join consecutive offsets into sorted half-open ranges."""
     found: list[tuple[int, int]] = []
     for offset in sorted(set(offsets)):
         if found and found[-1][1] == offset:
@@ -139,44 +187,61 @@ def ranges_of(offsets: Iterable[int]) -> tuple[tuple[int, int], ...]:
 
 
 def read_settlement(value: bytes) -> Settlement | None:
-    """What a record says, for who looks back; None if this release does not understand it."""
+    """Decode a stored settlement, or return None if this release does not understand it."""
     try:
-        told: Settlement = _settlement(value)
+        settlement: Settlement = _settlement(value)
     except (msgspec.DecodeError, UnicodeDecodeError):
         return None
-    return told
+    return settlement
+
+
+def tries_max(level: Level) -> int:
+    """Return the capacity of a retry table at this feature level."""
+    return TRIES_MAX if level >= levels.LARGE_RETRY_TABLES else LEVEL_2_TRIES_MAX
+
+
+def can_reopen(settled: Settled, offset: int, log: PartitionLog) -> bool:
+    """Return whether the message is certain to be stored: retention and cleanup delete settled messages."""
+    return log.start <= offset < log.end and (offset >= log.cleaned.to or not settled.has(offset))
 
 
 class SettledSets:
-    """All sets of one Paxos group. ``changed``: those that were since somebody looked."""
+    """All settled sets of one Paxos group."""
 
     __slots__ = ("by_partition", "changed")
 
     def __init__(self) -> None:
         self.by_partition: dict[tuple[TopicId, int], dict[str, Settled]] = {}
-        self.changed: dict[SettledKey, None] = {}
+        self.changed = Changes()
 
     def find(self, key: SettledKey) -> Settled | None:
         found = self.by_partition.get((key.topic, key.partition))
         return None if found is None else found.get(key.group)
 
     def put(self, key: SettledKey, settled: Settled | None) -> None:
-        """Replace the set, or end it."""
-        place = key.topic, key.partition
-        found = self.by_partition.setdefault(place, {})
+        """Replace the set, or delete it."""
+        partition = key.topic, key.partition
+        found = self.by_partition.setdefault(partition, {})
         if settled is not None:
             found[key.group] = settled
         else:
             found.pop(key.group, None)
             if not found:
-                del self.by_partition[place]
-        self.changed[key] = None
+                del self.by_partition[partition]
+        self.changed.sets[key] = None
 
     def close(self, partitions: Collection[tuple[TopicId, int]]) -> None:
-        """These are gone."""
+        """Delete the sets of deleted partitions."""
         for topic, partition in partitions:
             for group in self.by_partition.pop((topic, partition), ()):
-                self.changed[SettledKey(group, topic, partition)] = None
+                self.changed.sets[SettledKey(group, topic, partition)] = None
+
+    def trimmed(self, log: PartitionLog, first: Offset) -> None:
+        """Note the groups that the log start overtook when it moved up from ``first``."""
+        for group, settled in self.by_partition.get((log.topic, log.partition), NOTHING).items():
+            if settled.next_open(first) < log.start:
+                key = SettledKey(group, log.topic, log.partition)
+                self.changed.overtaken.append(Overtaken(key, settled, first, log.start))
 
     def items(self) -> Iterator[tuple[SettledKey, Settled]]:
         for (topic, partition), sets in self.by_partition.items():
@@ -184,7 +249,7 @@ class SettledSets:
                 yield SettledKey(group, topic, partition), settled
 
     def groups(self) -> set[str]:
-        """The consumer groups that have settled something here."""
+        """Return the consumer groups that have a set here."""
         return {group for sets in self.by_partition.values() for group in sets}
 
     def of_group(self, group: str) -> Iterator[tuple[SettledKey, Settled]]:
@@ -192,71 +257,91 @@ class SettledSets:
             if group in sets:
                 yield SettledKey(group, topic, partition), sets[group]
 
-    def stage(self, key: SettledKey, value: bytes | None, log: PartitionLog | None) -> Settled | None:
-        """What a record would make of a set. Raises CorgiError, alike on every replica."""
+    def stage(
+        self, key: SettledKey, value: bytes | None, log: PartitionLog | None, level: Level = levels.NEWEST
+    ) -> Settled | None:
+        """Return the set that results from a record. Raises CorgiError, identically on every replica."""
         present = self.find(key)
         if value is None:
             if present is not None and present.workers:
-                raise CorgiError("group-not-empty", f"workers of {key.group!r} have messages")
+                raise CorgiError("group-not-empty", f"consumer group {key.group!r} still has workers")
+            self.changed.reset[key] = None
             return None
-        try:
-            told = _settlement(value)
-        except (msgspec.DecodeError, UnicodeDecodeError):
-            raise CorgiError("invalid-argument", "a settlement does not decode") from None
+        settlement = read_settlement(value)
+        if settlement is None:
+            raise CorgiError("invalid-argument", "the settlement cannot be decoded")
         if log is None:
             raise CorgiError("partition-not-open")
         if compacted(log.config):
-            raise CorgiError("invalid-argument", "messages of compacted topics are not settled one by one")
+            raise CorgiError("invalid-argument", "messages of compacted topics cannot be settled individually")
         if present is None:
             if len(self.by_partition.get((key.topic, key.partition), ())) >= SETS_MAX:
-                raise CorgiError("overloaded", f"at most {SETS_MAX} consumer groups work on a partition")
-            present = Settled(Offset(log.start if told.start < 0 else min(told.start, log.end)))
-        elif present.floor < log.start:  # what is not stored any more is done
+                raise CorgiError("overloaded", f"a partition can have at most {SETS_MAX} consumer groups")
+            present = Settled(Offset(log.start if settlement.start < 0 else min(settlement.start, log.end)))
+        if level >= levels.LARGE_RETRY_TABLES:
+            present = self._prepare(key, present, settlement, log)
+        if present.floor < log.start:  # deleted messages count as settled
             pieces = dict(present.pieces)
             present = present._replace(floor=_risen(log.start, pieces), pieces=pieces or NOTHING)
-        return settle(present, told, log.end)
+        after = settle(present, settlement, log.end, level)
+        if settlement.reopened:
+            self.changed.reopened.append((key, settlement.reopened))
+        return after
+
+    def _prepare(self, key: SettledKey, present: Settled, settlement: Settlement, log: PartitionLog) -> Settled:
+        """Apply the rules that level 3 added: resets, and forgetting deleted messages."""
+        for offset in settlement.reopened:
+            if not can_reopen(present, offset, log):
+                raise CorgiError("offset-out-of-range", f"message {offset} is not stored, so it cannot be retried")
+        if settlement.reset >= 0:
+            self.changed.reset[key] = None
+            return Settled(Offset(min(settlement.reset, log.end)), workers=present.workers)
+        if present.tries:
+            return present._replace(tries=present.tries.without([(0, log.start)]))
+        return present
 
     def set_time_back(self, log_time_ms: int) -> None:
-        """Log time ran ahead: nobody waits for times that were noted by it."""
+        """Make retries due that were scheduled while log time was ahead."""
         for key, settled in list(self.items()):
-            if any(one.not_before_ms > log_time_ms for one in settled.tries.values()):
-                tries = {
-                    at: Try(min(one.not_before_ms, log_time_ms), one.attempts) for at, one in settled.tries.items()
-                }
+            tries = settled.tries.not_after(log_time_ms)
+            if tries is not settled.tries:
                 self.put(key, settled._replace(tries=tries))
 
 
-def settle(settled: Settled, told: Settlement, end: Offset) -> Settled:
-    """The set behind a settlement. Raises CorgiError if it may not be."""
-    if max(len(told.done), len(told.tries) + len(told.given), len(told.reopened)) > RANGES_MAX:
-        raise CorgiError("invalid-argument", f"a settlement has at most {RANGES_MAX} ranges")
+def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level = levels.NEWEST) -> Settled:
+    """Return the set after a settlement. Raises CorgiError if the settlement is invalid."""
+    if max(len(settlement.done), len(settlement.tries) + len(settlement.given), len(settlement.reopened)) > RANGES_MAX:
+        raise CorgiError("invalid-argument", f"a settlement can have at most {RANGES_MAX} ranges")
     floor, pieces, tries, workers = settled
-    if told.done or told.reopened:
+    if settlement.done or settlement.reopened:
         changed = dict(pieces)
-        _add_done(settled, told, changed, end)
-        floor = _risen(_open_again(floor, told.reopened, changed, end), changed)
+        _add_done(settled, settlement, changed, end)
+        floor = _risen(_reopen(floor, settlement.reopened, changed, end), changed)
         pieces = changed or NOTHING
-    if told.tries or told.given or (tries and told.done):
-        tries = _tried(Settled(floor, pieces, tries), told, end)
-    if told.joined or told.left:
-        present = {name: silent_ms for name, silent_ms in workers.items() if name not in told.left}
-        present.update(told.joined)
-        if len(present) > WORKERS_MAX:
-            raise CorgiError("overloaded", f"at most {WORKERS_MAX} workers of a group take from one partition")
+    if settlement.tries or settlement.given or (tries and settlement.done):
+        tries = _retries_after(Settled(floor, pieces, tries), settlement, end, level)
+    if settlement.joined or settlement.left:
+        present = dict(workers)
+        for name in settlement.left:
+            present.pop(name, None)
+        present.update(settlement.joined)
+        limit = WORKERS_MAX if level >= levels.LARGE_RETRY_TABLES else LEVEL_2_WORKERS_MAX
+        if len(present) > limit:
+            raise CorgiError("overloaded", f"at most {limit} clients of a group can consume one partition")
         workers = present or NOTHING
     return Settled(floor, pieces, tries, workers)
 
 
-def _add_done(settled: Settled, told: Settlement, pieces: dict[int, int], end: Offset) -> None:
+def _add_done(settled: Settled, settlement: Settlement, pieces: dict[int, int], end: Offset) -> None:
     last = 0
-    bits: dict[int, bytearray] = {}  # of short ranges, by piece: there may be thousands
-    for first, stop in told.done:
+    bits: dict[int, bytearray] = {}  # short ranges are collected per piece, because there may be thousands
+    for first, stop in settlement.done:
         if not last <= first < stop:
-            raise CorgiError("invalid-argument", "the ranges of a settlement are sorted, and apart")
+            raise CorgiError("invalid-argument", "the ranges of a settlement must be sorted and must not overlap")
         if stop > end:
-            raise CorgiError("offset-out-of-range", f"messages up to {stop} are settled, the partition has {end}")
-        if told.once and _anything_done(settled, first, stop):
-            raise CorgiError("checkpoint-moved", f"of the messages {first} to {stop} some are done already")
+            raise CorgiError("offset-out-of-range", f"cannot settle up to offset {stop}: the partition ends at {end}")
+        if settlement.once and _anything_done(settled, first, stop):
+            raise CorgiError("checkpoint-moved", f"some messages from {first} to {stop} are already settled")
         last = stop
         first = max(first, settled.floor)
         if stop - first > SHORT:
@@ -272,11 +357,11 @@ def _add_done(settled: Settled, told: Settlement, pieces: dict[int, int], end: O
         pieces[number] = FULL if whole == FULL else whole
 
 
-def _open_again(floor: Offset, offsets: Sequence[int], pieces: dict[int, int], end: Offset) -> Offset:
-    """Take these out of the set; its floor may have to fall for it."""
+def _reopen(floor: Offset, offsets: Sequence[int], pieces: dict[int, int], end: Offset) -> Offset:
+    """Remove these offsets from the set, and return the floor, which may have to be lowered."""
     for offset in offsets:
         if offset >= end:
-            raise CorgiError("offset-out-of-range", f"message {offset} is opened again, the partition has {end}")
+            raise CorgiError("offset-out-of-range", f"cannot reopen offset {offset}: the partition ends at {end}")
         if offset < floor:
             _add(pieces, offset, floor)
             floor = Offset(offset)
@@ -285,18 +370,22 @@ def _open_again(floor: Offset, offsets: Sequence[int], pieces: dict[int, int], e
     return floor
 
 
-def _tried(settled: Settled, told: Settlement, end: Offset) -> Mapping[int, Try]:
-    """What waits for another try."""
-    left = dict(settled.tries)
-    for first, stop in told.done:
-        for offset in range(first, stop) if stop - first <= len(left) else list(left):
-            if first <= offset < stop:
-                left.pop(offset, None)
-    both = (*told.tries, *told.given)
-    left.update({at: Try(when, attempts) for at, when, attempts in both if at < end and not settled.has(at)})
-    if len(left) > TRIES_MAX:
-        raise CorgiError("overloaded", f"{TRIES_MAX} messages of the partition wait for another try already")
-    return left or NOTHING
+def _retries_after(settled: Settled, settlement: Settlement, end: Offset, level: Level) -> RetryTable:
+    """Return the new retry table. From level 3 on, a full table omits new entries and the settlement still applies."""
+    table = settled.tries.without(settlement.done) if settled.tries else settled.tries
+    entries = [
+        (offset, Try(when, attempts))
+        for offset, when, attempts in (*settlement.tries, *settlement.given)
+        if offset < end and not settled.has(offset)
+    ]
+    limit = tries_max(level)
+    if len(table) + len(entries) > limit:
+        new = list(dict.fromkeys([offset for offset, _ in entries if offset not in table]))
+        omitted = set(new[max(limit - len(table), 0) :])
+        if omitted and level < levels.LARGE_RETRY_TABLES:
+            raise CorgiError("overloaded", f"{limit} messages of the partition are already waiting for a retry")
+        entries = [entry for entry in entries if entry[0] not in omitted]
+    return table.updated(entries) if entries else table
 
 
 def _anything_done(settled: Settled, first: int, end: int) -> bool:
@@ -307,7 +396,7 @@ def _anything_done(settled: Settled, first: int, end: int) -> bool:
 
 
 def _cut(bits: int, number: int, first: int, end: int) -> int:
-    """Of a piece the bits of the offsets from ``first`` to before ``end``."""
+    """Return a piece's bits for the offsets from ``first`` to before ``end``."""
     base = number << PIECE_BITS
     low, high = max(first - base, 0), min(end - base, PIECE)
     return bits >> low & (1 << high - low) - 1 if low < high else 0
@@ -326,12 +415,8 @@ def _add(pieces: dict[int, int], first: int, end: int) -> None:
 
 
 def _risen(floor: Offset, pieces: dict[int, int]) -> Offset:
-    """The first offset from ``floor`` on that is not done; pieces below it are let go."""
-    while bits := pieces.get(floor >> PIECE_BITS, 0):
-        ahead = (bits >> (floor & _IN_PIECE)) + 1
-        floor = Offset(floor + (ahead & -ahead).bit_length() - 1)
-        if floor & _IN_PIECE or ahead & 1:
-            break
+    """Return the first unsettled offset from ``floor`` on, and delete the pieces below it."""
+    floor = Settled(floor, pieces).next_open(floor)
     for number in [number for number in pieces if number < floor >> PIECE_BITS]:
         del pieces[number]
     return floor

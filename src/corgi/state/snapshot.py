@@ -14,6 +14,7 @@ import sys
 from array import array
 from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
+from itertools import islice
 from typing import Any, NamedTuple
 
 import msgspec
@@ -262,15 +263,18 @@ def _level_sections(scalars: Scalars) -> Iterator[Section]:
 
 def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
     pieces = list(settled.pieces.items())
-    tries = list(settled.tries.items())
+    workers = list(settled.workers.items())
     for first in range(0, max(len(pieces), 1), SETTLED_PIECES):
         told = [
             (number, b"" if bits is FULL else bits.to_bytes((bits.bit_length() + 7) // 8, "little"))
             for number, bits in pieces[first : first + SETTLED_PIECES]
         ]
-        yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, told, (), tuple(settled.workers.items())))]
-    for first in range(0, len(tries), PIECE):
-        yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, (), tries[first : first + PIECE]))]
+        yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, told))]
+    for first in range(0, len(workers), PIECE):
+        yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, (), (), workers[first : first + PIECE]))]
+    entries = settled.tries.entries()
+    while tries := list(islice(entries, PIECE)):
+        yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, (), tries))]
 
 
 def _name_sections(names: list[tuple[bytes, str]]) -> Iterator[Section]:
@@ -419,9 +423,8 @@ class Restorer:
 
     def _take_settled(self, told: _Settled) -> None:
         present = self.state.settled.find(told.key) or Settled(Offset(told.floor))
-        pieces, tries, workers = dict(present.pieces), dict(present.tries), dict(present.workers)
+        pieces, tries, workers = dict(present.pieces), present.tries.updated(told.tries), dict(present.workers)
         pieces.update({number: int.from_bytes(bits, "little") if bits else FULL for number, bits in told.pieces})
-        tries.update(told.tries)
         workers.update(told.workers)
         self.state.settled.put(told.key, Settled(present.floor, pieces, tries, workers))
 

@@ -49,15 +49,8 @@ def _settle(message: q.SettleMessages) -> None:
     check_place(message.topic, message.partition)
     _group(message.group)
     check_range("messages settled", len(message.done) + len(message.again) + len(message.reopened), 1, SETTLED_MAX)
-    for offset in (*message.done, *message.reopened):
-        check_range("offset", offset, 0, I64 - 1)
-    for offset, delay_ms in message.again:
-        check_range("offset", offset, 0, I64 - 1)
-        check_range("delay", delay_ms, 0, DELAY_MS_MAX)
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
-    check_range("reasons", len(message.reasons), 0, len(message.done) + len(message.again))
-    for _, reason in message.reasons:
-        check_range("characters of a reason", len(reason), 0, REASON_MAX)
+    check_range("reasons", len(message.reasons), 0, SETTLED_MAX)  # the entries are checked one by one by the leader
     check_range("characters of a worker's name", len(message.worker), 0, NAME_CHARS_MAX)
 
 
@@ -76,6 +69,7 @@ def _find(message: q.FindQueues) -> None:
     _group(message.group)
     _key(message.queue)
     check_range("queues wanted", message.most, 1, FOUND_MAX)
+    check_range("budget_ms", message.budget_ms, 0, TIMEOUT_MS_MAX)
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
 
 

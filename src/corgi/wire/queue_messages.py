@@ -78,6 +78,7 @@ class SettleMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
     stored: tuple[Offset, ...] = ()
     timestamp_ms: int = -1
+    refused: tuple[int, ...] = ()
 
 
 class StopWork(WireMessage, frozen=True, array_like=True, gc=False):
@@ -119,6 +120,7 @@ class FindQueues(WireMessage, frozen=True, array_like=True, gc=False):
     most: int = 100
     queue: bytes | None = None
     timeout_ms: int = 10_000
+    budget_ms: int = 0
 
 
 class QueueInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -141,6 +143,7 @@ class FindQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     message: str = ""
     queues: int = 0
     found: tuple[QueueInfo, ...] = ()
+    exact: bool = True
 
 
 class FindHotQueues(WireMessage, frozen=True, array_like=True, gc=False):
@@ -157,6 +160,7 @@ class HotQueue(WireMessage, frozen=True, array_like=True, gc=False):
 
     key: bytes
     count: int
+    tier: str = "log"
 
 
 class FindHotQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):

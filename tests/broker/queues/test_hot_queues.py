@@ -3,30 +3,30 @@
 from __future__ import annotations
 
 import random
-from array import array
 from collections import Counter
-from types import SimpleNamespace
-from typing import Any
 
-from corgi.base.ids import Offset
+from corgi.base.ids import Offset, TopicId
+from corgi.broker.key_index.index import KeyIndex
+from corgi.broker.key_index.memory_files import MemoryFiles
 from corgi.broker.queues.hot import KEPT, RECENT, WINDOW_S, Frequent, Heat
-from corgi.broker.queues.keys import KeyColumn
+from corgi.state.index import PartitionLog
 
 
 class Partition:
     """Messages of queues whose names are their numbers."""
 
     def __init__(self, *names: int) -> None:
-        self.column = KeyColumn(Offset(0))
+        self.index = KeyIndex(PartitionLog(TopicId(20), 0), MemoryFiles(lambda _: None), 0)
         self.publish(*names)
-        self.heat = Heat(self.column.end, 0.0)
+        self.heat = Heat(self.index, self.index.tail.end, 0.0)
 
     def publish(self, *names: int) -> None:
-        self.column.add(self.column.end, array("q", names))
+        tail = self.index.tail
+        tail.add(range(tail.end, tail.end + len(names)), names)
+        tail.end = Offset(tail.end + len(names))
 
     def look(self, now: float) -> list[tuple[int, int]]:
-        part: Any = SimpleNamespace(column=self.column)
-        self.heat.look(part, now, random.Random(int(now * 10)).random)
+        self.heat.update(now, random.Random(int(now * 10)).random)
         return self.heat.hottest(3)
 
 
@@ -60,7 +60,7 @@ def test_the_last_message_of_a_queue_tells_its_key() -> None:
     partition = Partition(1, 1)
     partition.publish(5, 6, 5)
     partition.look(0.1)
-    assert partition.heat.newest([5, 6, 1]) == {5: 4, 6: 3}
+    assert partition.heat.newest([5, 6, 1]) == {5: 4, 6: 3, 1: 1}
     partition.publish(*[8] * RECENT)
     partition.look(0.2)
     assert partition.heat.newest([5, 8]) == {8: 4 + RECENT}
@@ -76,12 +76,11 @@ def test_of_many_messages_a_sample_tells() -> None:
     assert partition.heat.total == 9 * 8_000
 
 
-def test_what_was_let_go_before_it_was_counted_moves_nothing() -> None:
+def test_a_burst_is_counted_whole_although_it_is_sampled() -> None:
     partition = Partition()
     partition.publish(1, 2)
     partition.look(0.1)
     partition.publish(*[3] * 70_000, 4, 5)
-    partition.column.trim(Offset(70_002))
     partition.look(0.2)
     assert partition.heat.newest([2, 4, 5]) == {4: 70_002, 5: 70_003}
     assert partition.heat.total == 70_004

@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 import random
-from array import array
 
 import pytest
 
-from corgi.base.ids import Offset
+from corgi.base.ids import Offset, TopicId
+from corgi.broker.key_index.index import KeyIndex
+from corgi.broker.key_index.memory_files import MemoryFiles
+from corgi.broker.queues import dispatch
 from corgi.broker.queues.dispatch import KNOWN_MAX, RUN_MAX, Dispatch, Queue
-from corgi.broker.queues.keys import KeyColumn
+from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled, Settlement, settle
+
+WALL_MS = 1_700_000_000_000
 
 
 class Worker:
@@ -23,35 +27,66 @@ class Worker:
 
 
 class Partition:
-    """One partition, its workers, and what each of them has in hand."""
+    """One partition with its dispatcher, and a plain record of which worker has which message."""
+
+    crowded = False
 
     def __init__(self) -> None:
-        self.column = KeyColumn(Offset(0))
+        self.log = PartitionLog(TopicId(20), 0)
+        self.index = KeyIndex(self.log, MemoryFiles(lambda _: None), 0)
         self.keys: list[int] = []
-        self.dispatch = Dispatch(self.column, Settled())
+        self.dispatch = Dispatch(self.index, Settled(), self)
         self.hands: dict[int, Worker] = {}
+        self.now_ms = 0
 
-    def publish(self, *keys: int) -> None:
-        self.column.add(self.column.end, array("q", keys))
+    def steady_ms(self) -> int:
+        return self.now_ms
+
+    def wall_ms(self) -> int:
+        return WALL_MS + self.now_ms
+
+    def schedule(self) -> None: ...
+
+    def fail(self, error: Exception) -> None:
+        raise error
+
+    def advance(self, now_ms: int) -> None:
+        self.now_ms = now_ms
+        self.dispatch.advance(now_ms)
+
+    def publish(self, *keys: int, indexed: bool = True) -> None:
+        self.log.end = Offset(self.log.end + len(keys))
         self.keys += keys
-        self.dispatch.grown(keys)
+        if indexed:
+            self.catch_up()
 
-    def take(self, worker: Worker, most: int, look: int = 10_000) -> list[int]:
-        self.dispatch.look(look)
+    def catch_up(self) -> None:
+        tail = self.index.tail
+        keys = self.keys[tail.end :]
+        tail.add(range(tail.end, self.log.end), keys)
+        tail.end = self.log.end
+        self.dispatch.step()
+        for key in keys:
+            if getattr(self.dispatch._queues.get(key), "reader", None):
+                self.dispatch.arrived(key)
+
+    def take(self, worker: Worker, most: int, scans: int = 10_000) -> list[int]:
+        while scans and worker.queue is None and self.dispatch.scan():
+            scans -= 1
         taken = self.dispatch.take(worker, most)
         for offset in taken:
-            assert offset not in self.hands, "somebody has it"
-            assert not self.dispatch.settled.has(offset), "it is done"
+            assert offset not in self.hands, "another worker has it"
+            assert not self.dispatch.settled.has(offset), "it is settled"
             self.hands[offset] = worker
-            key = self.keys[offset]
-            before = [at for at in range(offset) if self.keys[at] == key and not self.dispatch.settled.has(at)]
-            assert all(self.hands.get(at) is worker for at in before), "the order of its queue"
+            key, settled = self.keys[offset], self.dispatch.settled
+            before = [at for at in range(settled.floor, offset) if self.keys[at] == key and not settled.has(at)]
+            assert all(self.hands.get(at) is worker for at in before), "its queue is out of order"
         return list(taken)
 
     def done(self, *offsets: int) -> None:
         for offset in offsets:
             told = Settlement(((offset, offset + 1),))
-            self.dispatch.settled = settle(self.dispatch.settled, told, self.column.end)
+            self.dispatch.settled = settle(self.dispatch.settled, told, self.log.end)
             self.dispatch.done([offset])
             self.hands.pop(offset, None)
 
@@ -67,7 +102,7 @@ def test_queues_take_turns() -> None:
     assert partition.take(worker, 3) == [0, 1000, 1001]
     partition.done(0, 1000, 1001)
     partition.publish(4)
-    assert partition.take(worker, 2) == [1, 1002]
+    assert partition.take(worker, 2) == [1002, 1]
 
 
 def test_a_failed_message_holds_back_only_its_queue() -> None:
@@ -78,9 +113,9 @@ def test_a_failed_message_holds_back_only_its_queue() -> None:
     partition.drop(worker, key=1)
     partition.done(1, 3)
     assert partition.take(worker, 10) == []
-    partition.dispatch.advance(4999)
+    partition.advance(4999)
     assert partition.take(worker, 10) == []
-    partition.dispatch.advance(5000)
+    partition.advance(5000)
     assert partition.take(worker, 10) == [0, 2]
 
 
@@ -102,7 +137,7 @@ def test_what_is_withheld_is_given_out_when_it_is_not_settled_after_all() -> Non
     assert partition.dispatch.withhold([Offset(0), Offset(1)], 5000) == [1]
     partition.done(0)
     assert partition.take(worker, 10) == [3]
-    partition.dispatch.advance(5000)
+    partition.advance(5000)
     assert partition.take(worker, 10) == [1, 2]
 
 
@@ -134,7 +169,7 @@ def test_a_reader_gets_more_before_all_that_it_has_is_done() -> None:
     partition.drop(reader, since=100)
     assert partition.take(reader, 50) == []
     partition.done(*range(0, 100, 2))
-    partition.dispatch.advance(5000)
+    partition.advance(5000)
     assert partition.take(reader, 2) == [100, 102]
 
 
@@ -154,7 +189,7 @@ def test_a_reader_gets_nothing_behind_a_message_that_was_tried_before() -> None:
 def test_what_a_worker_kept_over_a_change_of_leaders_is_given_to_nobody_else() -> None:
     partition, old, new = Partition(), Worker("old"), Worker("new")
     partition.publish(1, 2, 1, 3)
-    partition.dispatch.kept = {Offset(0): old}
+    partition.dispatch.keep(old, [Offset(0)])
     partition.hands[0] = old
     assert partition.take(new, 9) == [1, 3]
     partition.done(0)
@@ -164,10 +199,11 @@ def test_what_a_worker_kept_over_a_change_of_leaders_is_given_to_nobody_else() -
 def test_what_failed_after_a_change_of_leaders_is_not_in_hand_any_more() -> None:
     """Its worker says so before the new leader has come across it."""
     partition, old, new = Partition(), Worker("old"), Worker("new")
-    partition.publish(1)
-    partition.dispatch.kept = {Offset(0): old}
+    partition.publish(1, indexed=False)
+    partition.dispatch.keep(old, [Offset(0)])
     partition.dispatch.failed(Offset(0), 5)
-    partition.dispatch.advance(5)
+    partition.catch_up()
+    partition.advance(5)
     assert partition.take(new, 9) == [0]
 
 
@@ -208,9 +244,10 @@ def test_a_queue_whose_worker_died_is_given_out_one_by_one() -> None:
 def test_a_queue_with_many_messages_costs_no_more_than_others() -> None:
     partition, worker = Partition(), Worker("one")
     partition.publish(*[1] * 5000)
-    partition.dispatch.look(10_000)
+    while partition.dispatch.scan():
+        pass
     [queue] = partition.dispatch._queues.values()
-    assert len(queue.known) == KNOWN_MAX
+    assert len(queue.known) <= KNOWN_MAX
     seen = []
     while taken := partition.take(worker, 50):
         seen += taken
@@ -219,9 +256,23 @@ def test_a_queue_with_many_messages_costs_no_more_than_others() -> None:
     assert not partition.dispatch._queues
 
 
+def reopen_one(partition: Partition, chance: random.Random) -> None:
+    busy, settled = {partition.keys[offset] for offset in partition.hands}, partition.dispatch.settled
+    if offsets := [at for at, key in enumerate(partition.keys) if settled.has(at) and key not in busy]:
+        offset = Offset(chance.choice(offsets))
+        partition.dispatch.settled = settle(settled, Settlement(reopened=(offset,)), partition.log.end)
+        if chance.random() < 0.5:
+            partition.dispatch.reopen([offset])
+        else:
+            partition.dispatch.rescan(offset)
+
+
 @pytest.mark.parametrize("seed", range(60))
-def test_every_message_is_given_out_in_the_order_of_its_queue(seed: int) -> None:
+def test_every_message_is_given_out_in_the_order_of_its_queue(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     chance = random.Random(seed)
+    for name in ("KNOWN_MAX", "SKIP_MAX", "SCAN_STEP", "STEP_QUEUES", "ACTIVE_MAX", "READY_MIN"):
+        if chance.random() < 0.6:
+            monkeypatch.setattr(dispatch, name, chance.randrange(1, 5))
     partition, now = Partition(), 0
     workers = [Worker(f"worker {number}") for number in range(3)]
     reader = Worker("reader", queue=3)
@@ -244,6 +295,9 @@ def test_every_message_is_given_out_in_the_order_of_its_queue(seed: int) -> None
             else:
                 partition.dispatch.give_back(worker)
                 partition.drop(worker)
+        partition.crowded = chance.random() < 0.3
+        if step % 20 == 0:
+            reopen_one(partition, chance)
         if step == 50:
             partition.dispatch.read(reader)
         if step == 300:
@@ -251,24 +305,24 @@ def test_every_message_is_given_out_in_the_order_of_its_queue(seed: int) -> None
             partition.drop(reader)
             partition.dispatch.leave(reader)
         now += 1
-        partition.dispatch.advance(now)
+        partition.advance(now)
     for worker in (*workers, reader):
         partition.dispatch.give_back(worker)
     partition.hands.clear()
-    partition.dispatch.advance(now + 100)
     for _ in range(10_000):
+        partition.advance(now + 100)
         taken = partition.take(workers[0], 10)
-        if not taken and partition.dispatch.looked_to == partition.column.end:
+        if not (taken or partition.dispatch.lined or partition.dispatch.next_ms or partition.dispatch.scan()):
             break
         partition.done(*taken)
-    assert partition.dispatch.settled.floor == partition.column.end
-    assert not partition.dispatch._queues
+    assert partition.dispatch.settled.floor == partition.log.end
+    assert (partition.dispatch._queues, partition.dispatch._table.count) == ({}, 0)
 
 
 def test_a_reader_waits_for_what_another_has_had_since_before_this_node_led() -> None:
     partition, before, reader = Partition(), Worker("before"), Worker("reader", queue=1)
     partition.publish(1, 1, 1)
-    partition.dispatch.kept[Offset(0)] = before
+    partition.dispatch.keep(before, [Offset(0)])
     partition.dispatch.read(reader)
     assert partition.dispatch.take(reader, 10) == []
     assert list(before.out) == [0]
@@ -279,23 +333,82 @@ def test_a_reader_waits_for_what_another_has_had_since_before_this_node_led() ->
 def test_a_new_leader_knows_how_long_a_failed_message_waits() -> None:
     partition, worker = Partition(), Worker("one")
     partition.publish(1, 1, 2)
-    partition.dispatch.pauses[Offset(0)] = 5000
-    partition.dispatch.advance(1000)
+    partition.dispatch.settled = settle(Settled(), Settlement(tries=((0, WALL_MS + 5000, 1),)), Offset(3))
+    partition.advance(1000)
     assert partition.take(worker, 10) == [2]
     partition.done(2)
-    partition.dispatch.advance(4999)
+    partition.advance(4999)
     assert partition.take(worker, 10) == []
-    partition.dispatch.advance(5000)
+    partition.advance(5000)
     assert partition.take(worker, 10)[:1] == [0]
 
 
 def test_a_worker_tells_anew_what_it_has_when_a_message_fails_that_was_not_come_across() -> None:
     partition, worker = Partition(), Worker("one")
-    partition.publish(1, 1)
-    partition.dispatch.kept.update({Offset(0): worker, Offset(1): worker})
+    partition.publish(1, 1, indexed=False)
+    partition.dispatch.keep(worker, [Offset(0), Offset(1)])
     assert partition.dispatch.failed(Offset(0), 50) is worker
     partition.dispatch.give_back(worker)  # it has nothing of the queue any more
-    partition.dispatch.advance(49)
+    partition.catch_up()
+    partition.advance(49)
     assert partition.take(worker, 10) == []
-    partition.dispatch.advance(50)
+    partition.advance(50)
     assert partition.take(worker, 10) == [0, 1]
+
+
+def drain(partition: Partition, worker: Worker, until: int, scans: int = 10_000) -> int:
+    """Handle messages until one with the key ``until`` arrives, and return how many came before it."""
+    for handled in range(0, len(partition.keys), 10):
+        partition.dispatch.scan()
+        while scans and partition.dispatch.scan():
+            pass
+        taken = partition.dispatch.take(worker, 10)
+        if until in [partition.keys[offset] for offset in taken]:
+            return handled
+        partition.done(*taken)
+    raise AssertionError("it never came")
+
+
+@pytest.mark.parametrize("scans", [10_000, 0], ids=["scan ahead", "scan behind"])
+def test_a_new_key_is_served_within_two_rounds_of_busy_queues(scans: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dispatch, "ACTIVE_MAX", 50)
+    monkeypatch.setattr(dispatch, "SCAN_STEP", 20)
+    partition, worker = Partition(), Worker("one")
+    partition.publish(*[1 + n % 300 for n in range(30_000)])
+    partition.dispatch = Dispatch(partition.index, Settled(), partition)
+    partition.publish(999)
+    assert drain(partition, worker, 999, scans) <= 2 * 300
+
+
+def test_queues_that_wait_for_a_retry_do_not_stop_the_scan_and_are_packed() -> None:
+    partition, worker, count = Partition(), Worker("one"), 12_000
+    partition.crowded = True
+    partition.publish(*range(1, count + 2))
+    tries = [(offset, WALL_MS + 600_000, 1) for offset in range(count)]
+    for at in range(0, count, 5_000):
+        failures = Settlement(tries=tuple(tries[at : at + 5_000]))
+        partition.dispatch.settled = settle(partition.dispatch.settled, failures, partition.log.end)
+    drain(partition, worker, count + 1)
+    assert (partition.dispatch.waiting, len(partition.dispatch._queues)) == (count, 1)
+    partition.advance(600_000)
+    assert len(partition.dispatch.take(worker, 10)) == 10
+
+
+def test_a_queue_resumes_when_retention_deletes_the_message_it_waits_for() -> None:
+    partition, worker = Partition(), Worker("one")
+    partition.publish(1, 2, 1)
+    assert partition.take(worker, 2) == [0, 1]
+    partition.dispatch.failed(Offset(0), 10**9)
+    partition.log.start = Offset(1)
+    partition.dispatch.recheck()
+    assert partition.dispatch.take(worker, 9) == [2]
+
+
+def test_offsets_without_a_message_are_handed_over_for_settlement() -> None:
+    partition, worker = Partition(), Worker("one")
+    partition.log.end = partition.index.tail.end = Offset(5_000)
+    partition.index.tail.add([7, 4_000], [1, 1])
+    while partition.dispatch.scan():
+        pass
+    assert partition.dispatch.take(worker, 9) == [7, 4_000]
+    assert partition.dispatch.skipped == [(0, 7), (8, 4_000), (4_001, 5_000)]

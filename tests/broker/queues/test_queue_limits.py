@@ -158,7 +158,7 @@ def test_a_limit_that_is_taken_away_holds_nothing_back() -> None:
 
 
 def test_many_queues_are_counted_part_by_part(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(limits, "QUEUES_MAX", 5)
+    monkeypatch.setattr("corgi.broker.key_index.census.STEP_POSTINGS", 5)
     monkeypatch.setattr(limits, "TOGETHER_MAX", 3)
     monkeypatch.setattr(limits, "COMMANDS_MAX", 2)
     world = World(queue_messages_max="1")
@@ -211,7 +211,8 @@ def test_a_node_that_began_with_a_snapshot_knows_the_limits() -> None:
         node.services.router,
         node.services.leading,
         None,
-        node.wall_ms,  # type: ignore[arg-type]
+        node.wall_ms,
+        set,
     )
     assert fresh.next_deadline() is None
     fresh.leader_changed(node.groups[GROUP])

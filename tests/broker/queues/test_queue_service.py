@@ -11,8 +11,11 @@ from corgi.base import errors, levels
 from corgi.base.command import CommandKind, encode_command, encode_data, encode_value
 from corgi.base.ids import CHECKPOINTS, Ballot, GroupId, Offset, Slot, TopicId, make_origin
 from corgi.base.records import encode_batch
+from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.queues.leading import Leading
+from corgi.broker.queues.queue_files import QueueFiles
 from corgi.broker.queues.queues import CLOSED_GRACE_S, Queues
+from corgi.broker.queues.settling import Settling
 from corgi.delivery.turns import Turn
 from corgi.state.commands import encode_feature_level, encode_partition_open
 from corgi.state.machine import Machine
@@ -59,16 +62,26 @@ class Host:
         self.stopping = False
         self.machine = Machine(GROUP, 1)
         replica = SimpleNamespace(leading=True, ballot=Ballot(1), route=lambda: 0)
-        self.groups = [SimpleNamespace(id=GROUP, machine=self.machine, replica=replica)]
+        self.groups = [SimpleNamespace(id=GROUP, held=True, machine=self.machine, replica=replica)]
         self.values: dict[Slot, bytes] = {}
         self.awake: dict[Any, None] = {}
         self.counter = 0
         self.alone = False  # no majority hears of it
-        places = SimpleNamespace(to_read=lambda topic, partition: (GROUP, self.machine.partitions[topic, partition]))
+        router = SimpleNamespace(to_read=lambda topic, partition: (GROUP, self.machine.partitions[topic, partition]))
         values = SimpleNamespace(get=lambda group, slot, job, urgent, held: self.values[slot])
         schedule = SimpleNamespace(wake=lambda job: self.awake.update({job: None}))
-        self.leading = Leading(self, places, SimpleNamespace(schedule=schedule, values=values))  # type: ignore[arg-type]
-        self.queues = Queues(self, places, self.leading)  # type: ignore[arg-type]
+        self.options = SimpleNamespace(incarnation=bytes(16))
+        self.delivering = delivering = SimpleNamespace(schedule=schedule, values=values)
+        indexes = KeyIndexes(self, delivering)
+        self.leading = Leading(self, router, delivering, indexes, QueueFiles(self, indexes, delivering))
+        self.queues = Queues(self, self.leading)
+        self.settling = Settling(self, router, self.leading, self.queues.heard)
+
+    def later(self, call: Any) -> None:
+        call()
+
+    def note(self, name: str, _group: int, detail: str) -> None:
+        raise AssertionError(f"{name}: {detail}")
 
     def wall_ms(self) -> int:
         return int(self.now * 1000)
@@ -84,6 +97,8 @@ class Host:
         slot = Slot(self.machine.applied + 1)
         self.values[slot] = encode_value(1000, [command])
         [outcome] = self.machine.apply(slot, self.values[slot])
+        for log in self.machine.take_appended():
+            self.delivering.when_appended(GROUP, log)
         self.leading.applied(self.groups[0])  # type: ignore[arg-type]
         done(outcome)
 
@@ -112,7 +127,6 @@ class Host:
     def wait(self, seconds: float) -> None:
         self.now += seconds
         self.leading.advance(self.now)
-        self.queues.advance(self.now)
         self.turn()
 
 
@@ -167,13 +181,13 @@ def test_who_waited_for_an_absent_worker_goes_on_when_that_is_over(inbox: Host) 
 
 def test_a_queue_goes_on_when_results_come_for_what_another_has_done(inbox: Host) -> None:
     """The other had lost the messages, and its settlement was on its way."""
-    inbox.queues._results = lambda *_: [(INBOX, 0, encode_batch([(b"ben", b"result", (), 1)]))]
+    inbox.settling._results = lambda *_: [(INBOX, 0, encode_batch([(b"ben", b"result", (), 1)]))]
     client = Client()
     assert attach(inbox, client, work("new")) == [WorkReply, Taken]
     inbox.settle(Settlement(done=((0, 2),)))
     inbox.publish(b"anna")
     client.told.clear()
-    inbox.queues.settle(client, 2, SettleMessages(INBOX, 0, "app", (0, 1)), memoryview(b""))
+    inbox.settling.settle(client, 2, SettleMessages(INBOX, 0, "app", (0, 1)), memoryview(b""))
     inbox.turn()
     assert [getattr(one, "error", type(one)) for one in client.told] == [errors.CHECKPOINT_MOVED, Taken]
 
@@ -215,7 +229,7 @@ def test_a_request_that_was_slow_hides_nothing_that_its_worker_got_since(inbox: 
     inbox.queues.still_working(one, 1, StillWorking((), (2,)))  # type: ignore[arg-type]
     inbox.turn()
     assert other.told == []
-    inbox.queues.settle(one, 1, SettleMessages(INBOX, 0, "app", (Offset(0), Offset(1))), memoryview(b""))  # type: ignore[arg-type]
+    inbox.settling.settle(one, 1, SettleMessages(INBOX, 0, "app", (Offset(0), Offset(1))), memoryview(b""))  # type: ignore[arg-type]
     inbox.publish(b"anna")
     inbox.turn()
     assert [type(message) for message in (*one.told, *other.told)].count(Taken) == 1
@@ -257,7 +271,7 @@ def test_what_went_back_with_a_failed_message_is_not_sent_any_more(inbox: Host) 
     client.told.clear()
     worker = next(iter(inbox.queues._workers[client].values()))  # type: ignore[index]
     worker._taken = [Offset(2)]
-    inbox.queues.settle(client, 1, SettleMessages(INBOX, 0, "app", (), ((Offset(0), 500),)), memoryview(b""))  # type: ignore[arg-type]
+    inbox.settling.settle(client, 1, SettleMessages(INBOX, 0, "app", (), ((Offset(0), 500),)), memoryview(b""))  # type: ignore[arg-type]
     inbox.awake[worker] = None
     inbox.turn()
     assert [type(one) for one in client.told] == [SettleMessagesReply]
@@ -271,7 +285,7 @@ def test_a_worker_that_comes_back_is_given_nothing_before_it_is_confirmed(inbox:
     inbox.queues.client_closed(client)  # type: ignore[arg-type]
     inbox.alone = True
     assert attach(inbox, again, work("one", number=2)) == [errors.TIMEOUT]
-    inbox.queues.advance(inbox.now + 0.2)
+    inbox.leading.advance(inbox.now + 0.2)
     inbox.turn()
     assert len(again.told) == 1
 

@@ -7,8 +7,9 @@ under that epoch; whoever comes in between makes it fail, and nothing is done by
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import chain
 
-from corgi.base import errors
+from corgi.base import errors, levels, settled_by
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
@@ -24,7 +25,8 @@ from corgi.broker.service.steps import in_steps
 from corgi.state.commands import Owner
 from corgi.state.cursors import CheckpointRecord, Cursor, CursorKey, encode_checkpoint
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import encode_settlement
+from corgi.state.settings import has_queues
+from corgi.state.settled import SettledKey, Settlement, encode_settlement
 
 COMMANDS_COST = 3  # small things that two commands for a unit count for
 
@@ -116,8 +118,20 @@ class GroupChanges:
             text = f"Kafka clients are members of the consumer group {name!r}, and would not hear of a reset"
             raise CorgiError("group-not-empty", text, hint="stop them first; they go on from there when they start")
         units: list[tuple[GroupId, Unit, Offset]] = []
+        sets: list[tuple[GroupId, SettledKey, Offset]] = []
+        settling = {key.topic for _, key in places.settled()}
+        subscribing = {key.topic for _, key, _ in places.cursors()}
         for number, topic, partition, offset in offsets:
-            units += [(number, (topic, partition, slice_), offset) for slice_ in range(max(group.slices, 1))]
+            found = self._router.topics.by_id.get(topic)
+            if topic in settling or (topic not in subscribing and found is not None and has_queues(found.config)):
+                sets.append((number, SettledKey(name, topic, partition), offset))
+            if topic in subscribing or topic not in settling:
+                units += [(number, (topic, partition, slice_), offset) for slice_ in range(max(group.slices, 1))]
+        if any(self._host.groups[number].level < levels.LARGE_RETRY_TABLES for number, _, _ in sets):
+            if any(key.topic in settling for _, key, _ in sets):
+                text = f"resetting a consumer group of queues needs feature level {levels.LARGE_RETRY_TABLES}"
+                raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
+            sets = []
         if not group.bar([unit for _, unit, _ in units]):
             raise CorgiError("unsettled", f"partitions of {name!r} are being given out")
         self._coordinator.touch(name)
@@ -127,7 +141,7 @@ class GroupChanges:
             self._coordinator.touch(name)
             done(error, text)
 
-        count = AllOf(2 * len(units), _retriable(ended))
+        count = AllOf(2 * len(units) + len(sets), _retriable(ended))
         epochs = {key: cursor.owner_epoch for _, key, cursor in places.cursors()}
 
         def begin(one: tuple[GroupId, Unit, Offset]) -> int:
@@ -139,7 +153,13 @@ class GroupChanges:
             self._append(number, encode_checkpoint(key, record, self._host.wall_ms()), count, timeout_s)
             return COMMANDS_COST
 
-        self._host.steps.run(in_steps(units, begin))
+        def reset_set(one: tuple[GroupId, SettledKey, Offset]) -> int:
+            number, key, offset = one
+            settlement = Settlement(by=settled_by.RESET, reset=offset)
+            self._append(number, encode_settlement(key, settlement, self._host.wall_ms()), count, timeout_s)
+            return COMMANDS_COST
+
+        self._host.steps.run(chain(in_steps(units, begin), in_steps(sets, reset_set)))
 
     def _append(self, number: GroupId, batch: bytes, count: AllOf, timeout_s: float) -> None:
         body = encode_data([(CHECKPOINTS, int(number), batch)])

@@ -1,1 +1,1 @@
-"""Topics with queues: all messages with one key, handed to one worker at a time."""
+"""Queue topics at the leader of a partition: dispatch to workers, settlement, limits and hot queues."""

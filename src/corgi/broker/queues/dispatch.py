@@ -1,13 +1,15 @@
-"""Which message goes to which worker: the queues of one partition, for one consumer group.
+"""The dispatcher: decides which message goes to which worker, for one consumer group in one partition.
 
-Messages are looked at in their order. A queue that has some waits in line, and gets to the head once per round, however
-many it has; of a queue that has more than KNOWN_MAX the others are looked up when these are done. So what a queue costs
-here is bounded, and one with a million messages delays nobody.
+A scan reads the key index in offset order and admits every queue that has an unsettled message. It runs ahead of the
+workers, because a queue costs the same however many messages it has: later messages are looked up when their turn
+comes. While the scan is behind, queues are also admitted from the end of the log.
 
-    in line ── taken ──▶ in a worker's hands ── all done ──▶ in line again, or forgotten if nothing is left of it
-                              └── one failed: it and what follows it go back ──▶ waits for its time ──▶ in line
+    ready ── take ──▶ in flight ── all settled ──▶ ready again, or forgotten if it is empty
+                          └── one failed: it and its successors return ──▶ waiting ── backoff over ──▶ ready
 
-Invariant: the messages of a queue are given out in their order, and to one worker until it has none of them left.
+Invariants:
+- The messages of a queue are delivered in order, and to one worker until that worker has none left in flight.
+- A queue that the dispatcher does not know has no unsettled message before ``scanned_to``.
 """
 
 from __future__ import annotations
@@ -18,400 +20,639 @@ from heapq import heappop, heappush
 from typing import Protocol
 
 from corgi.base.ids import Offset
-from corgi.broker.queues.keys import NONE, VOID, KeyColumn
+from corgi.broker.key_index.census import unsettled
+from corgi.broker.key_index.index import UNREADABLE
+from corgi.broker.queues.containment import contained
+from corgi.broker.queues.queue_state import CAREFUL_MAX, SHARDS, Queue, QueueTable, Taker
+from corgi.broker.queues.rounds import NEW, Rounds
+from corgi.broker.queues.sources import Source
 from corgi.state.settled import Settled
 
-KNOWN_MAX = 64  # messages of one queue that are known before they are wanted
-RUN_MAX = 64  # … and given out at once
-READ_MAX = 500  # … to who reads this queue and no other, also while there is something of it in hand
-SETTLING_MS = 100  # between looks whether a message is settled that is about to be
-LINE_MAX = 2_000  # queues in line: while there are as many, nothing more is looked at
-LOOKED_UP = 500_000  # messages among which those of a queue are looked up at once: 1 ms
+__all__ = ["Dispatch", "Queue", "Taker"]
+
+KNOWN_MAX = 64  # messages of one queue that are looked up in advance
+RUN_MAX = 64  # messages of one queue that a worker receives at once
+READ_MAX = 500  # messages that the reader of a queue receives at once
+SKIP_MAX = 8_192  # settled messages that one lookup passes over
+SETTLING_MS = 100  # between checks of a message whose settlement is being written
+SCAN_STEP = 2_048  # offsets: up to 3 ms
+STEP_QUEUES = 1_000  # queues that one call wakes, checks or passes over
+ACTIVE_MAX = 2_000  # ready queues beyond this number are packed into the table
+READY_MIN = 2_000  # this many queues may always be ready; more only while the node has capacity
+WAITING_MAX = 4_000_000  # the scan pauses while this many queues wait for a retry
+_NAME_BITS = 63
+
+assert RUN_MAX <= CAREFUL_MAX
 
 
-class Taker(Protocol):
-    """Who works on messages. ``queue``: the only one that it wants, if there is one; ``out``: what it has in hand;
-    ``run_max``: messages of one queue that it gets at once."""
-
-    name: str
-    queue: int | None
-    out: dict[Offset, Queue]
+class DispatchHost(Protocol):
+    """The surroundings of a dispatcher."""
 
     @property
-    def client(self) -> object: ...
+    def crowded(self) -> bool:
+        """Whether no more than READY_MIN queues should be ready."""
+        ...
 
-    @property
-    def run_max(self) -> int: ...
+    def steady_ms(self) -> int:
+        """Return the time of a clock that never steps. All times in a dispatcher are of this clock."""
+        ...
 
+    def wall_ms(self) -> int:
+        """Return the time to compare with the retry table."""
+        ...
 
-class Queue:
-    """What is known of one queue that has something to do, or a reader."""
+    def schedule(self) -> None:
+        """Call ``step`` soon, and wake the takers that have something to take."""
+        ...
 
-    __slots__ = ("careful", "known", "lined", "more", "name", "next", "out", "reader", "until_ms", "worker")
-
-    def __init__(self, name: int, next_: Offset) -> None:
-        self.name = name
-        self.careful = 0  # so many are given out one by one, since a worker died that had some
-        self.known: deque[Offset] = deque()  # open messages, in order
-        self.next = next_  # all before it are known
-        self.more = False  # there may be others from ``next`` on that were passed over
-        self.out: list[Offset] = []  # in the hands of ``worker``, in order
-        self.worker: Taker | None = None
-        self.reader: Taker | None = None  # who wants this queue and no other
-        self.until_ms = 0  # nothing of it is given out before
-        self.lined = False
+    def fail(self, error: Exception) -> None: ...
 
 
 class Dispatch:
-    """See the module. ``settled`` is the group's set as it was applied last. ``woken``: who has less in hand, or for
-    whom alone there may be something, until somebody takes them out."""
+    """See the module.
 
-    def __init__(self, column: KeyColumn, settled: Settled) -> None:
+    Attributes:
+        settled: The group's settled set, as last applied.
+        woken: Takers that have fewer messages in flight, or whose queue has news. The caller empties it.
+        skipped: Offset ranges that hold nothing to deliver. The caller settles them and empties the list.
+        settling: Messages whose settlement is being written.
+        pauses: Messages that are withheld until a time.
+        too_old: Nothing before this offset is delivered.
+        read_committed: Deliver nothing at or after the last stable offset.
+    """
+
+    def __init__(self, source: Source, settled: Settled, host: DispatchHost) -> None:
         self.settled = settled
-        self.kept: dict[Offset, Taker] = {}  # in hands since before this node led, and not come across yet
-        self._also: dict[Offset, Taker] = {}  # who named the same as in hand, and was overruled
-        self.looked_to = Offset(max(settled.floor, column.start))
         self.woken: dict[Taker, None] = {}
-        self._column = column
+        self.skipped: list[tuple[int, int]] = []
+        self.settling: set[Offset] = set()
+        self.pauses: dict[Offset, int] = {}
+        self.too_old = Offset(0)
+        self.read_committed = False
+        self.scanned_to = Offset(max(settled.floor, source.log.start))
+        self._tail_scanned_to = source.log.end - SCAN_STEP
+        self._source = source
+        self._host = host
+        self._broken = False
         self._queues: dict[int, Queue] = {}
-        self._hands: dict[Offset, Queue] = {}  # all that is in somebody's hands
-        self._line: deque[int] = deque()
-        self._waiting: list[tuple[int, Offset, int]] = []  # until when, for which message, and which queue
-        self._readers: dict[int, Queue] = {}
-        self.void: list[Offset] = []  # nobody gets these: who settles next settles them as well
-        self.settling: set[Offset] = set()  # about to be settled, by who had them
-        self.pauses: dict[Offset, int] = {}  # of messages that failed before this node led, and until when
-        self.too_old = Offset(0)  # nothing before it is given out
-        self._now_ms = 0
+        self._table = QueueTable()
+        self._rounds = Rounds()
+        self._unplaced: deque[int] = deque()  # ready queues whose next message has yet to be looked up
+        self._timers: list[int] = []  # a heap of time << _NAME_BITS | name; entries may be stale
+        self._unchecked_shards = self._shard = 0
+        self._in_flight: dict[Offset, Queue] = {}
+        self._claims: list[tuple[Taker, Offset]] = []  # in flight under an earlier leader, and not indexed here yet
+        self._rivals: dict[int, list[tuple[Taker, Offset]]] = {}  # claims on queues that another taker has
 
-    def __bool__(self) -> bool:
-        """Whether there is something for any worker."""
-        return bool(self._line)
+    def fail(self, error: Exception) -> None:
+        self._broken = True
+        self._host.fail(error)
 
     @property
     def lined(self) -> int:
-        """How many queues wait in line."""
-        return len(self._line)
+        """The number of queues that are ready for any worker."""
+        return self._rounds.count + len(self._unplaced)
+
+    @property
+    def waiting(self) -> int:
+        """The number of queues without a reader that wait for a retry."""
+        return self._table.waiting
 
     @property
     def next_ms(self) -> int | None:
-        """When a queue has waited long enough."""
-        return self._waiting[0][0] if self._waiting else None
+        """When ``advance`` is due."""
+        return self._timers[0] >> _NAME_BITS if self._timers else None
 
     def worker_of(self, name: int) -> str:
-        """Who has messages of this queue in hand."""
+        """Return the name of the worker that has messages of this queue in flight, or ""."""
         queue = self._queues.get(name)
         return "" if queue is None or queue.worker is None else queue.worker.name
 
-    # -- finding ------------------------------------------------------------------------------------------------------
+    def holder_of(self, offset: int) -> str:
+        """Return the name of the worker that has this message in flight, or ""."""
+        queue = self._in_flight.get(Offset(offset))
+        return "" if queue is None else self.worker_of(queue.name)
 
-    def grown(self, names: Sequence[int]) -> None:
-        """The column has these as well: readers do not wait until all before them were looked at."""
-        if self._readers:
-            for name in names:
-                queue = self._readers.get(name)
-                if queue is not None:
-                    queue.more = True
-                    self._line_up(queue)
+    def in_flight(self, end: Offset) -> list[Offset]:
+        """Return the offsets before ``end`` that are in flight, in order."""
+        return sorted([offset for offset in {*self._in_flight, *[claim[1] for claim in self._claims]} if offset < end])
 
-    def look(self, most: int) -> bool:
-        """Look at the next messages, if queues are wanted; whether there were any."""
-        first, end = self.looked_to, Offset(min(self.looked_to + most, self._column.end))
-        if first >= end or len(self._line) >= LINE_MAX:
+    def in_flight_of(self, name: int) -> Sequence[Offset]:
+        queue = self._queues.get(name)
+        return () if queue is None else queue.out
+
+    # -- finding messages ---------------------------------------------------------------------------------------------
+
+    def _end(self) -> Offset:
+        """Return the offset before which lookups are complete."""
+        source, log = self._source, self._source.log
+        self.scanned_to = max(self.scanned_to, self.settled.floor, log.start)
+        end = source.covered_to(self.scanned_to)
+        if end < log.end:
+            source.wanted = min(source.wanted, end)
+        if self.read_committed and log.transactions is not None:
+            return min(end, log.transactions.stable_end(log.end))
+        return end
+
+    @contained(bool)
+    def scan(self) -> bool:
+        """Admit the queues of the next messages, unless enough are ready. Return whether there were messages."""
+        if (self.lined >= READY_MIN and self._host.crowded) or len(self._timers) >= WAITING_MAX or self._broken:
             return False
-        names = self._column.names(first, end)
-        queues, kept = self._queues, self.kept
-        for at in self.settled.open_in(first, end):
-            offset, name = Offset(at), names[at - first]
-            if name == NONE:
-                continue
-            if name == VOID:
-                self.void.append(offset)
-                continue
-            queue = queues.get(name)
+        if self.settled.pieces:
+            self.scanned_to = min(self.settled.next_open(self.scanned_to), self._source.log.end)
+        end = self._end()
+        first, stop = self.scanned_to, Offset(min(self.scanned_to + SCAN_STEP, end))
+        if first >= stop:
+            return False
+        offsets, names = self._source.between(first, stop)
+        if len(offsets) < stop - first:
+            for gap_first, gap_end in zip([first - 1, *offsets], [*offsets, stop], strict=True):
+                self._skip(gap_first + 1, gap_end)
+        self._admit(offsets, names, complete=True)
+        self.scanned_to = stop
+        tail = max(self._tail_scanned_to, stop + SCAN_STEP)
+        if tail < end and not self._host.crowded:
+            self._tail_scanned_to = min(tail + SCAN_STEP, end)
+            self._admit(*self._source.between(tail, self._tail_scanned_to), complete=False)
+        return True
+
+    def _admit(self, offsets: list[int], names: list[int], *, complete: bool) -> None:
+        """Admit the queues of these messages. ``complete``: every earlier message has been scanned."""
+        still_open = unsettled(self.settled, offsets)
+        if len(still_open) < len(offsets):
+            name_at = dict(zip(offsets, names, strict=True))
+            offsets, names = still_open, [name_at[offset] for offset in still_open]
+        lasts = dict(zip(names, offsets, strict=True))
+        firsts = lasts if len(lasts) == len(names) else dict(zip(reversed(names), reversed(offsets), strict=True))
+        lasts.pop(UNREADABLE, None)
+        for name, last in lasts.items():
+            queue = self._queues.get(name)
             if queue is None:
-                queue = queues[name] = Queue(name, offset)
-            elif offset < queue.next or queue.more:
+                if self._table.count and self._table.note_message(name, last):
+                    continue
+                queue = self._queues[name] = Queue(name, self.scanned_to, more=False)
+            if last < queue.next:
                 continue
-            if len(queue.known) >= KNOWN_MAX:
-                queue.more = True
-                continue
-            queue.next = Offset(offset + 1)
-            if not kept or not self._keeps(queue, offset):
-                queue.known.append(offset)
-                if not queue.lined:
-                    self._line_up(queue)
-        self.looked_to = end
-        return True
+            first = Offset(firsts[name])
+            if complete and not queue.more and first >= queue.next and len(queue.known) < KNOWN_MAX:
+                queue.known.append(first)
+                queue.next = Offset(first + 1)
+            queue.more |= last >= queue.next
+            if not queue.lined:
+                self._make_ready(queue, new=True)
 
-    def _look_up(self, queue: Queue) -> None:
-        """Find more messages of one queue. It has ``more`` if not all were looked through."""
-        limit = self._column.end if queue.reader is not None else self.looked_to
-        stop = Offset(min(limit, self._column.end, queue.next + LOOKED_UP))
-        while len(queue.known) < KNOWN_MAX and queue.next < stop:
-            offset = self._column.find(queue.name, queue.next, stop)
-            if offset is None:
-                queue.next = stop
-                break
-            queue.next = Offset(offset + 1)
-            if not self.settled.has(offset) and offset not in self._hands and not self._keeps(queue, offset):
-                queue.known.append(offset)
-        queue.more = queue.next < limit
+    def _skip(self, first: int, end: int) -> None:
+        if first < end and self.settled.next_open(first) < end:
+            if self.skipped and self.skipped[-1][1] == first:
+                first = self.skipped.pop()[0]
+            self.skipped.append((first, end))
+            self._host.schedule()
 
-    def keep(self, taker: Taker, offsets: Iterable[Offset]) -> None:
-        """The worker has these in hand since before this node led. Of two that say so of one message, one has lost it:
-        nobody knows which, and so it is free when both have let go."""
-        for offset in offsets:
-            before = self.kept.get(offset, taker)
-            if before is not taker:
-                self._also[offset] = before
-            self.kept[offset] = taker
+    def arrived(self, name: int) -> None:
+        """A queue with a reader has a new message. Readers do not wait for the scan."""
+        queue = self._queues.get(name)
+        if queue is not None:
+            queue.more = True
+            self._make_ready(queue)
 
-    def _keeps(self, queue: Queue, offset: Offset) -> bool:
-        """Whether somebody has this message in hand since before this node led."""
-        taker = self.kept.pop(offset, None)
-        if taker is None or (queue.worker is not None and queue.worker is not taker):
-            return False
-        self._hand(queue, taker, [offset])
-        return True
+    def _look_up(self, queue: Queue, limit: int) -> None:
+        """Find the next messages of a queue. It may find none although ``queue.more`` remains set."""
+        end = self._end()
+        first = max(queue.next, self.settled.floor, self._source.log.start, self.too_old)
+        offsets, first = self._source.find(queue.name, first, end, limit)
+        found = unsettled(self.settled, offsets)
+        if offsets and not found:
+            offsets, first = self._source.find(queue.name, self.settled.next_open(first), end, SKIP_MAX)
+            found = unsettled(self.settled, offsets)
+            if len(found) > limit:
+                found, first = found[:limit], Offset(found[limit])
+        queue.known += map(Offset, found)
+        queue.next, queue.more = first, first < end
 
-    # -- giving out ---------------------------------------------------------------------------------------------------
+    # -- delivering ---------------------------------------------------------------------------------------------------
 
-    def take(self, taker: Taker, most: int) -> list[Offset]:
-        """The next messages for a worker, of one queue after the other."""
+    @contained(list)
+    def take(self, taker: Taker, limit: int) -> list[Offset]:
+        """Return the next messages for a taker, queue by queue. They are in flight from now on."""
+        if self._claims or self._broken:
+            return []
         if taker.queue is not None:
-            queue = self._readers.get(taker.queue)
-            return [] if queue is None or queue.reader is not taker else self._give(queue, taker, min(most, READ_MAX))
-        taken: list[Offset] = []
-        for _ in range(len(self._line)):
-            if len(taken) >= most:
+            queue = self._queues.get(taker.queue)
+            if queue is None or queue.reader is not taker:
+                return []
+            taken = self._give(queue, taker, min(limit, READ_MAX))
+            if taker in self.woken:
+                self._host.schedule()
+            return taken
+        for _ in range(min(len(self._unplaced), limit)):
+            self._place(self._unplaced.popleft())
+        taken = []
+        for _ in range(min(self._rounds.count, limit + STEP_QUEUES)):
+            if len(taken) >= limit:
                 break
-            queue = self._queues[self._line.popleft()]
-            queue.lined = False
-            taken += self._give(queue, taker, max(1, min(taker.run_max, (most - len(taken)) // (len(self._line) + 1))))
+            if queue := self._whose_turn(self._rounds.pop()):
+                taken += self._give(queue, taker, max(1, min(taker.run_max, (limit - len(taken)) // (self.lined + 1))))
+        if self.lined and not taken and limit > 0:
+            self._host.schedule()
         return taken
 
-    def _give(self, queue: Queue, taker: Taker, most: int) -> list[Offset]:
-        if queue.until_ms or (queue.reader is not None and queue.reader is not taker):
-            return []
-        if queue.out and not self._goes_on(queue, taker):
+    def _whose_turn(self, name: int) -> Queue | None:
+        """Take a queue out of the line, and return it if any worker may have it."""
+        queue = self._load(name)
+        if queue is None:
+            return None
+        queue.lined = False
+        if queue.out:
+            return None
+        if queue.until_ms or queue.reader is not None:
+            self._rest(queue)
+            return None
+        return queue
+
+    def _place(self, name: int) -> None:
+        """Look up a ready queue's next message, which determines its position in the round."""
+        if queue := self._whose_turn(name):
+            if not queue.known and queue.more:
+                self._look_up(queue, KNOWN_MAX if len(self._queues) <= ACTIVE_MAX else 2)
+            self._rest(queue)
+
+    def _give(self, queue: Queue, taker: Taker, limit: int) -> list[Offset]:
+        if queue.until_ms or (queue.out and not self._may_continue(queue, taker)):
             return []
         given: list[Offset] = []
-        in_hand = len(queue.out)
-        while len(given) < most:
+        settled, oldest = self.settled, max(self.too_old, self._source.log.start)
+        while len(given) < limit:
             if not queue.known and queue.more:
-                self._look_up(queue)
-                if len(queue.out) > in_hand:  # it came across what a worker has had since before this node led
-                    queue.known.extendleft(reversed(given))
-                    return []
+                self._look_up(queue, max(limit - len(given), KNOWN_MAX))
             if not queue.known:
                 break
-            offset = queue.known.popleft()
-            if offset < self.too_old or self.settled.has(offset):
+            offset = queue.known.pop(0)
+            if offset < oldest or settled.has(offset) or offset in self._in_flight:
                 continue
-            until_ms = self._now_ms + SETTLING_MS if offset in self.settling else self.pauses.get(offset, 0)
-            if until_ms > self._now_ms:
-                queue.known.appendleft(offset)
+            failed_before = offset in settled.tries
+            if (failed_before or self.pauses or self.settling) and (until_ms := self._blocked_until(queue, offset)):
+                queue.known.insert(0, offset)
                 if not given and not queue.out:
-                    self._wait(queue, offset, until_ms)
+                    self._wait(queue, until_ms)
+                    if offset not in self.settling and offset not in self.pauses:
+                        queue.cleared = offset  # from here on the steady clock measures its backoff
                 break
-            self.pauses.pop(offset, None)
             given.append(offset)
-            if queue.careful or offset in self.settled.tries:
+            if queue.careful or failed_before:
                 queue.careful = max(queue.careful - 1, 0)
-                break  # alone: if its worker dies, it is known of what
-        self._hand(queue, taker, given)
+                break  # nothing follows it, so that it is clear which message to blame if the worker dies
+        self._lease(queue, taker, given)
         if not queue.out:
             self._rest(queue)
         return given
 
-    def _goes_on(self, queue: Queue, taker: Taker) -> bool:
-        """Whether its reader gets more of a queue before all that it has in hand is done."""
+    def _blocked_until(self, queue: Queue, offset: Offset) -> int:
+        """Return the time before which a message must not be delivered, or 0."""
+        now_ms = self._host.steady_ms()
+        if offset in self.settling:
+            return now_ms + SETTLING_MS
+        if self.pauses.get(offset, 0) > now_ms:
+            return self.pauses[offset]
+        self.pauses.pop(offset, None)
+        tried = self.settled.tries.get(offset)
+        if (
+            tried is not None
+            and offset != queue.cleared
+            and (left_ms := tried.not_before_ms - self._host.wall_ms()) > 0
+        ):
+            return now_ms + left_ms
+        return 0
+
+    def _may_continue(self, queue: Queue, taker: Taker) -> bool:
+        """Return whether a reader may receive more while it has messages in flight."""
         last = queue.out[-1]
         return (
             queue.reader is taker
             and queue.worker is taker
             and not queue.careful
+            and queue.name not in self._rivals
             and last not in self.settled.tries
-            and not (queue.known and queue.known[0] < last)
+            and not (queue.known and queue.known[0] < last and queue.known[0] not in self._in_flight)
         )
 
-    def _hand(self, queue: Queue, taker: Taker, offsets: Sequence[Offset]) -> None:
+    def _lease(self, queue: Queue, taker: Taker, offsets: Sequence[Offset]) -> None:
         if offsets:
             queue.worker = taker
-            queue.out += offsets
+            queue.out = sorted([*queue.out, *offsets])
             for offset in offsets:
-                taker.out[offset] = self._hands[offset] = queue
+                taker.out[offset] = self._in_flight[offset] = queue
+
+    # -- messages from an earlier leader ------------------------------------------------------------------------------
+
+    @contained()
+    def keep(self, taker: Taker, offsets: Iterable[Offset]) -> None:
+        """Record that a worker still has these messages from an earlier leader.
+
+        If two workers claim the same queue, one has lost it, but there is no telling which. The queue is then free only
+        when both have released it. Nothing is delivered until the index can name the queue of every claim.
+        """
+        self._claims += [(taker, offset) for offset in offsets if offset not in taker.out]
+        self._resolve_claims()
+
+    def _resolve_claims(self) -> None:
+        claims, self._claims = self._claims, []
+        for taker, offset in claims:
+            if self.settled.has(offset) or not self._source.log.start <= offset < self._source.log.end:
+                continue
+            if self._source.covered_to(offset) <= offset:
+                self._source.wanted = min(self._source.wanted, offset)
+                self._claims.append((taker, offset))
+            elif name := self._source.hash_at(offset):
+                queue = self._load_or_create(name)
+                if queue.worker is not None and queue.worker is not taker:
+                    self._rivals.setdefault(name, []).append((taker, offset))
+                elif offset not in self._in_flight:
+                    self._lease(queue, taker, [offset])
+        if claims and not self._claims:
+            self.woken.update({queue.reader: None for queue in self._queues.values() if queue.reader is not None})
+
+    def _hand_to_rival(self, queue: Queue) -> None:
+        claims = [(taker, offset) for taker, offset in self._rivals.pop(queue.name) if not self.settled.has(offset)]
+        if claims:
+            first = claims[0][0]
+            self._lease(queue, first, sorted({offset for taker, offset in claims if taker is first}))
+            if others := [claim for claim in claims if claim[0] is not first]:
+                self._rivals[queue.name] = others
 
     # -- taking back --------------------------------------------------------------------------------------------------
 
+    @contained()
     def done(self, offsets: Iterable[int], client: object = None) -> None:
-        """These are settled. By a ``client`` that has lost them, perhaps: who has them now is not done yet."""
-        alone = False  # something is done that nobody had in hand
-        for at in offsets:
-            if client is not None:
-                queue = self._hands.get(Offset(at))
-                if queue is not None and queue.worker is not None and queue.worker.client is not client:
-                    continue
-            self._also.pop(Offset(at), None)
-            queue = self._let_go(Offset(at))
+        """Release settled messages. One that another client than ``client`` has in flight stays with that client."""
+        for offset in map(Offset, offsets):
+            queue = self._in_flight.get(offset)
             if queue is None:
-                alone = True
-                continue
-            queue.out.remove(Offset(at))
-            if not queue.out:
-                self._rest(queue)
-        if alone and self._waiting:
-            self.go_on()
-
-    def go_on(self) -> None:
-        """Queues go on that wait to try a message again which is done by now."""
-        for until_ms, offset, name in self._waiting:
-            queue = self._queues.get(name)
-            if queue is not None and queue.until_ms == until_ms and self.settled.has(offset):
-                queue.until_ms = 0
+                self.pauses.pop(offset, None)
+                if self._timers and offset >= self._source.log.start and (name := self._source.hash_at(offset)):
+                    self._resume_if_settled(name)
+            elif client is None or queue.worker is None or queue.worker.client is client:
+                self._release(queue, offset)
                 if not queue.out:
                     self._rest(queue)
 
-    def in_hand(self, end: Offset) -> list[Offset]:
-        """What workers have of the messages before ``end``, in order."""
-        return sorted([offset for hands in (self._hands, self.kept) for offset in hands if offset < end])
+    def discard(self, offsets: Sequence[Offset]) -> None:
+        """Release messages that turned out to hold nothing to deliver, and have them settled."""
+        for offset in offsets:
+            self._skip(offset, offset + 1)
+        self.done(offsets)
+        self._host.schedule()
 
-    def withhold(self, offsets: Iterable[Offset], until_ms: int) -> list[Offset]:
-        """Give these to nobody before then, but for those that somebody has already; which they are."""
-        free = [offset for offset in offsets if offset not in self._hands and offset not in self.kept]
-        for offset in free:
-            self.pauses[offset] = max(until_ms, self.pauses.get(offset, 0))
-        return free
+    @contained()
+    def failed(self, offset: Offset, until_ms: int, client: object = None) -> Taker | None:
+        """Schedule a redelivery, not before ``until_ms``. The later messages of its queue that are in flight return.
 
-    def names_in_hand(self, first: Offset) -> list[int]:
-        """The queue of each message from ``first`` on that was given out."""
-        return [queue.name for offset, queue in self._hands.items() if offset >= first]
-
-    def failed(self, offset: Offset, until_ms: int) -> Taker | None:
-        """The message is to be tried again, not before then; what its worker has behind it in the queue goes back. If
-        it was not come across yet, nobody knows here what that is: the worker is returned, and has to tell anew."""
-        taker = self.kept.pop(offset, None)
-        queue = self._hands.get(offset)
+        If the index cannot name the queue yet, those are unknown: the worker is returned, and must attach again.
+        """
+        queue = self._in_flight.get(offset)
         if queue is None:
+            taker = next((taker for taker, claimed in self._claims if claimed == offset), None)
             if taker is not None:
+                self._claims.remove((taker, offset))
                 self.pauses[offset] = until_ms
             return taker
-        self._back(queue, queue.out[queue.out.index(offset) :])
-        self._wait(queue, offset, until_ms)
+        if claims := self._rivals.get(queue.name):
+            claims[:] = [
+                (taker, claimed) for taker, claimed in claims if taker.client is not client or claimed < offset
+            ]
+        self._return(queue, queue.out[queue.out.index(offset) :])
+        self._wait(queue, until_ms)
         if not queue.out:
             self._rest(queue)
         return None
 
-    def _wait(self, queue: Queue, offset: Offset, until_ms: int) -> None:
-        queue.until_ms = max(until_ms, 1)
-        heappush(self._waiting, (queue.until_ms, offset, queue.name))
-
     def begun(self, taker: Taker) -> list[Offset]:
-        """The worker is dead: of each queue that it has messages of the first one."""
+        """A worker has died. Return the first message of each queue that it had in flight."""
         queues = {queue.name: queue for queue in taker.out.values()}.values()
         for queue in queues:
             queue.careful = RUN_MAX
         return [queue.out[0] for queue in queues]
 
+    @contained()
     def give_back(self, taker: Taker, kept: Collection[Offset] = ()) -> None:
-        """The worker has none of its messages any more but ``kept``."""
-        for offset in [offset for offset, one in self._also.items() if one is taker and offset not in kept]:
-            del self._also[offset]
+        """Take back all messages of a taker except ``kept``. This does not count as an attempt."""
+        for claims in (self._claims, *self._rivals.values()):
+            claims[:] = [(one, offset) for one, offset in claims if one is not taker or offset in kept]
         for queue in {queue.name: queue for queue in taker.out.values()}.values():
-            back = [offset for offset in queue.out if offset not in kept]
-            if back:
-                self._back(queue, back)
+            if returned := [offset for offset in queue.out if offset not in kept]:
+                self._return(queue, returned)
                 if not queue.out:
                     self._rest(queue)
-        for offset in [offset for offset, one in self.kept.items() if one is taker and offset not in kept]:
-            del self.kept[offset]
-            if offset in self._also:
-                self.kept[offset] = self._also.pop(offset)
 
-    def reopened(self, offset: Offset) -> None:
-        """A message that was done is to be handled once more: all from there on are looked at again."""
-        self.too_old = min(self.too_old, offset)
-        self.looked_to = Offset(max(min(self.looked_to, offset), self._column.start))
-        for queue in self._queues.values():
-            if offset < queue.next:
-                queue.known = deque(one for one in queue.known if one < offset)
-                queue.next, queue.more = offset, True
+    def withhold(self, offsets: Iterable[Offset], until_ms: int) -> list[Offset]:
+        """Deliver these messages to nobody before ``until_ms``. Return those that were not in flight already."""
+        claimed = {offset for _, offset in self._claims}
+        free = [offset for offset in offsets if offset not in self._in_flight and offset not in claimed]
+        for offset in free:
+            self.pauses[offset] = max(until_ms, self.pauses.get(offset, 0))
+        return free
 
-    def _let_go(self, offset: Offset) -> Queue | None:
-        self.kept.pop(offset, None)
-        queue = self._hands.pop(offset, None)
-        if queue is not None and queue.worker is not None:
+    def _release(self, queue: Queue, offset: Offset) -> None:
+        del self._in_flight[offset]
+        queue.out.remove(offset)
+        if queue.worker is not None:
             del queue.worker.out[offset]
             self.woken[queue.worker] = None
-        return queue
 
-    def _back(self, queue: Queue, offsets: Sequence[Offset]) -> None:
-        """These were not handled, and come first again."""
+    def _return(self, queue: Queue, offsets: Sequence[Offset]) -> None:
+        """Put messages that were not handled back at the front of their queue."""
         for offset in offsets:
-            self._let_go(offset)
-            queue.out.remove(offset)
-        others = {other: None for offset in offsets if (other := self._also.get(offset)) is not None}
-        for other in list(others)[: not queue.out]:  # has them too
-            theirs = [offset for offset in offsets if self._also.get(offset) is other]
-            self._hand(queue, other, theirs)
-            offsets = [offset for offset in offsets if offset not in theirs]
-            for offset in theirs:
-                del self._also[offset]
-        queue.known.extendleft(reversed([offset for offset in offsets if offset < queue.next]))  # others are looked up
+            self._release(queue, offset)
+        queue.known = sorted({*queue.known, *[offset for offset in offsets if offset < queue.next]})
+        queue.more |= offsets[-1] >= queue.next
+        queue.cleared = offsets[0]
 
-    # -- one queue ----------------------------------------------------------------------------------------------------
+    # -- changes of the settled set that no worker made ---------------------------------------------------------------
 
-    def read(self, taker: Taker) -> Taker | None:
-        """The worker wants its queue for itself; who had it so before."""
-        assert taker.queue is not None, "it names a queue"
-        queue = self._queues.get(taker.queue)
-        if queue is None:
-            queue = self._queues[taker.queue] = Queue(taker.queue, self.looked_to)
-        before, queue.reader = queue.reader, taker
-        queue.more = True  # what others have not looked at yet
-        self._readers[queue.name] = queue
-        self._line_up(queue)
-        return before
+    @contained()
+    def reopen(self, offsets: Collection[int]) -> None:
+        """Deliver these messages again. They were settled, or believed to be."""
+        if any(self._source.covered_to(offset) < self.scanned_to for offset in offsets):
+            self.rescan(Offset(min(offsets)))
+            return
+        for offset in offsets:
+            if offset >= self._source.log.start and (name := self._source.hash_at(offset)):
+                queue = self._load_or_create(name)
+                self._rewind(queue, Offset(offset))
+                if not queue.out:
+                    self._rest(queue)
+        self._host.schedule()
 
-    def leave(self, taker: Taker) -> None:
-        """It does not want its queue any more."""
-        self.woken.pop(taker, None)
-        queue = self._readers.get(taker.queue or NONE)
-        if queue is not None and queue.reader is taker:
-            queue.reader = None
-            del self._readers[queue.name]
+    def rescan(self, offset: Offset) -> None:
+        """Forget the packed queues and scan again, because any message from ``offset`` on may have been reopened."""
+        self.too_old = min(self.too_old, offset)
+        self.scanned_to = max(min(self.scanned_to, offset, self.settled.floor), self._source.log.start)
+        self._table, self._rounds, self._unplaced, self._timers = QueueTable(), Rounds(), deque(), []
+        for queue in list(self._queues.values()):
+            queue.lined = False
+            self._rewind(queue, offset)
+            if queue.until_ms:
+                self._wait(queue, queue.until_ms)
+            if not queue.out:
+                self._rest(queue)
+        self._host.schedule()
+
+    def reset(self) -> None:
+        """Start over, because the settled set was replaced. Messages in flight stay with their takers."""
+        self.pauses.clear()
+        for queue in self._queues.values():
+            queue.until_ms = 0
+        self.scanned_to = self.too_old = Offset(0)
+        self.rescan(Offset(0))
+
+    @staticmethod
+    def _rewind(queue: Queue, offset: Offset) -> None:
+        queue.known = [one for one in queue.known if one < offset]
+        queue.next, queue.more = min(queue.next, offset), True
+
+    @contained()
+    def recheck(self) -> None:
+        """Resume the queues that wait for a message which has been settled or deleted since."""
+        self.pauses = {offset: until for offset, until in self.pauses.items() if not self._is_gone(offset)}
+        if len(self._timers) > 2 * self._table.waiting + len(self._queues) + STEP_QUEUES:
+            self.rescan(max(self.settled.floor, self.too_old))  # most timers are stale
+        for name in [name for name, queue in self._queues.items() if queue.until_ms]:
+            self._resume_if_settled(name)
+        self._unchecked_shards = SHARDS
+        self._check_shards()
+
+    def _check_shards(self) -> None:
+        budget = STEP_QUEUES
+        while self._unchecked_shards and self._table.waiting and budget > 0:
+            self._unchecked_shards -= 1
+            self._shard = (self._shard + 1) % SHARDS
+            waiting = self._table.waiting_in(self._shard)
+            still_open = set(unsettled(self.settled, [head for head, _ in waiting]))
+            for head, name in waiting:
+                if head not in still_open or head < self._source.log.start:
+                    self._resume_if_settled(name)
+            budget -= len(waiting)
+        if not self._table.waiting:
+            self._unchecked_shards = 0
+        elif self._unchecked_shards:
+            self._host.schedule()
+
+    def _is_gone(self, offset: Offset) -> bool:
+        return offset < self._source.log.start or self.settled.has(offset)
+
+    def _resume_if_settled(self, name: int) -> None:
+        if queue := self._load(name):
+            if queue.known and self._is_gone(queue.known[0]):
+                queue.until_ms = 0
             if not queue.out:
                 self._rest(queue)
 
+    # -- readers ------------------------------------------------------------------------------------------------------
+
+    def read(self, taker: Taker) -> Taker | None:
+        """Give a reader exclusive use of its queue, and return the previous reader."""
+        assert taker.queue is not None, "a reader names its queue"
+        queue = self._load_or_create(taker.queue)
+        before, queue.reader, queue.more = queue.reader, taker, True
+        self._make_ready(queue)
+        return before
+
+    @contained(bool)
+    def leave(self, taker: Taker) -> bool:
+        """Forget a taker. Return whether it was the reader of its queue."""
+        self.woken.pop(taker, None)
+        queue = self._queues.get(taker.queue or UNREADABLE)
+        if queue is None or queue.reader is not taker:
+            return False
+        queue.reader = None
+        if queue.out:
+            return True
+        if queue.head >= self.scanned_to and not (queue.until_ms or queue.careful or queue.lined):
+            del self._queues[queue.name]  # the scan finds it again
+        else:
+            self._rest(queue)
+        return True
+
+    # -- the states of a queue ----------------------------------------------------------------------------------------
+
+    def _load(self, name: int) -> Queue | None:
+        queue = self._queues.get(name)
+        if queue is None and self._table.count and (queue := self._table.pop(name)):
+            self._queues[name] = queue
+        return queue
+
+    def _load_or_create(self, name: int) -> Queue:
+        queue = self._load(name)
+        if queue is None:
+            queue = self._queues[name] = Queue(name, self.scanned_to, more=True)
+        return queue
+
     def _rest(self, queue: Queue) -> None:
-        """Nobody has anything of it in hand."""
+        """File a queue that has nothing in flight. It may be packed, so the object must not be used afterwards."""
         queue.worker = None
-        if queue.until_ms:
-            return
-        if queue.known or queue.more:
-            self._line_up(queue)
+        if queue.name in self._rivals:
+            self._hand_to_rival(queue)
+            if queue.out:
+                return
+        if queue.until_ms or (queue.lined and len(self._queues) > ACTIVE_MAX):
+            self._pack(queue)
+        elif queue.known or queue.more:
+            self._make_ready(queue)
         elif queue.reader is None and not queue.lined:
             del self._queues[queue.name]
 
-    def _line_up(self, queue: Queue) -> None:
+    def _make_ready(self, queue: Queue, *, new: bool = False) -> None:
         if queue.out or queue.until_ms:
             return
         if queue.reader is not None:
             self.woken[queue.reader] = None
         elif not queue.lined:
             queue.lined = True
-            self._line.append(queue.name)
+            if new or queue.known:
+                self._rounds.add(queue.name, NEW if new else queue.known[0])
+                if len(self._queues) > ACTIVE_MAX:
+                    self._pack(queue)
+            else:
+                self._unplaced.append(queue.name)
+
+    def _pack(self, queue: Queue) -> None:
+        if queue.reader is None:
+            del self._queues[queue.name]
+            self._table.put(queue)
+
+    def _wait(self, queue: Queue, until_ms: int) -> None:
+        queue.until_ms = max(until_ms, 1)
+        if not self._timers:
+            self._host.schedule()
+        heappush(self._timers, queue.until_ms << _NAME_BITS | queue.name)
 
     # -- time ---------------------------------------------------------------------------------------------------------
 
+    @contained()
     def advance(self, now_ms: int) -> None:
-        """Queues whose time has come go on. All times here are those of one clock that never steps."""
-        self._now_ms = now_ms
-        while self._waiting and self._waiting[0][0] <= now_ms:
-            until_ms, _, name = heappop(self._waiting)
-            queue = self._queues.get(name)
-            if queue is not None and queue.until_ms == until_ms:
-                queue.until_ms = 0
+        """Resume queues whose backoff is over."""
+        for _ in range(STEP_QUEUES):
+            if not self._timers or self._timers[0] >> _NAME_BITS > now_ms:
+                return
+            until_ms, name = divmod(heappop(self._timers), 1 << _NAME_BITS)
+            if queue := self._load(name):
+                if queue.until_ms == until_ms:
+                    queue.until_ms = 0
                 if not queue.out:
                     self._rest(queue)
+        self._host.schedule()
+
+    @contained()
+    def step(self) -> None:
+        """Continue the work that earlier calls have left."""
+        if self._claims:
+            self._resolve_claims()
+        if self._unchecked_shards:
+            self._check_shards()
+        if self._timers:
+            self.advance(self._host.steady_ms())
+
+    @property
+    def blocked(self) -> bool:
+        """Whether nothing is delivered until the index has grown."""
+        return bool(self._claims)

@@ -1,8 +1,9 @@
-"""The partitions whose messages this node hands out, as the leader of their Paxos groups.
+"""The partitions whose messages this node dispatches, as the leader of their Paxos groups.
 
-Whoever takes messages comes here first: a partition is used when all that was settled before this node led is known.
+A partition is used only after a barrier, so everything that was settled under earlier leaders is known. If its derived
+state fails, it is ended as if leadership had moved: workers attach again and report their messages in flight.
 
-Invariant: of a partition that somebody else leads by now, nothing is left here when the node has heard of it.
+Invariant: nothing remains of a partition once this node has learned that it no longer leads it.
 """
 
 from __future__ import annotations
@@ -10,73 +11,101 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from corgi.base import levels
-from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import BY_NUMBER, NOT_LEADER, CorgiError
-from corgi.base.ids import CHECKPOINTS, FIRST_USER_TOPIC, Offset, TopicId
-from corgi.broker.queues.partition import GroupWork, Partition
-from corgi.broker.queues.workers import Opened
+from corgi.base import levels, settled_by
+from corgi.base.command import CommandKind
+from corgi.base.errors import BY_NUMBER, NOT_LEADER, CorgiError, InvariantError
+from corgi.base.ids import FIRST_USER_TOPIC, GroupId, Offset, TopicId
+from corgi.base.limits import MIB
+from corgi.broker.key_index.index import KeyIndex
+from corgi.broker.key_index.runs import DamagedRun
+from corgi.broker.key_index.service import KeyIndexes
+from corgi.broker.queues.batch_cache import BatchCache
+from corgi.broker.queues.partition import Capacity, GroupWork, Partition, Shared
+from corgi.broker.queues.queue_files import QueueFiles
+from corgi.broker.queues.settlements import submit_settlement
 from corgi.broker.service.delivering import Delivering
+from corgi.broker.service.faults import report_rebuild
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.state.outcomes import Outcome
-from corgi.state.settings import compacted
-from corgi.state.settled import Settled, SettledKey, Settlement, encode_settlement
+from corgi.state.settings import compacted, has_queues
+from corgi.state.settled import RANGES_MAX, Settled, SettledKey, Settlement
 
-BEGIN_S = 5.0  # for a new leader to know all that was settled
-NOTE_S = 5.0  # … and for what it notes itself
-LOOK_S = 0.1
+BEGIN_S = 5.0  # for the barrier with which a new leader starts
+LOOK_S = 0.1  # between checks of timers and absent workers
+REBUILD_PAUSE_S = 1.0  # a partition whose state failed is not used again before this
+READY_QUEUES_MAX = 1_000_000  # in all dispatchers of a node, at 32 bytes each
+OPENED_BYTES = 16 * MIB  # batches from which only some records have been taken so far
+MEMORY_BYTES = 16 * MIB  # recent messages of queues with many readers
 
-Answer = Callable[[int, str], None]  # error number, what was wrong
-Ended = Callable[[Partition, int, str], None]  # error number, why
+Answer = Callable[[int, str], None]  # error number, message
+Ended = Callable[[Partition, int, str], None]
 
 
 class Leading(Service):
-    """See the module. ``when_ended`` hear that a partition is led elsewhere, or gone."""
+    """Other services register callbacks in ``when_ended``, ``when_reset`` and ``when_ticked`` (every LOOK_S)."""
 
-    def __init__(self, host: ServiceHost, router: PartitionRouter, delivering: Delivering) -> None:
+    def __init__(
+        self, host: ServiceHost, router: PartitionRouter, delivering: Delivering, indexes: KeyIndexes, files: QueueFiles
+    ) -> None:
         self.partitions: dict[tuple[TopicId, int], Partition] = {}
         self.when_ended: list[Ended] = []
+        self.when_reset: list[Callable[[GroupWork], None]] = []
+        self.when_ticked: list[Callable[[float], None]] = []
         self.schedule = delivering.schedule
         self._host = host
         self._router = router
-        self._values = delivering.values
-        self._opened = Opened()
+        self._indexes = indexes
+        self._shared = Shared(
+            host,
+            delivering.values,
+            delivering.schedule.wake,
+            BatchCache(OPENED_BYTES),
+            BatchCache(MEMORY_BYTES),
+            files,
+            Capacity(),
+            self._failed,
+        )
+        self._unkeyed: dict[GroupId, dict[Partition, Offset]] = {}  # plain topics, and their ends when last applied
+        self._paused: dict[tuple[TopicId, int], float] = {}
         self._look_at = 0.0
+        indexes.when_dropped.append(self._index_dropped)
 
     # -- partitions ---------------------------------------------------------------------------------------------------
 
     def at(self, topic: TopicId, partition: int, go: Callable[[Partition], None], answer: Answer) -> None:
-        """Call ``go`` with the partition when this node, which leads it, knows all that was settled."""
-
-        def gone(error: CorgiError | None) -> None:
-            try:
-                if error is not None:
-                    raise error
-                go(self.partitions[topic, partition])
-            except CorgiError as refused:
-                answer(refused.kind.number, refused.message)
-            except KeyError:
-                answer(NOT_LEADER, "the partition is led elsewhere")
-
+        """Call ``go`` with the partition once it can be used. Any error, also one from ``go``, goes to ``answer``."""
         try:
             part = self._partition(topic, partition)
         except CorgiError as error:
             answer(error.kind.number, error.message)
             return
+
+        def proceed(refusal: CorgiError | None) -> None:
+            try:
+                if refusal is not None or part.ended:
+                    raise refusal or CorgiError("not-leader", "another node leads the partition")
+                go(part)
+            except Exception as error:  # noqa: BLE001 - see ``containment``
+                if isinstance(error, CorgiError) and not isinstance(error, InvariantError):
+                    answer(error.kind.number, error.message)
+                else:
+                    part.fail(error)
+                    answer(NOT_LEADER, "the partition's dispatcher is being rebuilt")
+
         if part.current:
-            gone(None)
+            proceed(None)
         else:
-            part.waiting.append(gone)
+            part.waiting.append(proceed)
 
     def _partition(self, topic: TopicId, partition: int) -> Partition:
         number, log = self._router.to_read(topic, partition)
         if topic < FIRST_USER_TOPIC or compacted(log.config):
-            raise CorgiError("invalid-argument", "messages of this topic are not settled one by one")
+            raise CorgiError("invalid-argument", "messages of this topic cannot be settled individually")
         group = self._host.groups[number]
         if group.machine.level < levels.QUEUES:
-            raise CorgiError("unsettled", "the cluster is rising to the feature level that queues need")
+            raise CorgiError("unsettled", "the cluster is being raised to the feature level that queues need")
         if self._host.stopping or not group.replica.leading:
             leader = group.replica.route()
             if not leader:
@@ -84,76 +113,93 @@ class Leading(Service):
             raise CorgiError("not-leader", f"the partition is led by node {leader}")
         part = self.partitions.get((topic, partition))
         if part is None:
-            floors = [one.floor for one in group.machine.settled.by_partition.get((topic, partition), {}).values()]
-            start = Offset(max(min(floors, default=log.end), log.start))  # a group that begins has the others read
-            part = Partition(number, log, group.replica.ballot, start, self._values, self.schedule.wake, self._opened)
-            self.partitions[topic, partition] = part
-            passed = partial(self._passed, part)
-            self._host.submit(number, CommandKind.BARRIER, b"", passed, timeout_s=BEGIN_S)
+            index = self._indexes.of(number, log) if has_queues(log.config) else None
+            paused = self._paused.get((topic, partition), 0.0) > self._host.clock.now()
+            if paused or (index is None and has_queues(log.config)):
+                raise CorgiError("unsettled", "the partition's dispatcher is being rebuilt")
+            self._paused.pop((topic, partition), None)
+            part = self.partitions[topic, partition] = Partition(number, log, group.replica.ballot, index, self._shared)
+            if index is not None:
+                index.grown = part.grown
+            else:
+                self._unkeyed.setdefault(number, {})[part] = log.end
+            self._host.submit(number, CommandKind.BARRIER, b"", partial(self._passed, part), timeout_s=BEGIN_S)
         return part
 
     def _passed(self, part: Partition, outcome: Outcome) -> None:
-        if self.partitions.get((part.log.topic, part.log.partition)) is not part:
-            return  # somebody else leads by now, and who waited was told
-        waiting, part.waiting = part.waiting, []
         if outcome.error:
             self._end(part, outcome.error, outcome.detail)
-            for gone in waiting:
-                gone(CorgiError(BY_NUMBER[outcome.error].code, outcome.detail))
-            return
-        part.current = True
-        self.schedule.wake(part)
-        for gone in waiting:
-            gone(None)
+        elif not part.ended:
+            part.current = True
+            waiting, part.waiting = part.waiting, []
+            for proceed in waiting:
+                proceed(None)
 
     def _end(self, part: Partition, error: int, text: str) -> None:
-        self.partitions.pop((part.log.topic, part.log.partition), None)
+        if self.partitions.get((part.log.topic, part.log.partition)) is not part:
+            return
+        del self.partitions[part.log.topic, part.log.partition]
+        self._unkeyed.get(part.group, {}).pop(part, None)
+        part.ended = True
+        if part.index is not None:
+            part.index.grown = None
         for ended in self.when_ended:
             ended(part, error, text)
         waiting, part.waiting = part.waiting, []
-        for gone in waiting:
-            gone(CorgiError(BY_NUMBER[error].code, text))
+        for proceed in waiting:
+            proceed(CorgiError(BY_NUMBER[error].code, text))
+
+    def _failed(self, part: Partition, error: Exception) -> None:
+        """Stop using the partition now, and end it once the caller that met the error has returned."""
+        if part.ended:
+            return
+        part.ended = True
+
+        def rebuild() -> None:
+            if isinstance(error, DamagedRun) and part.index is not None:
+                self._indexes.failed(part.index, error)
+            else:
+                report_rebuild(self._host, part.group, part.log, "dispatcher", error)
+                self._paused[part.log.topic, part.log.partition] = self._host.clock.now() + REBUILD_PAUSE_S
+            self._end(part, NOT_LEADER, "the partition's dispatcher is being rebuilt")
+
+        self._host.later(rebuild)
+
+    def _index_dropped(self, index: KeyIndex) -> None:
+        log = index.log
+        part = self.partitions.get((log.topic, log.partition))
+        if part is not None and part.index is index:
+            self._end(part, *((NOT_LEADER, "the key index is being rebuilt") if log.open else log.why_ended))
 
     # -- consumer groups ----------------------------------------------------------------------------------------------
 
     def group_work(self, part: Partition, name: str) -> GroupWork:
-        """What this consumer group does in the partition."""
-        found = part.works.get(name)
-        if found is None:
+        """Return the state of a consumer group in the partition, creating it on first use."""
+        work = part.works.get(name)
+        if work is None:
             settled = self.settled(part, name)
-            if settled.floor < part.column.start and part.log.start < part.column.start:
-                part.column.restart(Offset(max(settled.floor, part.log.start)))
-            found = part.works[name] = GroupWork(part, name, settled)
-            known_ms = max(self._host.wall_ms(), self._host.groups[part.group].machine.log_time_ms)
-            found.dispatch.pauses = {
-                Offset(offset): self.steady_ms() + tried.not_before_ms - known_ms
-                for offset, tried in settled.tries.items()
-                if tried.not_before_ms > known_ms
-            }
+            work = part.works[name] = GroupWork(part, name, settled)
             now = self._host.clock.now()
-            found.absent = {worker: now + silent_ms / 1000 for worker, silent_ms in settled.workers.items()}
-            self.schedule.wake(part)
-        return found
+            work.absent = {session: now + timeout_ms / 1000 for session, timeout_ms in settled.workers.items()}
+            if work.absent:
+                part.timed[work] = None
+        return work
 
     def settled(self, part: Partition, name: str) -> Settled:
-        """What this consumer group has done, as it was applied last."""
+        """Return a consumer group's settled set, as last applied."""
         key = SettledKey(name, part.log.topic, part.log.partition)
         return self._host.groups[part.group].machine.settled.find(key) or Settled(part.log.start)
 
     def steady_ms(self) -> int:
-        """By the clock that never steps: a pause is as long as it was meant to be."""
+        """Return the time of the monotonic clock, so that a backoff is not affected when the wall clock steps."""
         return int(self._host.clock.now() * 1000)
 
     def open_again(self, work: GroupWork, offset: Offset) -> None:
-        """From there on are messages that were done and are not any more."""
-        column, start = work.part.column, work.part.log.start
-        if offset < column.start and start < column.start:
-            column.restart(Offset(max(offset, start)))
-        work.dispatch.reopened(offset)
-        self.schedule.wake(work.part)
+        """Messages from ``offset`` on that the dispatcher has passed over may be unsettled."""
+        work.dispatch.rescan(offset)
 
-    def note(self, part: Partition, group: str, told: Settlement, then: Answer | None = None) -> None:
-        """Write down what the leader itself has to say."""
+    def note(self, part: Partition, group: str, settlement: Settlement, then: Answer | None = None) -> None:
+        """Write a settlement for a consumer group."""
 
         def applied(outcome: Outcome) -> None:
             work = part.works.get(group)
@@ -162,28 +208,41 @@ class Leading(Service):
             if then is not None:
                 then(outcome.error, outcome.detail)
 
-        batch = encode_settlement(SettledKey(group, part.log.topic, part.log.partition), told, self._host.wall_ms())
-        body = encode_data([(CHECKPOINTS, int(part.group), batch)])
-        self._host.submit(part.group, CommandKind.DATA, body, applied, timeout_s=NOTE_S)
+        key = SettledKey(group, part.log.topic, part.log.partition)
+        submit_settlement(self._host, part.group, key, settlement, applied)
 
-    # -- facts and time -----------------------------------------------------------------------------------------------
+    def work_of(self, key: SettledKey) -> GroupWork | None:
+        """Return the state of a group, with its newest settled set, if this node dispatches for it."""
+        part = self.partitions.get((key.topic, key.partition))
+        work = None if part is None else part.works.get(key.group)
+        if work is not None:
+            work.dispatch.settled = self.settled(work.part, key.group)
+        return work
+
+    # -- events and time ----------------------------------------------------------------------------------------------
 
     def applied(self, group: PaxosGroup) -> None:
         changed = group.machine.settled.changed
-        for key in changed:
-            part = self.partitions.get((key.topic, key.partition))
-            work = None if part is None else part.works.get(key.group)
-            if part is not None and work is not None:
-                before, work.dispatch.settled = work.dispatch.settled, self.settled(part, key.group)
-                if work.dispatch.settled.floor < before.floor:
-                    self.open_again(work, work.dispatch.settled.floor)
-        changed.clear()
-        if self.partitions:
-            for part in [part for part in self.partitions.values() if part.group == group.id]:
+        if changed.sets or changed.reset:
+            for key in changed.sets:
+                self.work_of(key)
+            for work in filter(None, map(self.work_of, changed.reset)):
+                for reset in self.when_reset:
+                    reset(work)
+                work.dispatch.reset()
+            for key, offsets in changed.reopened:
+                if reopened := self.work_of(key):
+                    reopened.dispatch.reopen(offsets)
+            changed.sets.clear()
+            changed.reset.clear()
+            changed.reopened.clear()
+        if unkeyed := self._unkeyed.get(group.id):
+            for part, end in list(unkeyed.items()):
                 if not part.log.open:
                     self._end(part, *part.log.why_ended)
-                elif part.current and not part.whole:
-                    self.schedule.wake(part)
+                elif part.log.end != end:
+                    unkeyed[part] = part.log.end
+                    part.grown()
 
     def leader_changed(self, group: PaxosGroup) -> None:
         for part in [part for part in self.partitions.values() if part.group == group.id]:
@@ -195,19 +254,62 @@ class Leading(Service):
             self._end(part, NOT_LEADER, "the node is stopping")
 
     def advance(self, now: float) -> None:
-        """Workers that did not come back to a new leader, and queues whose time has come."""
         if now < self._look_at or not self.partitions:
             return
         self._look_at = now + LOOK_S
-        for part in list(self.partitions.values()):
-            for work in part.works.values():
-                gone = [name for name, until in work.absent.items() if now >= until]
-                for name in gone:
-                    del work.absent[name]
-                if gone:
-                    self.note(part, work.name, Settlement(left=tuple(gone)))
-                work.dispatch.advance(self.steady_ms())
-                work.stir()
+        for ticked in self.when_ticked:
+            ticked(now)
+        ready = 0
+        for part in self.partitions.values():
+            ready += sum([work.dispatch.lined for work in part.following])
+            for work in list(part.timed):
+                self._check(work, now)
+        capacity = self._shared.capacity
+        was_crowded, capacity.crowded = capacity.crowded, ready >= READY_QUEUES_MAX
+        if was_crowded and not capacity.crowded:
+            for part in self.partitions.values():
+                part.grown()
+
+    def _check(self, work: GroupWork, now: float) -> None:
+        """Give up on absent workers, settle offsets that hold nothing to deliver, and end backoffs."""
+        dispatch = work.dispatch
+        if gone := [session for session, until in work.absent.items() if now >= until]:
+            for session in gone:
+                del work.absent[session]
+            self.note(work.part, work.name, Settlement(left=tuple(gone)))
+        if dispatch.skipped:
+            ranges, dispatch.skipped = _joined(dispatch.skipped[:RANGES_MAX]), dispatch.skipped[RANGES_MAX:]
+
+            def written(error: int, _text: str) -> None:
+                if error:
+                    dispatch.skipped += ranges
+                    work.part.timed[work] = None
+
+            self.note(work.part, work.name, Settlement(tuple(ranges), by=settled_by.SKIPPED), written)
+        due_ms = dispatch.next_ms
+        if gone or (due_ms is not None and due_ms <= self.steady_ms()):
+            work.schedule()
+        elif due_ms is None and not (work.absent or dispatch.skipped):
+            del work.part.timed[work]
 
     def next_deadline(self) -> float | None:
         return self._look_at if self.partitions else None
+
+    def gauges(self) -> dict[str, float]:
+        parts = self.partitions.values()
+        return {
+            "queues_ready": sum(work.dispatch.lined for part in parts for work in part.following),
+            "queues_in_memory": sum(len(part.in_memory) for part in parts),
+            "queue_memory_bytes": self._shared.memory.bytes,
+        }
+
+
+def _joined(ranges: list[tuple[int, int]]) -> list[tuple[int, int]]:
+    """Sort ranges, and join those that touch or overlap."""
+    joined: list[tuple[int, int]] = []
+    for first, end in sorted(ranges):
+        if joined and first <= joined[-1][1]:
+            joined[-1] = joined[-1][0], max(end, joined[-1][1])
+        else:
+            joined.append((first, end))
+    return joined

@@ -1,59 +1,67 @@
-"""Limits of queues: whoever leads a partition settles what is too old, and the oldest of what is too much.
+"""Queue limits: the leader expires messages that are too old, and the oldest messages of queues that are too long.
 
-It does so for each consumer group, in a settlement like those of workers, and never takes what a worker has in hand.
-Queues are counted now and then, so a limit may be exceeded for a while; what is too old is given to nobody from the
-moment in which it is noticed. Topics may have such messages go to the dead letters instead of nowhere.
+It settles them for each consumer group, as a worker would, and never takes a message that is in flight. Queues are
+counted periodically, so a length limit may be exceeded for a while. A message that is too old is withheld from the
+moment that is noticed. With ``queue_dead_letters``, expired messages go to the dead letters, and so do unsettled
+messages that retention is about to delete.
 
-Invariant: a look counts a bounded number of queues, and looks take a bounded share of the time.
+Invariant: a check takes bounded steps, and checks take a bounded share of the time.
 """
 
 from __future__ import annotations
 
-from collections import Counter, deque
-from collections.abc import Callable, Collection, Iterable, Iterator
+from collections import deque
+from collections.abc import Callable, Collection, Container, Generator, Iterable, Iterator
 from functools import partial
 from itertools import islice
 
+from corgi.base import settled_by
 from corgi.base.errors import BY_CODE, BY_NUMBER
-from corgi.base.ids import Offset, TopicId
-from corgi.broker.queues.dead_letters import DeadLetters, portion
-from corgi.broker.queues.keys import NONE
-from corgi.broker.queues.leading import NOTE_S, Leading
+from corgi.base.ids import GroupId, Offset, TopicId
+from corgi.broker.key_index.census import open_counts, open_offsets
+from corgi.broker.queues.dead_letters import EXPIRED, DeadLetters, portion
+from corgi.broker.queues.leading import Leading
 from corgi.broker.queues.partition import GroupWork, Partition
+from corgi.broker.queues.queues import index_of
+from corgi.broker.queues.settlements import SUBMIT_S
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
-from corgi.state.settings import UNLIMITED, keeps_expired, queue_limits
+from corgi.state.index import PartitionLog
+from corgi.state.settings import UNLIMITED, cleanup_groups, has_queues, keeps_expired, queue_limits
 from corgi.state.settled import Settlement, ranges_of
 
 LOOK_S = 1.0
-COUNTED_PER_S = 100_000  # messages: after a look at more of them the next one waits longer; 5 % of a processor
-STEP = 5_000  # messages looked at in one step: 1 ms
-QUEUES_MAX = 100_000  # counted in one look: of more, each look counts a part
+COUNTED_PER_S = 1_000_000  # after counting more messages than this, the next count waits longer: 5 % of a core
 TOGETHER_MAX = 5_000  # messages that one command settles
-COMMANDS_MAX = 10  # of one look
-HELD_MAX = 5_000  # messages in hand that one command leaves out
-LETTERS_MAX = 10_000  # messages that wait for their way to the dead letters of one group
-LETTERS_APART_S = 0.1  # between two commands of them: a tenth of a processor
-LIMITS = "limits of the queue"  # by whom they are done, as traces tell it
+COMMANDS_MAX = 10  # of one check
+HELD_MAX = 5_000  # messages in flight that one command leaves out
+LETTERS_MAX = 10_000  # messages of one group that wait to become dead letters
+LETTERS_APART_S = 0.02  # between two commands with dead letters
+RETENTION = b"expired: it was not handled within retention_ms or retention_bytes"
 _MOVED = BY_CODE["checkpoint-moved"].number
 
 
-class _Looks:
-    """At one consumer group in a partition. ``at``: when the next one may begin."""
+class _Checks:
+    """The checks of one consumer group in one partition.
 
-    __slots__ = ("at", "busy", "counted", "letters", "part")
+    Attributes:
+        at: When the next count may begin.
+        letters: Messages that wait to become dead letters.
+        counted: The partition's end and the limit at the last count, if that found no queue too long.
+    """
+
+    __slots__ = ("at", "busy", "counted", "letters")
 
     def __init__(self) -> None:
         self.at = 0.0
         self.busy = False
-        self.letters: deque[Offset] = deque()  # messages on their way to the dead letters
-        self.part = 0  # of the queues, to be counted next
-        self.counted: tuple[Offset, int] | None = None  # the partition's end and the limit, when nothing was too much
+        self.letters: deque[Offset] = deque()
+        self.counted: tuple[Offset, int] | None = None
 
 
 class Limits(Service):
-    """See the module."""
+    """``settled_ms`` returns the time by which ages are judged, ``disk_full`` the Paxos groups without disk space."""
 
     def __init__(
         self,
@@ -62,99 +70,119 @@ class Limits(Service):
         leading: Leading,
         letters: DeadLetters,
         settled_ms: Callable[[], int],
+        disk_full: Callable[[], Container[GroupId]],
     ) -> None:
-        """``settled_ms``: the time by which to judge whether a message is old enough."""
         self._host = host
         self._router = router
         self._leading = leading
         self._letters = letters
         self._settled_ms = settled_ms
+        self._disk_full = disk_full
         self._limited: dict[str, TopicId] = {}
         self._begun = False
-        self._looks: dict[GroupWork, _Looks] = {}
+        self._checks: dict[GroupWork, _Checks] = {}
+        self._overdue: dict[PartitionLog, Offset] = {}  # where retention wants each held partition to start
         self._look_at = 0.0
         leading.when_ended.append(self._ended)
+        leading.when_reset.append(self._forget)
+
+    def hold(self, group: PaxosGroup, log: PartitionLog, start: Offset) -> Offset:
+        """Return how far retention may move the log start now. The rest waits for its dead letters to be stored.
+
+        On a full disk nothing is held, because no dead letter can be stored until retention has freed space.
+        """
+        self._overdue.pop(log, None)
+        if start <= log.start or not (has_queues(log.config) and keeps_expired(log.config)):
+            return start
+        if group.id in self._disk_full():
+            return start
+        sets = group.machine.settled.by_partition.get((log.topic, log.partition), {})
+        first = min([one.next_open(log.start) for name, one in sets.items() if _is_owed(log, name)], default=start)
+        if first < start:
+            self._overdue[log] = start
+        return min(first, start)
 
     def topics_changed(self, names: Collection[str]) -> None:
         for name in names:
             topic = self._router.topics.get(name)
-            if topic is None or queue_limits(topic.config) == (UNLIMITED, UNLIMITED):
+            if topic is None or not has_queues(topic.config):
                 self._limited.pop(name, None)
-            else:
+            elif keeps_expired(topic.config) or queue_limits(topic.config) != (UNLIMITED, UNLIMITED):
                 self._limited[name] = topic.topic
+            else:
+                self._limited.pop(name, None)
 
     def leader_changed(self, group: PaxosGroup) -> None:
-        if not self._begun:  # nobody tells of topics that a snapshot held
+        if not self._begun:  # topics that were restored from a snapshot are not announced
             self._begun = True
             self.topics_changed(self._router.topics.by_name)
 
     def next_deadline(self) -> float | None:
-        return self._look_at if self._limited or self._looks else None
+        return self._look_at if self._limited or self._checks else None
 
     def advance(self, now: float) -> None:
-        """Look at the consumer groups of all topics with limits, whether somebody works there or not."""
-        if now < self._look_at or not (self._limited or self._looks):
+        """Check every consumer group of the topics with limits, whether it has workers or not."""
+        if now < self._look_at or not (self._limited or self._checks):
             return
         self._look_at = now + LOOK_S
         limited = frozenset(self._limited.values())
-        for work in [work for work in self._looks if work.part.log.topic not in limited]:
-            del self._looks[work]
-            self._let_go(work, Offset(0))
+        for work in [work for work in self._checks if work.part.log.topic not in limited]:
+            del self._checks[work]
+            self._expire_before(work, Offset(0))
         for group in self._host.groups:
             if group.replica.leading:
-                places = [place for place in group.machine.settled.by_partition if place[0] in limited]
-                for topic, partition in places:
-                    self._leading.at(topic, partition, self._look, lambda _error, _text: None)
+                for topic, partition in [key for key in group.machine.settled.by_partition if key[0] in limited]:
+                    self._leading.at(topic, partition, self._check, lambda _error, _text: None)
 
     def _ended(self, part: Partition, _error: int, _text: str) -> None:
+        self._overdue.pop(part.log, None)
         for work in part.works.values():
-            self._looks.pop(work, None)
+            self._forget(work)
 
-    def _look(self, part: Partition) -> None:
-        place = part.log.topic, part.log.partition
-        machine = self._host.groups[part.group].machine
-        works = [self._leading.group_work(part, name) for name in machine.settled.by_partition.get(place, ())]
-        if not part.whole:
-            self._leading.schedule.wake(part)
-            return
-        most, age_ms = queue_limits(part.log.config)
-        for work in works:
-            looks = self._looks.setdefault(work, _Looks())
-            if looks.busy or work.absent:
+    def _forget(self, work: GroupWork) -> None:
+        self._checks.pop(work, None)
+
+    def _check(self, part: Partition) -> None:
+        log, machine = part.log, self._host.groups[part.group].machine
+        length_max, age_ms = queue_limits(log.config)
+        young = Offset(0)
+        if age_ms != UNLIMITED:
+            now_ms = self._settled_ms()
+            i = log.find_since(now_ms - age_ms, now_ms, machine.timeline)
+            young = log.end if i == log.count else log.entry(i).base_offset
+        for name in list(machine.settled.by_partition.get((log.topic, log.partition), ())):
+            work = self._leading.group_work(part, name)
+            checks = self._checks.setdefault(work, _Checks())
+            if checks.busy or work.absent or work.dispatch.blocked:
                 continue
-            if looks.letters:
-                self._bury(work, looks)
-                continue
-            if self._host.clock.now() < looks.at:
-                continue
-            young = Offset(0)
-            if age_ms != UNLIMITED:
-                now_ms = self._settled_ms()
-                i = part.log.find_since(now_ms - age_ms, now_ms, machine.timeline)
-                young = part.log.end if i == part.log.count else part.log.entry(i).base_offset
-            self._let_go(work, young)
-            if looks.letters:
-                self._bury(work, looks)
-            elif most != UNLIMITED and looks.counted != (part.log.end, most):
-                looks.busy = True
-                self._host.steps.run(self._count(work, looks, most))
+            if not checks.letters:
+                overdue = self._overdue.get(log, young) if _is_owed(log, name) else young
+                self._expire_before(work, max(young, overdue))
+            if checks.letters:
+                self._bury(work, checks, young)
+            elif length_max != UNLIMITED and checks.counted != (log.end, length_max) and self._may_count(work, checks):
+                checks.busy = True
+                self._host.steps.run(part.guarded(self._count(work, checks, length_max)))
+
+    def _may_count(self, work: GroupWork, checks: _Checks) -> bool:
+        index = index_of(work.part)
+        return self._host.clock.now() >= checks.at and index.covered_to(work.dispatch.settled.floor) >= index.tail.end
 
     # -- age ----------------------------------------------------------------------------------------------------------
 
-    def _let_go(self, work: GroupWork, end: Offset) -> None:
-        """Everything before ``end`` is too old."""
+    def _expire_before(self, work: GroupWork, end: Offset) -> None:
         dispatch = work.dispatch
         first = Offset(max(dispatch.settled.floor, work.part.log.start))
-        if end < dispatch.too_old:
-            self._leading.open_again(work, end)  # the limit is another one by now
+        if end < dispatch.too_old and dispatch.settled.next_open(max(end, first)) < dispatch.too_old:
+            dispatch.rescan(end)  # the limit was raised
         dispatch.too_old = end
-        if not dispatch.settled.count_open(first, end):
+        if dispatch.settled.next_open(first) >= end:
             return
-        held = dispatch.in_hand(end)
+        held = dispatch.in_flight(end)
         if keeps_expired(work.part.log.config):
             busy = frozenset(held)
             old = (Offset(at) for at in dispatch.settled.open_in(first, end) if at not in busy)
-            self._looks[work].letters.extend(islice(old, LETTERS_MAX))
+            self._checks[work].letters.extend(islice(old, LETTERS_MAX))
             return
         if len(held) > HELD_MAX:
             end = held[HELD_MAX]
@@ -163,116 +191,124 @@ class Limits(Service):
         for offset in (*held, end):
             if first < offset:
                 ranges.append((first, offset))
-            first = Offset(offset + 1)
-        count = sum(dispatch.settled.count_open(*one) for one in ranges)
-        if count:
+            first = Offset(max(first, offset + 1))
+        if count := sum(dispatch.settled.count_open(*one) for one in ranges):
             self._settle(work, ranges, count)
 
-    # -- number -------------------------------------------------------------------------------------------------------
+    # -- length -------------------------------------------------------------------------------------------------------
 
-    def _count(self, work: GroupWork, looks: _Looks, most: int) -> Iterator[None]:
-        """Count the messages of each queue, and settle the oldest of those that have too many."""
-        log, dispatch = work.part.log, work.dispatch
-        first = Offset(max(dispatch.settled.floor, dispatch.too_old, log.start, work.part.column.start))
-        end = work.part.column.end
+    def _count(self, work: GroupWork, checks: _Checks, length_max: int) -> Iterator[None]:
+        """Count the messages of each queue, and expire the oldest of the queues that have too many."""
+        log, dispatch, index = work.part.log, work.dispatch, index_of(work.part)
+        first, end = Offset(max(dispatch.settled.floor, dispatch.too_old, log.start)), index.tail.end
         waiting = dispatch.settled.count_open(first, end)
-        parts = waiting // QUEUES_MAX + 1
-        looks.part = (looks.part + 1) % parts
-        surplus: dict[int, int] = {}
-        if waiting > most:
-            counts: Counter[int] = Counter()
-            for some in self._open(work, first, end):
-                counts.update([name for _, name in some if parts == 1 or name % parts == looks.part])
-                yield
-            counts.subtract(dispatch.names_in_hand(first))
-            surplus = {name: count - most for name, count in counts.items() if count > most and name != NONE}
-            del counts
-        found = 0
         keep = keeps_expired(log.config)
-        if surplus and work in self._looks:
-            chosen: list[Offset] = []
-            for some in self._open(work, first, end):
-                for offset, name in some:
-                    if surplus.get(name, 0) > 0 and dispatch.withhold((offset,), self._until_ms()):
-                        surplus[name] -= 1
-                        chosen.append(offset)
-                if keep and len(chosen) >= LETTERS_MAX:
-                    break
-                while len(chosen) >= TOGETHER_MAX and not keep:
-                    found += TOGETHER_MAX
-                    self._settle(work, ranges_of(chosen[:TOGETHER_MAX]), TOGETHER_MAX, chosen[:TOGETHER_MAX])
-                    del chosen[:TOGETHER_MAX]
+        budget = LETTERS_MAX if keep else TOGETHER_MAX * COMMANDS_MAX
+        too_long = (yield from self._too_long(work, first, end, length_max, budget)) if waiting > length_max else []
+        chosen: list[Offset] = []
+        for name in too_long:
+            if len(chosen) >= budget or self._checks.get(work) is not checks:
+                break
+            chosen += yield from self._surplus(work, name, (first, end), length_max, budget - len(chosen))
+        checks.busy = False
+        checks.at = self._host.clock.now() + waiting / COUNTED_PER_S
+        checks.counted = None if chosen else (end, length_max)
+        if keep and chosen:
+            checks.letters.extend(sorted(chosen))
+            self._look_soon()
+        elif self._checks.get(work) is checks:
+            for at in range(0, len(chosen), TOGETHER_MAX):
+                some = chosen[at : at + TOGETHER_MAX]
+                self._settle(work, ranges_of(some), len(some))
                 yield
-                if found >= TOGETHER_MAX * COMMANDS_MAX:
-                    break
-            found += len(chosen)
-            if keep:
-                looks.letters.extend(chosen)
-                self._look_soon()
-            elif chosen and work in self._looks:
-                self._settle(work, ranges_of(chosen), len(chosen), chosen)
-        looks.busy = False
-        looks.at = self._host.clock.now() + waiting / COUNTED_PER_S
-        looks.counted = None if found or parts > 1 else (end, most)
 
-    def _open(self, work: GroupWork, first: Offset, end: Offset) -> Iterator[list[tuple[Offset, int]]]:
-        """The messages that are not done, with the names of their queues, a step at a time."""
-        column = work.part.column
-        while first < end and work in self._looks:
-            stop = Offset(min(first + STEP, end))
-            if first >= column.start:
-                names = column.names(first, stop)
-                yield [(Offset(at), names[at - first]) for at in work.dispatch.settled.open_in(first, stop)]
-            first = stop
+    @staticmethod
+    def _too_long(
+        work: GroupWork, first: Offset, end: Offset, length_max: int, limit: int
+    ) -> Generator[None, None, list[int]]:
+        """Return up to about ``limit`` queues that have more than ``length_max`` unsettled messages."""
+        found: dict[int, None] = {}
+        last_name = last_count = 0
+        for names, counts in open_counts(index_of(work.part), work.dispatch.settled, first, end):
+            if len(names):
+                counts[0] += last_count if names[0] == last_name else 0
+                last_name, last_count = int(names[-1]), int(counts[-1])
+                found.update(dict.fromkeys(names[counts > length_max].tolist()))
+            if len(found) >= limit:
+                break
+            yield
+        return list(found)
+
+    def _surplus(
+        self, work: GroupWork, name: int, within: tuple[Offset, Offset], length_max: int, limit: int
+    ) -> Generator[None, None, list[Offset]]:
+        """Withhold and return the oldest waiting messages of a queue, as far as it exceeds its limit."""
+        dispatch = work.dispatch
+        oldest: list[int] = []
+        length = 0
+        for offsets in open_offsets(index_of(work.part), dispatch.settled, name, *within):
+            oldest += offsets[: max(limit + HELD_MAX - len(oldest), 0)]
+            length += len(offsets)
+            yield
+        in_flight = set(dispatch.in_flight_of(name))
+        waiting = [Offset(offset) for offset in oldest if offset not in in_flight and not dispatch.settled.has(offset)]
+        surplus = min(length - (len(oldest) - len(waiting)) - length_max, limit)
+        return dispatch.withhold(waiting[: max(surplus, 0)], self._until_ms())
 
     def _until_ms(self) -> int:
-        return self._leading.steady_ms() + int(NOTE_S * 1000)
+        return self._leading.steady_ms() + int(SUBMIT_S * 1000)
 
     # -- dead letters -------------------------------------------------------------------------------------------------
 
-    def _bury(self, work: GroupWork, looks: _Looks) -> None:
-        """Send the next ones to the dead letters."""
-        letters, dispatch = looks.letters, work.dispatch
+    def _bury(self, work: GroupWork, checks: _Checks, young: Offset) -> None:
+        """Move the next messages to the dead letters. ``young`` is the first message within ``queue_age_ms``."""
+        letters, dispatch = checks.letters, work.dispatch
         some = [letters.popleft() for _ in range(portion(work.part.log, letters))]
         some = dispatch.withhold([offset for offset in some if not dispatch.settled.has(offset)], self._until_ms())
         if not some:
+            self._look_soon()
             return
-        looks.busy = True
+        checks.busy = True
 
         def done(error: int) -> None:
-            looks.busy = False
-            if work not in self._looks:
+            checks.busy = False
+            if self._checks.get(work) is not checks:
                 return
-            self._look_soon()
             if not error:
                 dispatch.settled = self._leading.settled(work.part, work.name)
-                self._settled(work, len(some), some, error, "")
+                self._host.count("queue_messages_expired", len(some))
+                dispatch.done(some)
+                work.stir()
+                self._look_soon()
             elif error == _MOVED or BY_NUMBER[error].retryable:
                 letters.extendleft(reversed(some))
+                self._look_at = min(self._look_at, self._host.clock.now() + LOOK_S / 10)
             else:
                 self._host.note("dead-letters-refused", work.part.group, BY_NUMBER[error].meaning)
-                self._settle(work, ranges_of(some), len(some), some)
+                self._settle(work, ranges_of(some), len(some))
 
-        self._letters.bury(work.part, work.name, some, dispatch.settled.tries, done)
+        by_retention = young <= some[0] < self._overdue.get(work.part.log, 0)
+        self._letters.bury(
+            work.part, work.name, some, dispatch.settled.tries, done, RETENTION if by_retention else EXPIRED
+        )
 
     def _look_soon(self) -> None:
         self._look_at = min(self._look_at, self._host.clock.now() + LETTERS_APART_S)
 
-    # -- both ---------------------------------------------------------------------------------------------------------
+    # -- settling -----------------------------------------------------------------------------------------------------
 
-    def _settle(
-        self, work: GroupWork, ranges: Iterable[tuple[int, int]], count: int, withheld: Iterable[Offset] = ()
-    ) -> None:
-        self._leading.note(
-            work.part, work.name, Settlement(tuple(ranges), by=LIMITS), partial(self._settled, work, count, withheld)
-        )
+    def _settle(self, work: GroupWork, ranges: Iterable[tuple[int, int]], count: int) -> None:
+        settlement = Settlement(tuple(ranges), by=settled_by.LIMITS)
+        self._leading.note(work.part, work.name, settlement, partial(self._settled, work, count))
 
-    def _settled(self, work: GroupWork, count: int, withheld: Iterable[Offset], error: int, _text: str) -> None:
-        if error:
-            return  # what is too much is given out again, and counted again
-        self._host.count("queue_messages_expired", count)
-        for offset in withheld:
-            work.dispatch.pauses.pop(offset, None)
-        work.dispatch.go_on()
-        work.stir()
-        work.part.trim()
+    def _settled(self, work: GroupWork, count: int, error: int, _text: str) -> None:
+        if not error:  # otherwise the messages are delivered, or counted again
+            self._host.count("queue_messages_expired", count)
+            work.dispatch.recheck()
+            work.stir()
+
+
+def _is_owed(log: PartitionLog, group: str) -> bool:
+    """Return whether a group is meant to receive every message. With cleanup="settled", only declared groups are."""
+    declared = cleanup_groups(log.config)
+    return not declared or group in declared

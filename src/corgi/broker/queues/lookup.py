@@ -1,10 +1,11 @@
-"""Records of a partition, found by their offsets: a batch in a step, from memory or from the disk."""
+"""Reading records by offset, one batch per step, from memory or from disk."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from typing import NamedTuple
 
+from corgi.base.batch import parse_header
 from corgi.base.command import Buffer
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
@@ -18,7 +19,7 @@ Found = dict[Offset, DecodedRecord]
 
 
 class _Wanted(NamedTuple):
-    """What is wanted of one batch."""
+    """The offsets to read from one batch."""
 
     entry: Entry
     offsets: set[Offset]
@@ -32,7 +33,7 @@ class Lookup:
         self._read = read
 
     def find(self, group: GroupId, log: PartitionLog, offsets: Iterable[Offset], then: Callable[[Found], None]) -> None:
-        """Call ``then`` with those that are stored and can be read."""
+        """Call ``then`` with the records that are stored and readable."""
         batches: dict[Offset, _Wanted] = {}
         for offset in offsets:
             i = log.find(offset)
@@ -62,5 +63,6 @@ def _records(wanted: _Wanted, value: Buffer | CorgiError) -> Found:
         return {}
     entry = wanted.entry
     batch = memoryview(value)[entry.at : entry.at + entry.length]
-    records = enumerate(iter_batch(batch, checked=True), entry.base_offset)
-    return {Offset(offset): record for offset, record in records if offset in wanted.offsets}
+    shift = entry.base_offset - parse_header(batch).base_offset
+    records = ((Offset(record.offset + shift), record) for record in iter_batch(batch, checked=True))
+    return {offset: record for offset, record in records if offset in wanted.offsets}

@@ -1,171 +1,264 @@
-"""A partition with queues at the node that leads it: the keys of its messages, and what each consumer group does.
-
-Keys are read from the stored batches, in their order, from the first message on that some group has not done: so a new
-leader can give out messages as soon as it has come across them.
-"""
+"""A partition whose messages this node dispatches as the leader, and the consumer groups that work on it."""
 
 from __future__ import annotations
 
-from array import array
 from collections import Counter
-from collections.abc import Callable
-from typing import TYPE_CHECKING, Protocol, cast
+from collections.abc import Callable, Iterator
+from typing import Any, NamedTuple, Protocol, cast
 
 from corgi.base.errors import CorgiError
-from corgi.base.ids import Ballot, GroupId, Offset
+from corgi.base.ids import Ballot, GroupId
 from corgi.base.ports import ClientSession
-from corgi.broker.queues.dispatch import Dispatch
-from corgi.broker.queues.keys import KeyColumn, names_in, names_without_queues
-from corgi.broker.queues.workers import LOOK, Opened, Worker
+from corgi.broker.key_index.index import KeyIndex
+from corgi.broker.key_index.runs import Run
+from corgi.broker.queues.batch_cache import BatchCache
+from corgi.broker.queues.containment import contained
+from corgi.broker.queues.dispatch import Dispatch, Taker
+from corgi.broker.queues.queue_files import QueueFiles
+from corgi.broker.queues.sources import Source, Unkeyed
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.tasks import NoClient
+from corgi.delivery.limits import TAIL_TURN_BYTES
 from corgi.delivery.turns import Job, Turn
 from corgi.delivery.values import Values
-from corgi.state.index import Entry, PartitionLog
-from corgi.state.settings import has_queues
+from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled
 
-if TYPE_CHECKING:
-    from corgi.broker.queues.share_sessions import Share
+ANNOUNCE_STEP = 16_384  # new messages that are matched against the readers in one step
+MEMORY_FROM_READERS = 4  # a queue with this many readers moves to memory,
+MEMORY_UNTIL_READERS = 2  # and stays there while it has this many
+STEP_COST = TAIL_TURN_BYTES // 4  # of a scan step in the schedule's budget
 
-BATCHES_PER_RUN = 16
+
+class Consumer(Taker, Job, Protocol):
+    """A taker that the schedule can run."""
+
+    client: ClientSession
+
+
+class Capacity:
+    """``crowded``: the node's dispatchers together hold as many ready queues as they may."""
+
+    crowded = False
+
+
+class Shared(NamedTuple):
+    """What all partitions of a node use. ``failed`` receives a partition whose derived state raised an exception."""
+
+    host: ServiceHost
+    values: Values
+    wake: Callable[[Job], None]
+    opened: BatchCache
+    memory: BatchCache
+    files: QueueFiles
+    capacity: Capacity
+    failed: Callable[[Partition, Exception], None]
 
 
 class GroupWork:
-    """One consumer group. ``absent``: workers that may have messages since before this node led, and until when they
-    are waited for; nobody gets anything before."""
+    """One consumer group in one partition.
+
+    Attributes:
+        absent: Sessions that may have messages from an earlier leader, and until when they are waited for. Nothing is
+            delivered to the group while there is one.
+        confirmed: For each session, when this node was last known to be the leader.
+        confirming: For each session, the requests that wait for the command that confirms it.
+        leaving: Sessions whose removal from the settled set is being written.
+        sessions: The number of workers in each session.
+        pooled: The number of workers that take from all queues.
+        shares: Members that speak Kafka's share group protocol. Their type belongs to a module above this one.
+        idle: Consumers that found nothing to take.
+    """
 
     __slots__ = (
-        "absent", "confirmed", "dispatch", "idle", "leaving", "name", "part", "sessions", "shares", "workers"
+        "absent", "confirmed", "confirming", "dispatch", "idle", "leaving", "name", "part", "pooled", "sessions",
+        "shares", "workers",
     )  # fmt: skip
 
     def __init__(self, part: Partition, name: str, settled: Settled) -> None:
         self.part = part
         self.name = name
-        self.dispatch = Dispatch(part.column, settled)
-        self.workers: dict[tuple[str, int | None], Worker] = {}
-        self.confirmed: dict[str, float] = {}  # sessions: when it was last certain for them that this node leads
-        self.leaving: set[str] = set()  # sessions of which the log is about to tell that they are over
-        self.sessions: Counter[str] = Counter()  # their workers
-        self.shares: dict[str, Share] = {}  # members that speak Kafka's protocol of share groups
-        self.idle: dict[Worker | Share, None] = {}  # found nothing to do
+        self.dispatch = Dispatch(part.source, settled, self)
+        self.workers: dict[tuple[str, int | None], Consumer] = {}
         self.absent: dict[str, float] = {}
+        self.confirmed: dict[str, float] = {}
+        self.confirming: dict[str, list[Callable[[int, str, float], None]]] = {}
+        self.leaving: set[str] = set()
+        self.sessions: Counter[str] = Counter()
+        self.pooled = 0
+        self.shares: dict[str, Any] = {}
+        self.idle: dict[Consumer, None] = {}
+
+    @property
+    def read_committed(self) -> bool:
+        return self.dispatch.read_committed
+
+    @read_committed.setter
+    def read_committed(self, value: bool) -> None:
+        self.dispatch.read_committed = value
 
     def stir(self) -> None:
-        """There may be something to do: wake as many as there is work for."""
-        if self.absent:
-            return
+        """Wake as many consumers as there is work for."""
         dispatch = self.dispatch
+        if self.absent or dispatch.blocked:
+            self.part.following[self] = None
+            return
         woken, dispatch.woken = dispatch.woken, {}
-        for worker in woken:
-            self.part.wake(cast("Worker", worker))
-        if self.idle:
-            self.look()
-            for worker in list(self.idle)[: dispatch.lined]:
-                del self.idle[worker]
-                self.part.wake(worker)
+        for taker in woken:
+            self.part.wake(cast("Consumer", taker))
+        for _ in range(min(len(self.idle), dispatch.lined)):
+            consumer = next(iter(self.idle))
+            del self.idle[consumer]
+            self.part.wake(consumer)
 
     def look(self) -> bool:
-        """Look on for queues, that none waits behind one that is long; whether there may be more."""
-        wanted = not self.absent and (bool(self.shares) or any(queue is None for _, queue in self.workers))
-        return wanted and self.dispatch.look(LOOK)
+        """Scan for ready queues if any consumer takes from all of them. Return whether there may be more."""
+        if not (self.pooled or self.shares):
+            return False
+        self.part.following[self] = None
+        more = not self.absent and self.dispatch.scan()
+        if more:
+            self.schedule()
+        return more
 
+    # -- DispatchHost -------------------------------------------------------------------------------------------------
 
-class Itself:
-    """Who has turns like a client, and is none: the reading of keys, and members that come on any connection."""
+    @property
+    def crowded(self) -> bool:
+        return self.part.index is None or self.part.shared.capacity.crowded
 
-    closed = False
+    def steady_ms(self) -> int:
+        return int(self.part.shared.host.clock.now() * 1000)
 
-    def buffered(self) -> int:
-        return 0
+    def wall_ms(self) -> int:
+        part, host = self.part, self.part.shared.host
+        return max(host.wall_ms(), host.groups[part.group].machine.log_time_ms)
 
+    def schedule(self) -> None:
+        self.part.due[self] = None
+        self.part.wake(self.part)
 
-class Wakes(Protocol):
-    def __call__(self, job: Job) -> None: ...
+    def fail(self, error: Exception) -> None:
+        self.part.fail(error)
 
 
 class Partition:
-    """See the module. ``ballot``: in which this node leads; ``current``: it knows all that was settled before."""
+    """A job of the delivery schedule that runs the dispatchers' background work.
+
+    Attributes:
+        ballot: The ballot in which this node leads.
+        index: The key index, or None for a topic without queues.
+        current: Whether everything that was settled under earlier leaders has been applied.
+        waiting: Requests that wait for that.
+        readers: For each queue with a reader, the groups in which it has one.
+        in_memory: Queues whose recent messages are cached for their readers.
+        following: Groups that have work to do when the partition grows.
+        timed: Groups that have work to do when time passes.
+        due: Groups that have work to do now.
+    """
 
     def __init__(
-        self,
-        group: GroupId,
-        log: PartitionLog,
-        ballot: Ballot,
-        start: Offset,
-        values: Values,
-        wake: Wakes,
-        opened: Opened,
+        self, group: GroupId, log: PartitionLog, ballot: Ballot, index: KeyIndex | None, shared: Shared
     ) -> None:
         self.group = group
         self.log = log
         self.ballot = ballot
+        self.index = index
+        self.source: Source = index or Unkeyed(log)
+        self.queues = index is not None
+        self.shared = shared
+        self.wake = shared.wake
         self.current = False
-        self.waiting: list[Callable[[CorgiError | None], None]] = []  # requests, until it is
+        self.ended = False
+        self.waiting: list[Callable[[CorgiError | None], None]] = []
         self.works: dict[str, GroupWork] = {}
-        self.column = KeyColumn(start)
-        self.values = values
-        self.wake = wake
-        self.opened = opened
-        self.client: ClientSession = Itself()  # type: ignore[assignment]
+        self.readers: dict[int, dict[GroupWork, None]] = {}
+        self.in_memory: set[int] = set()
+        self.following: dict[GroupWork, None] = {}
+        self.timed: dict[GroupWork, None] = {}
+        self.due: dict[GroupWork, None] = {}
+        self.client: ClientSession = NoClient()
         self.queued = False
-        self.queues = has_queues(log.config)
-        self._reading = False
+        self._announced_to = 0
+        self._runs_with_holes: list[Run] | None = (
+            None  # the runs of the index, if it had holes when readers last looked
+        )
 
     @property
     def urgent(self) -> bool:
         return True
 
-    @property
-    def whole(self) -> bool:
-        """All keys are read."""
-        return self.column.end >= self.log.end
-
-    def value_ready(self) -> None:
-        self._reading = False
-        self.wake(self)
-
     def parked(self) -> None: ...
 
+    def fail(self, error: Exception) -> None:
+        self.shared.failed(self, error)
+
+    def guarded(self, steps: Iterator[None]) -> Iterator[None]:
+        """Run ``steps`` while the partition lasts, and treat an exception as a failure of its derived state."""
+        try:
+            for step in steps:
+                yield step
+                if self.ended:
+                    return
+        except Exception as error:  # noqa: BLE001 - see ``containment``
+            self.fail(error)
+
+    def grown(self) -> None:
+        """There are new messages, or capacity to admit more queues."""
+        if self.following or self.readers:
+            self.due.update(self.following)
+            self.wake(self)
+
+    def add_reader(self, name: int, work: GroupWork) -> None:
+        if not self.readers and self.index is not None:
+            self._announced_to = self.index.tail.end
+            self._runs_with_holes = self.index.runs if self.index.hole_from(0) else None
+        works = self.readers.setdefault(name, {})
+        works[work] = None
+        if len(works) >= MEMORY_FROM_READERS:
+            self.in_memory.add(name)
+
+    def remove_reader(self, name: int, work: GroupWork) -> None:
+        works = self.readers.get(name, {})
+        works.pop(work, None)
+        if len(works) < MEMORY_UNTIL_READERS:
+            self.in_memory.discard(name)
+        if not works:
+            self.readers.pop(name, None)
+
+    @contained(bool)
     def run(self, turn: Turn) -> bool:
-        """Read the keys of the next batches."""
-        column, log = self.column, self.log
-        for _ in range(BATCHES_PER_RUN):
-            if self._reading or not log.open or column.end >= log.end:
+        if self.ended:
+            return False
+        more = self._announce(turn)
+        for _ in range(len(self.due)):
+            if turn.bytes <= 0 or turn.batches <= 0:
                 break
-            i = log.find(column.end)
-            if i >= log.count:
-                column.add(log.end, array("q"))
-                break
-            entry = log.entry(i)
-            if not self.queues and log.transactions is None:
-                names = names_without_queues(None, entry.base_offset, entry.records)
-                self._grown(entry, names, turn)
-                continue
-            value = self.values.get(self.group, entry.slot, self, urgent=True, held=False)
-            if value is None:
-                self._reading = True
-                break
-            names = array("q", bytes(8 * entry.records))  # what cannot be read is in no queue
-            if not isinstance(value, CorgiError):
-                names = self._names(entry, memoryview(value)[entry.at : entry.at + entry.length])
-            self._grown(entry, names, turn)
-        more = False
-        for work in self.works.values():
+            work = next(iter(self.due))
+            del self.due[work]
+            self.following.pop(work, None)
+            scanned_from = work.dispatch.scanned_to
+            work.dispatch.step()
+            work.look()
             work.stir()
-            more |= work.look()
-        return more or (not self._reading and log.open and column.end < log.end)
+            if work.absent or work.dispatch.skipped or work.dispatch.next_ms is not None:
+                self.timed[work] = None
+            turn.spend(1, min((work.dispatch.scanned_to - scanned_from) * 1024, STEP_COST))
+        return more or bool(self.due)
 
-    def _names(self, entry: Entry, batch: memoryview) -> array[int]:
-        if self.queues:
-            return names_in(batch)
-        return names_without_queues(batch, entry.base_offset, entry.records)
-
-    def _grown(self, entry: Entry, names: array[int], turn: Turn) -> None:
-        self.column.add(entry.base_offset, names)
-        turn.spend(1, entry.length)
-        for work in self.works.values():
-            work.dispatch.grown(names)
-
-    def trim(self) -> None:
-        """Keys of messages that all groups have done, or that are not stored any more, are not wanted."""
-        floor = min((work.dispatch.settled.floor for work in self.works.values()), default=self.column.start)
-        self.column.trim(max(floor, self.log.start))
+    def _announce(self, turn: Turn) -> bool:
+        """Wake the readers of the queues that have new messages. Return whether there are more to announce."""
+        index = self.index
+        if index is None or not self.readers:
+            return False
+        first, self._announced_to = self._announced_to, min(self._announced_to + ANNOUNCE_STEP, index.tail.end)
+        names = index.between(first, self._announced_to)[1]
+        turn.spend(1, len(names) * 32)
+        if self._runs_with_holes not in (None, index.runs):  # any queue may have messages in a hole that was filled
+            self._runs_with_holes = index.runs if index.hole_from(0) else None
+            names = list(self.readers)
+        for name in dict.fromkeys(filter(self.readers.__contains__, names)):
+            for work in self.readers[name]:
+                work.dispatch.arrived(name)
+                work.stir()
+        return self._announced_to < index.tail.end

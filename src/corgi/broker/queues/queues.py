@@ -1,93 +1,70 @@
-"""Requests of topics with queues, at the nodes that lead their partitions.
+"""Workers of queue topics, at the leader of their partition: attaching, heartbeats and expiry.
 
-Whoever leads hands out; settlements are records in the log. A worker is told of in the log before it gets anything, so
-that the next leader knows who may have messages in hand:
+A worker's session is written to the log before it receives anything, so that the next leader knows who may have
+messages in flight:
 
-1. The leader dies. Its workers attach to the next one, and tell what they have.
-2. Until each of them has, or was silent for as long as it may be, nobody gets anything of that group's.
-3. A worker that hears nothing from a leader for as long lets its messages go by itself; and a leader answers signs of
-   life only behind a barrier, so one that is none any more cannot keep workers.
+1. The leader dies. Its workers attach to the next leader and report their messages in flight.
+2. The group receives nothing until every session has done so or has timed out.
+3. A worker that hears from no leader for a session timeout releases its messages. A leader answers heartbeats only
+   after a barrier, so a deposed leader cannot keep workers alive.
 
-Invariant: of each queue at most one worker that is alive has messages of one consumer group.
+Invariant: for each queue and consumer group, at most one live worker has messages in flight.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from math import inf
 from typing import Protocol, cast
 
-from corgi.base.batch import check_batch
-from corgi.base.command import CommandKind, encode_data
-from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED, CONSUMER_FENCED, NOT_LEADER, OK, TIMEOUT, CorgiError
-from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
-from corgi.base.limits import COMMAND_BYTES_MAX
+from corgi.base.command import CommandKind
+from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
+from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
-from corgi.broker.queues.counting import count_queues, find_queue
-from corgi.broker.queues.keys import name_of
-from corgi.broker.queues.leading import BEGIN_S, LOOK_S, NOTE_S, Leading
+from corgi.broker.key_index.index import KeyIndex
+from corgi.broker.queues.leading import BEGIN_S, LOOK_S, Leading
 from corgi.broker.queues.partition import GroupWork, Partition
-from corgi.broker.queues.workers import Session, Worker
-from corgi.broker.service.bounds import timeout_s
+from corgi.broker.queues.workers import Attachment, Worker
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
-from corgi.broker.service.validation import check_writable
-from corgi.state.commands import guard_producer_at
 from corgi.state.outcomes import Outcome
-from corgi.state.settled import SettledKey, Settlement, encode_settlement, ranges_of
+from corgi.state.settled import Settlement
 from corgi.wire import queue_messages as q
 
-CLOSED_GRACE_S = 3.0  # a worker whose connection broke may come back on another within this time
+CLOSED_GRACE_S = 3.0  # a worker whose connection broke may attach on another one within this time
 WORKERS_MAX = 100_000  # of one connection
-GONE = "its consumer is gone"  # why a try has failed
-RECENT_SHARE = 1 / 3  # of a session: for so long it is enough that the node was confirmed as the leader
+GONE = "its consumer is gone"  # the recorded reason of an attempt whose worker died
+RECENT_SHARE = 1 / 3  # for this fraction of a session timeout, a confirmation of leadership need not be repeated
+EXPIRIES_AT_ONCE = 1_000
 
 
 class Attached(Protocol):
     def __call__(self, error: int, text: str, led_before_ms: int = 0, term: int = 0, awaited: bool = False) -> None: ...
 
 
-class Settling(Protocol):
-    """Answers who has settled messages: with the offsets of the results, and their time."""
-
-    def __call__(self, error: int, text: str = "", stored: tuple[Offset, ...] = (), time_ms: int = -1) -> None: ...
-
-
-class Finding(Protocol):
-    """Answers who looks for queues: how many there are, and those found."""
-
-    def __call__(self, error: int, text: str = "", queues: int = 0, found: tuple[q.QueueInfo, ...] = ()) -> None: ...
-
-
 class Queues(Service):
-    """Hands out messages, and takes settlements."""
+    """See the module."""
 
-    def __init__(self, host: ServiceHost, router: PartitionRouter, leading: Leading) -> None:
+    def __init__(self, host: ServiceHost, leading: Leading) -> None:
         self._host = host
-        self._router = router
         self._leading = leading
         self._workers: dict[ClientSession, dict[int, Worker]] = {}
         self._heard: dict[ClientSession, float] = {}
-        self._lost: dict[Worker, float] = {}  # without a connection, and until when they are waited for
-        self._look_at = 0.0
+        self._expiry_check_at: dict[ClientSession, float] = {}  # none of the client's workers times out before then
+        self._lost: dict[Worker, float] = {}  # workers without a connection, and until when they are waited for
+        leading.when_ticked.append(self._tick)
         leading.when_ended.append(self._ended)
+        leading.when_reset.append(self._reset)
 
     def handlers(self) -> Mapping[type, Handler]:
-        return {
-            q.Work: plain(self.work),
-            q.SettleMessages: cast("Handler", self.settle),
-            q.StopWork: plain(self.stop),
-            q.StillWorking: plain(self.still_working),
-            q.FindQueues: plain(self.find),
-        }
+        return {q.Work: plain(self.work), q.StopWork: plain(self.stop), q.StillWorking: plain(self.still_working)}
 
-    # -- beginning ----------------------------------------------------------------------------------------------------
+    # -- attaching ----------------------------------------------------------------------------------------------------
 
     def work(self, client: ClientSession, correlation: int, message: q.Work) -> None:
-        """Answers WorkReply when the worker may get messages."""
-        self._heard[client] = self._host.clock.now()
+        """Attach a worker, and reply once it may receive messages."""
+        self.heard(client)
 
         def answer(error: int, text: str = "", led_before_ms: int = 0, term: int = 0, awaited: bool = False) -> None:
             if not client.closed:
@@ -95,226 +72,174 @@ class Queues(Service):
 
         def begin(part: Partition) -> None:
             if client.closed:
-                return  # nobody would notice that it is gone
-            check_queues(part)
+                return  # its disconnect has been handled already, so the worker would never expire
             if len(self._workers.get(client, ())) >= WORKERS_MAX:
-                raise CorgiError("too-many-subscriptions", f"a connection has at most {WORKERS_MAX} workers")
+                raise CorgiError("too-many-subscriptions", f"a connection can have at most {WORKERS_MAX} workers")
             self._attach(part, client, message, answer)
 
         self._leading.at(message.topic, message.partition, begin, answer)
 
+    def heard(self, client: ClientSession) -> None:
+        self._heard[client] = self._host.clock.now()
+
     def _attach(self, part: Partition, client: ClientSession, message: q.Work, answer: Attached) -> None:
-        queue = None if message.queue is None else name_of(message.queue)
+        index = index_of(part)
+        queue = None if message.queue is None else index.hash_of(message.queue)
         session = message.session or message.worker
-        said = Session(client, message.number, message.room, message.session_ms, session)
+        attachment = Attachment(client, message.number, message.room, message.session_ms, session)
         work = self._leading.group_work(part, message.group)
-        worker = self._welcome(work, message, queue, said)
+        worker = self._welcome(work, message, queue, attachment)
         self._workers.setdefault(client, {})[message.number] = worker
+        now = self._host.clock.now()
+        self._expiry_check_at[client] = min(self._expiry_check_at.get(client, inf), now + message.session_ms / 1000)
         if queue is not None:
             before = cast("Worker | None", work.dispatch.read(worker))
+            part.add_reader(queue, work)
             if before is not None and before is not worker:
-                before.end(CONSUMER_FENCED, "another reader has taken the queue over")
+                before.end(CONSUMER_FENCED, "another reader has taken over the queue")
 
-        now = self._host.clock.now()
-        led_at = work.confirmed.get(session, -inf)
-        recent = now - led_at < message.session_ms / 1000 * RECENT_SHARE
-
-        def ready(error: int = OK, text: str = "") -> None:
-            if worker.ended or worker.said is not said:
-                answer(NOT_LEADER, "the worker has ended, or was attached again")
+        def ready(error: int, text: str, led_at: float) -> None:
+            if worker.ended or worker.attachment is not attachment:
+                answer(NOT_LEADER, "the worker has ended or was attached again")
                 return
-            if error:  # it may come back, with what it has in hand
+            if error:  # it may attach again with its messages in flight
                 self._workers.get(client, {}).pop(message.number, None)
                 self._lost[worker] = self._host.clock.now() + message.session_ms / 1000
                 answer(error, text)
                 return
-            since = led_at if recent else now
-            work.confirmed[session] = max(since, work.confirmed.get(session, since))
+            work.confirmed[session] = max(led_at, work.confirmed.get(session, led_at))
             worker.ready, worker.named_at = True, self._host.clock.now()
-            answer(OK, "", int((now - since) * 1000), int(part.ballot), session in work.absent)
+            answer(OK, "", int((now - led_at) * 1000), int(part.ballot), session in work.absent)
             self._leading.schedule.wake(worker)
             work.stir()
 
-        def passed(outcome: Outcome) -> None:
-            ready(outcome.error, outcome.detail)
+        self._confirm(worker, attachment, message.start, ready)
 
-        told = self._leading.settled(part, message.group).workers.get(session)
-        if told == message.session_ms and session not in work.leaving:
-            if recent:
-                ready()
-            else:  # else one that is no leader any more would keep the worker's messages from others
-                self._host.submit(part.group, CommandKind.BARRIER, b"", passed, timeout_s=NOTE_S)
+    def _confirm(
+        self, worker: Worker, attachment: Attachment, start: int, ready: Callable[[int, str, float], None]
+    ) -> None:
+        """Call ``ready`` once the session is in the log, with a time at which this node was certainly the leader.
+
+        Without that proof a deposed leader could keep a worker's messages from others. The workers of a session share
+        one command.
+        """
+        work, session, now = worker.at, attachment.session, self._host.clock.now()
+        in_log = self._leading.settled(work.part, work.name).workers.get(session) == attachment.timeout_ms
+        in_log = in_log and session not in work.leaving
+        led_at = work.confirmed.get(session, -inf)
+        if in_log and now - led_at < attachment.timeout_ms / 1000 * RECENT_SHARE:
+            ready(OK, "", led_at)
+            return
+        waiting = work.confirming.get(session)
+        if waiting is not None:  # decide again when the command in progress has finished
+
+            def again(error: int, text: str, _led_at: float) -> None:
+                if error or worker.ended or worker.attachment is not attachment:
+                    ready(error, text, now)
+                else:
+                    self._confirm(worker, attachment, start, lambda error, text, at: ready(error, text, min(at, now)))
+
+            waiting.append(again)
+            return
+        waiting = work.confirming[session] = [ready]
+
+        def confirmed(error: int, text: str) -> None:
+            del work.confirming[session]
+            for call in waiting:
+                call(error, text, now)
+            self._leave_if_empty(work, session)
+
+        if in_log:
+            self._barrier(work.part.group, lambda outcome: confirmed(outcome.error, outcome.detail))
         else:
             work.leaving.discard(session)
-            joined = Settlement(joined=((session, message.session_ms),), start=message.start)
-            self._leading.note(part, message.group, joined, ready)
+            joined = Settlement(joined=((session, attachment.timeout_ms),), start=start)
+            self._leading.note(work.part, work.name, joined, confirmed)
 
-    def _welcome(self, work: GroupWork, message: q.Work, queue: int | None, said: Session) -> Worker:
-        """The worker, new or come back. Raises CorgiError if it cannot be one, for now or any more."""
-        worker = work.workers.get((message.worker, queue))
+    def _barrier(self, group: GroupId, done: Callable[[Outcome], None]) -> None:
+        self._host.submit(group, CommandKind.BARRIER, b"", done, timeout_s=BEGIN_S)
+
+    def _welcome(self, work: GroupWork, message: q.Work, queue: int | None, attachment: Attachment) -> Worker:
+        """Return the worker, new or attached again. Raises CorgiError if it cannot be attached."""
+        worker = cast("Worker | None", work.workers.get((message.worker, queue)))
         if worker is None:
-            worker = work.workers[message.worker, queue] = Worker(work, message.worker, queue, said)
-            work.sessions[said.name] += 1
-            work.dispatch.keep(worker, [offset for offset in message.held if not work.dispatch.settled.has(offset)])
+            worker = work.workers[message.worker, queue] = Worker(work, message.worker, queue, attachment)
+            work.sessions[attachment.session] += 1
+            work.pooled += queue is None
+            work.dispatch.keep(worker, message.held)
             return worker
-        if said.number < worker.said.number:  # it was on its way for long, and tells of what was in hand then
-            raise CorgiError("consumer-fenced", "the worker was attached again since")
+        if attachment.number < worker.attachment.number:  # a delayed request, whose ``held`` is out of date
+            raise CorgiError("consumer-fenced", "the worker has been attached again since")
         if worker.ended:
             if queue is None:
-                raise CorgiError("unsettled", "what the worker had is about to be given to others")
-            raise CorgiError("consumer-fenced", "another reader has taken the queue over")
+                raise CorgiError("unsettled", "the worker's messages are about to be given to others")
+            raise CorgiError("consumer-fenced", "another reader has taken over the queue")
         self._lost.pop(worker, None)
-        self._workers.get(worker.client, {}).pop(worker.said.number, None)
-        worker.come_back(said)
+        self._workers.get(worker.client, {}).pop(worker.attachment.number, None)
+        worker.reattach(attachment)
         settled = work.dispatch.settled
         held = [offset for offset in message.held if not settled.has(offset)]
         work.dispatch.give_back(worker, frozenset(held))
-        if said.name in work.absent:  # what it told first was on its way for long: it may have got more since
+        if attachment.session in work.absent:  # its first request may have been delayed, and it has more by now
             work.dispatch.keep(worker, held)
         return worker
 
-    # -- settling -----------------------------------------------------------------------------------------------------
-
-    def settle(self, client: ClientSession, correlation: int, message: q.SettleMessages, payload: memoryview) -> None:
-        """Answers SettleMessagesReply when it is in the log."""
-        self._heard[client] = self._host.clock.now()
-
-        def answer(error: int, text: str = "", stored: tuple[Offset, ...] = (), time_ms: int = -1) -> None:
-            if not client.closed:
-                client.reply(correlation, q.SettleMessagesReply(error, text or _meaning(error), stored, time_ms))
-
-        def go(part: Partition) -> None:
-            check_queues(part)
-            self._settle(part, client, message, self._results(part, message, payload), answer)
-
-        self._leading.at(message.topic, message.partition, go, answer)
-
-    def _results(
-        self, part: Partition, message: q.SettleMessages, payload: memoryview
-    ) -> list[tuple[TopicId, int, memoryview | bytes]]:
-        appends: list[tuple[TopicId, int, memoryview | bytes]] = []
-        at = 0
-        for topic, partition, length in message.results:
-            batch = payload[at : at + length]
-            at += length
-            if check_batch(batch).producer_id >= 0:
-                raise CorgiError("invalid-argument", "results name no producer: what they settle tells them apart")
-            place = self._router.to_write(topic, partition)
-            check_writable(place, batch)
-            if place.group != part.group:
-                hint = "create the topic of the results with colocate_with=<topic with the queues>"
-                raise CorgiError(
-                    "invalid-argument", "the results lie in another Paxos group than the message", hint=hint
-                )
-            appends.append((topic, partition, batch))
-        return appends
-
-    def _settle(
-        self,
-        part: Partition,
-        client: ClientSession,
-        message: q.SettleMessages,
-        appends: list[tuple[TopicId, int, memoryview | bytes]],
-        answer: Settling,
-    ) -> None:
-        now_ms = self._host.wall_ms()
-        tries = self._leading.settled(part, message.group).tries
-        again = [
-            (offset, now_ms + delay_ms, 1 + (tries[offset].attempts if offset in tries else 0))
-            for offset, delay_ms in message.again
-        ]
-        told = Settlement(
-            ranges_of(message.done),
-            tuple(again),
-            message.reopened,
-            once=bool(appends),
-            by=message.worker,
-            why=message.reasons,
-        )
-        count = len(appends)
-
-        def applied(outcome: Outcome) -> None:
-            work = part.works.get(message.group)
-            if outcome.error == CHECKPOINT_MOVED and work is not None:  # done before: the worker lets go of it too
-                work.dispatch.settled = self._leading.settled(part, message.group)
-                work.dispatch.done(filter(work.dispatch.settled.has, message.done), client)
-                work.stir()
-            if outcome.error:
-                answer(outcome.error, outcome.detail)
-                return
-            if work is not None:
-                work.dispatch.settled = self._leading.settled(part, message.group)
-                work.dispatch.done(message.done, client)
-                for offset, delay_ms in message.again:
-                    unsure = work.dispatch.failed(offset, self._leading.steady_ms() + delay_ms)
-                    if unsure is not None:
-                        cast("Worker", unsure).ask_anew()
-                if message.reopened:
-                    self._leading.open_again(work, min(message.reopened))
-                work.stir()
-            part.trim()
-            answer(OK, "", tuple([result.base_offset for result in outcome.appends[:count]]), outcome.timestamp_ms)
-
-        batch = encode_settlement(SettledKey(message.group, message.topic, message.partition), told, now_ms)
-        everything = [*appends, (CHECKPOINTS, int(part.group), batch)]
-        body = encode_data(everything, [guard_producer_at(0, 0)] if appends else ())
-        if len(body) > COMMAND_BYTES_MAX:
-            raise CorgiError("record-too-large", f"results of {len(body)} bytes, {COMMAND_BYTES_MAX} are the most")
-        self._host.submit(part.group, CommandKind.DATA, body, applied, timeout_s=timeout_s(message.timeout_ms))
-
-    # -- ending -------------------------------------------------------------------------------------------------------
+    # -- heartbeats and leaving ---------------------------------------------------------------------------------------
 
     def stop(self, client: ClientSession, correlation: int, message: q.StopWork) -> None:
-        self._heard[client] = self._host.clock.now()
+        self.heard(client)
         for number in message.numbers:
-            worker = self._workers.get(client, {}).pop(number, None)
-            if worker is not None:
-                worker.at.dispatch.give_back(worker)
-                self._forget(worker)
+            if (worker := self._workers.get(client, {}).pop(number, None)) is not None:
+                self._remove(worker)
         client.reply(correlation, q.StopWorkReply())
 
     def still_working(self, client: ClientSession, correlation: int, message: q.StillWorking) -> None:
-        """Answered by who still leads."""
+        """Answer a heartbeat once barriers have shown that this node still leads."""
         workers = self._workers.get(client, {})
-        for number in message.whole:
-            if (worker := workers.get(number)) is not None and worker.at.absent.pop(worker.said.name, None) is not None:
-                worker.at.stir()
+        for worker in filter(None, map(workers.get, message.whole)):
+            if worker.at.absent.pop(worker.attachment.session, None) is not None:
+                worker.at.schedule()
         for number, offset in message.begun:
-            if (worker := workers.get(number)) is not None:
-                worker.begins(offset)
+            if number in workers:
+                workers[number].begins(offset)
         ended = tuple([number for number in message.numbers if number not in workers or workers[number].ended])
-        left = {workers[number].at.part.group for number in message.numbers if number in workers}
+        named = list(filter(None, map(workers.get, message.numbers)))
+        left = {worker.at.part.group for worker in named}
         failed, now = False, self._host.clock.now()
-        for number in workers.keys() & message.numbers:
-            workers[number].named_at = now
+        for worker in named:
+            worker.named_at = now
 
         def passed(outcome: Outcome, group: GroupId) -> None:
             nonlocal failed
             failed = failed or bool(outcome.error)
             left.discard(group)
             if not left and not client.closed and not failed:
-                self._heard[client] = self._host.clock.now()
-                for number in message.numbers:
-                    if (worker := workers.get(number)) is not None:
-                        worker.at.confirmed[worker.said.name] = now
+                self.heard(client)
+                for worker in named:
+                    if not worker.ended:
+                        worker.at.confirmed[worker.attachment.session] = now
                 client.reply(correlation, q.StillWorkingReply(ended))
 
         if not left:
             client.reply(correlation, q.StillWorkingReply(ended))
         for group in sorted(left):
-            done = partial(passed, group=group)
-            self._host.submit(group, CommandKind.BARRIER, b"", done, timeout_s=BEGIN_S)
+            self._barrier(group, partial(passed, group=group))
 
     def client_closed(self, client: ClientSession) -> None:
         self._heard.pop(client, None)
+        self._expiry_check_at.pop(client, None)
         now = self._host.clock.now()
         for worker in self._workers.pop(client, {}).values():
-            worker.at.confirmed.pop(worker.said.name, None)
-            self._lost[worker] = now + min(worker.said.silent_ms / 1000, CLOSED_GRACE_S)
+            worker.at.confirmed.pop(worker.attachment.session, None)
+            self._lost[worker] = now + min(worker.attachment.timeout_ms / 1000, CLOSED_GRACE_S)
 
     def _expire(self, worker: Worker) -> None:
-        """It is dead. What it had begun counts as a try, or one message could kill them all; so others get it when that
-        is written down. Of orphans it has said which these are; of the others it may be any."""
+        """Remove a dead worker.
+
+        The messages that it had started count as failed attempts, or one poison message could kill every worker. Others
+        receive them only once that is in the log. A worker reports which orphans it starts; any other message it had
+        may have been started.
+        """
         work = worker.at
         worker.ended = True
         tries = work.dispatch.settled.tries
@@ -323,15 +248,13 @@ class Queues(Service):
             for offset in work.dispatch.begun(worker)
             if offset not in tries or not tries[offset].orphaned or offset in worker.begun
         ]
-        place = work.part.log.topic, work.part.log.partition
 
         def noted(error: int = OK, _text: str = "") -> None:
-            if error and self._leading.partitions.get(place) is work.part:  # the disk is full, perhaps
+            if error and not work.part.ended:  # the disk may be full
                 self._lost[worker] = self._host.clock.now() + LOOK_S
                 return
             self._host.count("queue_workers_lost")
-            work.dispatch.give_back(worker)
-            self._forget(worker)
+            self._remove(worker)
 
         if again:
             why = tuple([(offset, GONE) for offset, _, _ in again])
@@ -339,98 +262,87 @@ class Queues(Service):
         else:
             noted()
 
-    def _forget(self, worker: Worker) -> None:
-        """It has nothing in hand any more, and gets nothing."""
+    def _remove(self, worker: Worker) -> None:
+        """Give a worker's messages to others, and remove its session from the log if it was the last one in it."""
         work = worker.at
         worker.ended = True
-        work.dispatch.leave(worker)
+        if work.part.ended:
+            return
+        work.dispatch.give_back(worker)
+        if work.dispatch.leave(worker) and worker.queue is not None:
+            work.part.remove_reader(worker.queue, work)
         work.idle.pop(worker, None)
         if work.workers.get((worker.name, worker.queue)) is worker:
             del work.workers[worker.name, worker.queue]
-            session = worker.said.name
+            work.pooled -= worker.queue is None
+            session = worker.attachment.session
             work.sessions[session] -= 1
             if not work.sessions[session]:
                 del work.sessions[session]
                 work.confirmed.pop(session, None)
-                if session in work.dispatch.settled.workers:
-                    work.leaving.add(session)
-                    self._leading.note(work.part, work.name, Settlement(left=(session,)))
+                self._leave_if_empty(work, session)
         work.stir()
 
+    def _leave_if_empty(self, work: GroupWork, session: str) -> None:
+        in_log = session in work.dispatch.settled.workers and session not in work.leaving
+        if in_log and session not in work.sessions and not work.part.ended:
+            work.leaving.add(session)
+            self._leading.note(work.part, work.name, Settlement(left=(session,)), partial(_has_left, work, session))
+
+    def _detach(self, workers: Iterable[object], error: int, text: str) -> None:
+        for worker in cast("Iterable[Worker]", workers):
+            worker.end(error, text)
+            self._lost.pop(worker, None)
+            mine = self._workers.get(worker.client)
+            if mine is not None and mine.get(worker.attachment.number) is worker:
+                del mine[worker.attachment.number]
+
     def _ended(self, part: Partition, error: int, text: str) -> None:
-        """This node does not lead the partition any more, or it is gone."""
         for work in part.works.values():
-            for worker in work.workers.values():
-                worker.end(error, text)
-                self._lost.pop(worker, None)
-                mine = self._workers.get(worker.client)
-                if mine is not None and mine.get(worker.said.number) is worker:
-                    del mine[worker.said.number]
+            self._detach(work.workers.values(), error, text)
 
-    # -- looking ------------------------------------------------------------------------------------------------------
+    def _reset(self, work: GroupWork) -> None:
+        """Fence the workers of a group that was reset, so that they drop the messages they have prefetched."""
+        workers = cast("list[Worker]", list(work.workers.values()))
+        self._detach(workers, CONSUMER_FENCED, "the consumer group was reset")
+        for worker in workers:
+            self._remove(worker)
 
-    def find(self, client: ClientSession, correlation: int, message: q.FindQueues) -> None:
-        """Answered when all keys are read."""
+    # -- time ---------------------------------------------------------------------------------------------------------
 
-        def answer(error: int, text: str = "", queues: int = 0, found: tuple[q.QueueInfo, ...] = ()) -> None:
-            if not client.closed:
-                client.reply(correlation, q.FindQueuesReply(error, text or _meaning(error), queues, found))
-
-        deadline = self._host.clock.now() + timeout_s(message.timeout_ms)
-
-        def go(part: Partition) -> None:
-            check_queues(part)
-            self._host.steps.run(self._find(part, message, deadline, answer))
-
-        self._leading.at(message.topic, message.partition, go, answer)
-
-    def _find(self, part: Partition, message: q.FindQueues, deadline: float, answer: Finding) -> Iterator[None]:
-        work = self._leading.group_work(part, message.group)
-        while not part.whole:
-            self._leading.schedule.wake(part)
-            if self._host.clock.now() >= deadline or part.log.open is False:
-                answer(TIMEOUT)
-                return
-            yield
-        if message.queue is not None:
-            answer(OK, "", 1, find_queue(work, name_of(message.queue), message.most))
-            return
-        found = yield from count_queues(work, message.most)
-        answer(OK, "", *found)
-
-    # -- facts and time -----------------------------------------------------------------------------------------------
-
-    def advance(self, now: float) -> None:
-        """Workers that are dead, or forgotten by a client that goes on with others."""
-        if now < self._look_at or not (self._workers or self._lost):
-            return
-        self._look_at = now + LOOK_S
-        for client, workers in list(self._workers.items()):
-            heard_at = self._heard.get(client, now)
-            for number, worker in list(workers.items()):
-                since = min(heard_at, worker.named_at) if worker.ready else heard_at
-                if (now - since) * 1000 > worker.said.silent_ms:
-                    del workers[number]
-                    worker.end(CONSUMER_FENCED, "the worker was silent for too long")
-                    self._expire(worker)
-        for worker in [worker for worker, until in self._lost.items() if now >= until]:
+    def _tick(self, now: float) -> None:
+        """Expire workers that are dead, or that their client no longer names in its heartbeats."""
+        for client in [client for client, at in self._expiry_check_at.items() if now >= at]:
+            self._check_client(client, now)
+        for worker in [worker for worker, until in self._lost.items() if now >= until][:EXPIRIES_AT_ONCE]:
             del self._lost[worker]
             self._expire(worker)
 
-    def next_deadline(self) -> float | None:
-        return self._look_at if self._workers or self._lost else None
+    def _check_client(self, client: ClientSession, now: float) -> None:
+        workers, heard_at, soonest = self._workers.get(client, {}), self._heard.get(client, now), inf
+        for number, worker in list(workers.items()):
+            since = min(heard_at, worker.named_at) if worker.ready else heard_at
+            expires_at = since + worker.attachment.timeout_ms / 1000
+            if now > expires_at:
+                del workers[number]
+                worker.end(CONSUMER_FENCED, "the worker's session timed out")
+                self._lost[worker] = now
+            else:
+                soonest = min(soonest, expires_at)
+        self._expiry_check_at[client] = soonest
 
     def gauges(self) -> dict[str, float]:
         return {"queue_workers": float(sum(map(len, self._workers.values())))}
 
 
-def check_queues(part: Partition) -> None:
-    """Raises CorgiError "invalid-argument"."""
-    if not part.queues:
-        raise CorgiError(
-            "invalid-argument", "the topic has no queues", hint="create it with queues=True; --config queues=true"
-        )
+def _has_left(work: GroupWork, session: str, error: int, _text: str) -> None:
+    if not error and session not in work.dispatch.settled.workers:
+        work.leaving.discard(session)
 
 
-def _meaning(error: int) -> str:
-    return BY_NUMBER[error].meaning if error else ""
+def index_of(part: Partition) -> KeyIndex:
+    """Return the partition's key index. Raises CorgiError "invalid-argument" if its topic has no queues."""
+    if part.index is None:
+        hint = "create the topic with queues=True, or --config queues=true"
+        raise CorgiError("invalid-argument", "the topic has no queues", hint=hint)
+    return part.index

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import Offset
+from corgi.broker.queues.reading import pick
 from corgi.broker.queues.share_dead_letters import NEVER_ACKNOWLEDGED, ShareDeadLetters
 from corgi.broker.queues.share_sessions import Acquired, Exchange, Share, SharePart
-from corgi.broker.queues.workers import pick
 from corgi.broker.service.group_settings import ShareSettings
 from corgi.broker.service.host import ServiceHost
 

@@ -10,7 +10,8 @@ from corgi.base.errors import OK
 from corgi.base.ids import Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.queues.dispatch import Queue
-from corgi.broker.queues.partition import GroupWork, Itself
+from corgi.broker.queues.partition import GroupWork
+from corgi.broker.service.tasks import NoClient
 from corgi.delivery.turns import Turn
 
 ACCEPT, RELEASE, REJECT, RENEW = 1, 2, 3, 4
@@ -148,7 +149,7 @@ class Share:
         self._resume = resume
         self.at = at
         self.session = session
-        self.client: ClientSession = Itself()  # type: ignore[assignment]
+        self.client: ClientSession = NoClient()
         self.name = session.member
         self.queue: int | None = None
         self.run_max = 1

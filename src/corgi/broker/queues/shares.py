@@ -157,7 +157,7 @@ class Shares(Service):
 
     def _attach(self, session: ShareSession, partition: Partition) -> Share:
         work = self._leading.group_work(partition, session.group)
-        share = work.shares.get(session.member)
+        share: Share | None = work.shares.get(session.member)
         if share is not None and share.session is session and not share.ended:
             return share  # an earlier request has attached it in the meantime
         if share is not None:
@@ -324,8 +324,6 @@ class Shares(Service):
         elif not replica.leading or replica.ballot != share.at.part.ballot:
             part.error = NOT_LEADER  # the new leader may have delivered the messages before this was logged
             self._roll_back(part, share)
-        else:
-            share.at.part.trim()
         share.at.stir()
         self._write_finished(exchange)
 

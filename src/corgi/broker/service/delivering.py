@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
+from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
@@ -10,6 +13,7 @@ from corgi.delivery.ports import ReadValue
 from corgi.delivery.pushes import Pushes
 from corgi.delivery.turns import Schedule
 from corgi.delivery.values import Values
+from corgi.state.index import PartitionLog
 from corgi.wire.messages import Deliver, SubscriptionEnded
 
 
@@ -23,12 +27,15 @@ class Delivering(Service):
         self.values = Values(read, lambda group, slot: host.groups[group].slots.length(slot))
         self.pushes = Pushes(self.schedule, self.values, Deliver, SubscriptionEnded)
         self.polls = Polls(self.schedule, self.values)
+        self.when_appended: Callable[[GroupId, PartitionLog], None] = lambda _group, _log: None
 
     def applied(self, group: PaxosGroup) -> None:
         pushes, polls = self.pushes, self.polls
         for log in group.machine.take_appended():
             pushes.appended(log)
             polls.appended(log)
+            if "queues" in log.config:  # plain topics do not pay for the call
+                self.when_appended(group.id, log)
 
     def client_closed(self, client: ClientSession) -> None:
         self.polls.client_closed(client)

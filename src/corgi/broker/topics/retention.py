@@ -30,10 +30,16 @@ SYSTEM_BYTES = 4 * MIB  # of the members of groups, of transactions … in one P
 class Retention:
     """Drives the groups that this node leads."""
 
-    def __init__(self, host: ServiceHost, settled_ms: Callable[[], int]) -> None:
+    def __init__(
+        self,
+        host: ServiceHost,
+        settled_ms: Callable[[], int],
+        hold: Callable[[PaxosGroup, PartitionLog, Offset], Offset] = lambda _group, _log, start: start,
+    ) -> None:
         """``settled_ms``: the time by which to judge whether a message is old enough."""
         self._host = host
         self._settled_ms = settled_ms
+        self._hold = hold  # may lower a new log start, until dead letters of the messages before it are stored
         self._rounds: dict[GroupId, Iterator[PartitionLog]] = {}  # partitions that are still to be looked at
         self._busy: set[GroupId] = set()
         self._next_at = 0.0
@@ -64,7 +70,7 @@ class Retention:
         now_ms = self._settled_ms()
         for log in logs:
             room -= 1
-            start = due(log, now_ms, group.machine.timeline, self._host.options.trace_bytes)
+            start = self._hold(group, log, due(log, now_ms, group.machine.timeline, self._host.options.trace_bytes))
             if start > log.start:
                 starts.append((log.topic, log.partition, start))
             if room <= 0 or len(starts) == PARTITIONS_PER_COMMAND:

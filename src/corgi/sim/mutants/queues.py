@@ -14,6 +14,7 @@ from corgi.broker.queues.dispatch import Dispatch, Taker
 from corgi.broker.queues.leading import Leading
 from corgi.broker.queues.partition import GroupWork, Partition
 from corgi.broker.queues.queues import Queues
+from corgi.broker.queues.settling import Settling
 from corgi.broker.trace.index import Segment
 from corgi.client.core.works import Attachment, Works
 from corgi.sim.mutants.mutant import PLAIN, Mutant
@@ -47,8 +48,8 @@ def hear_nothing_of_what_workers_have() -> tuple[object, str, Callable[..., Any]
 def change_sets_in_place() -> tuple[object, str, Callable[..., Any]]:
     settle = settled.settle
 
-    def in_place(before: Settled, told: Settlement, end: Offset) -> Settled:
-        after = settle(before, told, end)
+    def in_place(before: Settled, told: Settlement, *args: Any) -> Settled:
+        after = settle(before, told, *args)
         if not isinstance(before.pieces, dict) or not isinstance(after.pieces, dict):
             return after
         before.pieces.clear()
@@ -72,16 +73,16 @@ def use_what_others_have() -> tuple[object, str, Callable[..., Any]]:
 
 
 def answer_settlements_at_once() -> tuple[object, str, Callable[..., Any]]:
-    settle = Queues._settle
+    settle = Settling._settle
 
-    def hasty(self: Queues, part: Any, client: Any, message: Any, appends: Any, answer: Any) -> None:
+    def hasty(self: Settling, part: Any, client: Any, message: Any, appends: Any, answer: Any) -> None:
         if appends:
             settle(self, part, client, message, appends, answer)
             return
         answer(OK)
         settle(self, part, client, message, appends, lambda *_: None)
 
-    return Queues, "_settle", hasty
+    return Settling, "_settle", hasty
 
 
 def blame_no_message_for_a_death() -> tuple[object, str, Callable[..., Any]]:

@@ -1,0 +1,142 @@
+"""The key index of one partition: sealed runs in offset order, followed by a memtable.
+
+The runs may have holes between them, where a file was lost or history has not been indexed yet. Callers ask
+``covered_to`` how far they can trust a lookup, and wait for the rest.
+
+Invariant: within a covered range, every stored message has exactly one posting.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_right
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager
+
+from xxhash import xxh3_64_intdigest
+
+from corgi.base.ids import Offset
+from corgi.base.ports import DerivedFiles
+from corgi.broker.key_index.memtable import Memtable
+from corgi.broker.key_index.runs import Run
+from corgi.state.index import PartitionLog
+
+UNREADABLE = 0  # the hash of a message whose batch is damaged on every replica
+_HASH_MASK = 2**63 - 1
+
+
+def _end_of(run: Run) -> Offset:
+    return run.end
+
+
+class KeyIndex:
+    """Maps key hashes to offsets, and offsets to key hashes. Lookups may raise ``DamagedRun``.
+
+    Hashes have 63 bits and a seed that clients do not know, so they are treated as unique.
+
+    Attributes:
+        wanted: The lowest offset that a consumer is waiting for. Holes are filled from there first.
+        grown: Called when the covered ranges have grown.
+    """
+
+    __slots__ = ("_files", "_pins", "_retired", "_seed", "grown", "log", "runs", "tail", "wanted")
+
+    def __init__(
+        self, log: PartitionLog, files: DerivedFiles, seed: int, runs: Sequence[Run] = (), start: int = 0
+    ) -> None:
+        """The memtable begins at ``start``, or after the last run if that is later."""
+        self.log = log
+        self.runs = list(runs)
+        first = Offset(max(start, runs[-1].end if runs else 0))
+        self.tail = Memtable(first, log.epoch_at(Offset(first - 1)))
+        self.wanted = log.end
+        self.grown: Callable[[], None] | None = None
+        self._files = files
+        self._seed = seed
+        self._pins = 0
+        self._retired: list[Run] = []
+
+    def hash_of(self, key: bytes) -> int:
+        return xxh3_64_intdigest(key, self._seed) & _HASH_MASK or 1
+
+    def hashes_of(self, keys: Sequence[bytes]) -> list[int]:
+        seed = self._seed
+        return [xxh3_64_intdigest(key, seed) & _HASH_MASK or 1 for key in keys]
+
+    def covered_to(self, offset: int) -> Offset:
+        """Return the end of the covered range that starts at ``offset``."""
+        offset = max(offset, self.log.start)
+        if offset < self.tail.first:
+            for run in self._runs_from(offset):
+                if run.first > offset:
+                    break
+                offset = run.end
+        return Offset(offset if offset < self.tail.first else max(offset, self.tail.end))
+
+    def hole_from(self, offset: int) -> tuple[Offset, Offset] | None:
+        """Return the first range at or after ``offset`` that lies before the memtable and that no run covers."""
+        first = self.covered_to(offset)
+        if first >= self.tail.first:
+            return None
+        return first, next((run.first for run in self._runs_from(first)), self.tail.first)
+
+    def find(self, key_hash: int, first: int, end: int, limit: int) -> tuple[list[int], Offset]:
+        """Return up to ``limit`` offsets of a key from ``first`` to before ``end``, and where to continue.
+
+        The search stops after the first run that has a match, so there may be more although fewer are returned.
+        """
+        for part in self._parts(first, end):
+            if found := part.find(key_hash, first, limit):
+                if found[-1] >= end:
+                    return found[: bisect_right(found, end - 1)], Offset(end)
+                return found, Offset(found[-1] + 1 if len(found) == limit else min(part.end, end))
+        return [], Offset(max(first, end))
+
+    def between(self, first: int, end: int) -> tuple[list[int], list[int]]:
+        """Return the offsets from ``first`` to before ``end`` that hold a message, and their hashes."""
+        offsets: list[int] = []
+        hashes: list[int] = []
+        for part in self._parts(first, end):
+            more_offsets, more_hashes = part.between(first, end)
+            offsets += more_offsets
+            hashes += more_hashes
+        return offsets, hashes
+
+    def hash_at(self, offset: int) -> int | None:
+        """Return the hash of the message at this offset, or None if the index has none."""
+        return next(iter(self.between(offset, offset + 1)[1]), None)
+
+    def _parts(self, first: int, end: int) -> Iterator[Run | Memtable]:
+        if first < self.tail.first:
+            for run in self._runs_from(first):
+                if run.first >= end:
+                    return
+                yield run
+        if self.tail.first < end:
+            yield self.tail
+
+    def _runs_from(self, offset: int) -> list[Run]:
+        return self.runs[bisect_right(self.runs, offset, key=_end_of) :]
+
+    # -- changes ------------------------------------------------------------------------------------------------------
+
+    def replace(self, old: Sequence[Run], new: Sequence[Run] = ()) -> None:
+        """Remove some runs and add others. The files of removed runs are deleted once nothing pins them."""
+        self.runs = sorted([*[run for run in self.runs if run not in old], *new], key=_end_of)
+        self._retired += old
+        self._delete_retired()
+
+    @contextmanager
+    def pinned(self) -> Iterator[list[Run]]:
+        """Keep the present runs readable across event loop iterations."""
+        self._pins += 1
+        try:
+            yield self.runs
+        finally:
+            self._pins -= 1
+            self._delete_retired()
+
+    def _delete_retired(self) -> None:
+        while self._retired and not self._pins:
+            run = self._retired.pop()
+            run.unsaved = None
+            self._files.delete(run.name)

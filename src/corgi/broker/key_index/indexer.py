@@ -1,0 +1,241 @@
+"""Builds the key index of one partition from its log, on every replica.
+
+One task follows the end of the log. A second one does the maintenance: it writes sealed runs to disk, fills holes,
+merges runs, and rebuilds runs whose messages were mostly deleted by cleanup.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
+from typing import NamedTuple
+
+from corgi.base.batch import ATTRIBUTE_CONTROL, parse_header
+from corgi.base.errors import CorgiError
+from corgi.base.ids import GroupId, Offset
+from corgi.base.limits import MIB
+from corgi.base.ports import DerivedFiles
+from corgi.base.records import read_batch
+from corgi.broker.key_index.index import UNREADABLE, KeyIndex
+from corgi.broker.key_index.memtable import Memtable
+from corgi.broker.key_index.merging import choose_merge, merge
+from corgi.broker.key_index.runs import Run
+from corgi.broker.service.tasks import WAIT, Steps, Task
+from corgi.delivery.turns import Job
+from corgi.delivery.values import Values
+from corgi.state.index import Entry
+
+SUFFIX = ".keys"
+RECORD_COST = 256  # indexing a record takes about as long as delivering this many bytes
+STEP_COST = MIB  # of sealing a run, and of one step of a merge
+STEP_BATCHES = 16
+SHRINK_RATIO = 4  # a run is rebuilt when cleanup has left less than this fraction of its bytes in the log
+
+
+class Environment(NamedTuple):
+    """What the indexers of a node share. ``serials`` numbers the files."""
+
+    files: DerivedFiles
+    values: Values
+    wake: Callable[[Job], None]
+    add_to_counter: Callable[[str], None]
+    serials: Iterator[int]
+
+
+class Indexer:
+    """``failed`` receives any exception of either task, after which this indexer must be closed."""
+
+    def __init__(
+        self, index: KeyIndex, group: GroupId, environment: Environment, failed: Callable[[Exception], None]
+    ) -> None:
+        self.index = index
+        self.group = group
+        self._environment = environment
+        self._files = environment.files
+        self._shrunk_at = 0  # the count of cleanup commands when no run was worth rebuilding
+        self._write_failed = False  # so nothing is written until the next ``retry``
+        self._follower = Task(self._follow, environment.wake, failed, urgent=True)
+        self._maintainer = Task(self._maintain, environment.wake, failed)
+
+    @property
+    def diverged(self) -> bool:
+        """Whether the log no longer holds the indexed messages, as after an accepted loss of a memory topic."""
+        log, tail = self.index.log, self.index.tail
+        return tail.end > log.end or (tail.end > log.start and log.epoch_at(Offset(tail.end - 1)) != tail.epoch)
+
+    def wake(self) -> None:
+        """The log has changed."""
+        self._follower.wake()
+
+    def retry(self) -> None:
+        """Retry reads and writes that failed, and look for maintenance work. Called periodically."""
+        self._write_failed = False
+        self._follower.wake()
+        self._maintainer.wake()
+
+    def close(self) -> None:
+        self._follower.cancel()
+        self._maintainer.cancel()
+
+    def seal(self) -> None:
+        """Turn the memtable into a run."""
+        index, tail = self.index, self.index.tail
+        index.replace((), [self._sealed(tail)])
+        index.tail = Memtable(tail.end, tail.epoch)
+        self._maintainer.wake()
+
+    # -- reading the log ----------------------------------------------------------------------------------------------
+
+    def _follow(self, task: Task) -> Steps[None]:
+        index, log = self.index, self.index.log
+        while True:
+            before = index.tail.end
+            cost, sealable = self._read(task, index.tail, log.end)
+            if index.tail.end > before and index.grown is not None:
+                index.grown()
+            if sealable:
+                self.seal()
+                cost += STEP_COST
+            yield cost or WAIT
+
+    def _read(self, task: Task, table: Memtable, end: Offset) -> tuple[int, bool]:
+        """Index the next few batches before ``end``. Return the cost, and whether the table must be sealed."""
+        log, cost = self.index.log, 0
+        for _ in range(STEP_BATCHES):
+            if table.end >= end or table.full or cost >= STEP_COST or not log.open:
+                break
+            i = log.find(table.end)
+            entry = log.entry(i) if i < log.count else None
+            if entry is None or entry.base_offset >= end:
+                table.end, table.epoch = end, log.epoch_at(Offset(end - 1))
+                return cost + RECORD_COST, table.full
+            stop = Offset(min(entry.base_offset + entry.records, end))
+            if not table.reaches(stop):
+                return cost, True
+            value = self._environment.values.get(self.group, entry.slot, task, urgent=task.urgent, held=False)
+            if value is None or (isinstance(value, CorgiError) and value.code != "record-lost"):
+                break  # the value arrives, or the next ``retry`` asks again
+            batch = None if isinstance(value, CorgiError) else memoryview(value)[entry.at : entry.at + entry.length]
+            self._add(table, entry, batch, stop)
+            table.end, table.epoch = stop, entry.epoch
+            table.log_bytes += entry.length
+            cost += entry.length + entry.records * RECORD_COST
+        return cost, table.full
+
+    def _add(self, table: Memtable, entry: Entry, batch: memoryview | None, stop: Offset) -> None:
+        offsets: Sequence[int] = range(entry.base_offset, entry.base_offset + entry.records)
+        try:
+            if batch is None:
+                raise CorgiError("record-lost")
+            header = parse_header(batch)
+            records = [] if header.attributes & ATTRIBUTE_CONTROL else read_batch(batch, checked=True)
+        except CorgiError:
+            table.complete = False
+            hashes = [UNREADABLE] * entry.records
+        else:
+            hashes = self.index.hashes_of([record.key or b"" for record in records])
+            if len(records) != entry.records:  # cleanup has removed some
+                offsets = [record.offset - header.base_offset + entry.base_offset for record in records]
+        if entry.base_offset < table.end or stop < entry.base_offset + entry.records:
+            inside = [i for i, offset in enumerate(offsets) if table.end <= offset < stop]
+            offsets, hashes = [offsets[i] for i in inside], [hashes[i] for i in inside]
+        table.add(offsets, hashes)
+
+    # -- maintenance --------------------------------------------------------------------------------------------------
+
+    def _maintain(self, task: Task) -> Steps[None]:
+        index = self.index
+        while True:
+            index.replace([run for run in index.runs if run.end <= index.log.start])
+            unsaved = next((run for run in index.runs if run.unsaved is not None), None)
+            if unsaved is not None and not self._write_failed:
+                if (yield from self._write(task, unsaved.name, [unsaved.unsaved or b""])):
+                    unsaved.unsaved = None
+            elif hole := index.hole_from(index.wanted) or index.hole_from(0):
+                index.replace((), [(yield from self._build(task, *hole))])
+                if index.grown is not None:
+                    index.grown()
+            elif shrunken := self._shrunken():
+                yield from self._rebuild(task, shrunken)
+            elif not self._write_failed and (runs := choose_merge(index.runs)):
+                yield from self._merge(task, runs)
+            else:
+                yield WAIT
+
+    def _build(self, task: Task, first: Offset, end: Offset) -> Steps[Run]:
+        """Index the log from ``first`` until ``end`` or until one run is full."""
+        table, sealable = Memtable(first, self.index.log.epoch_at(first)), False
+        while table.end < end and not sealable:
+            cost, sealable = self._read(task, table, end)
+            yield cost or (RECORD_COST if sealable else WAIT)
+        return self._sealed(table)
+
+    def _shrunken(self) -> Run | None:
+        log = self.index.log
+        if log.cleaned.commands != self._shrunk_at:
+            for run in self.index.runs:
+                if log.bytes_from(log.find(run.first), log.find(run.end)) * SHRINK_RATIO < run.footer.log_bytes:
+                    return run
+            self._shrunk_at = log.cleaned.commands
+        return None
+
+    def _rebuild(self, task: Task, old: Run) -> Steps[None]:
+        """Replace a run in one step at the end, so that lookups never meet a hole."""
+        new = [(yield from self._build(task, old.first, old.end))]
+        while new[-1].end < old.end:
+            new.append((yield from self._build(task, new[-1].end, old.end)))
+        self.index.replace([old], new)
+        self._environment.add_to_counter("key_index_runs_shrunk")
+
+    def _merge(self, task: Task, runs: Sequence[Run]) -> Steps[None]:
+        name = self._new_name()
+        if size := (yield from self._write(task, name, merge(runs))):
+            merged = Run.open(name, size, partial(self._files.read, name))
+            if merged is None:
+                self._files.delete(name)
+                self._write_failed = True
+            else:
+                self.index.replace(runs, [merged])
+                self._environment.add_to_counter("key_index_merges")
+
+    def _write(self, task: Task, name: str, pieces: Iterable[bytes]) -> Steps[int]:
+        """Write a file, and return its size or 0 on failure. An unfinished file is deleted."""
+        results: list[CorgiError | None] = []
+        size, finished = 0, False
+
+        def written(error: CorgiError | None) -> None:
+            results.append(error)
+            task.wake()
+
+        self._files.delete(name)
+        try:
+            for piece in filter(None, pieces):
+                self._files.append(name, piece, written)
+                size += len(piece)
+                yield STEP_COST
+                while not results:
+                    yield WAIT
+                if results.pop() is not None:
+                    self._write_failed = True
+                    self._environment.add_to_counter("key_index_write_failures")
+                    return 0
+            finished = True
+            return size
+        finally:
+            if not finished:
+                self._files.delete(name)
+
+    def _sealed(self, table: Memtable) -> Run:
+        name, data = self._new_name(), table.encode(owner_of(self.index))
+        run = Run.open(name, len(data), lambda position, length: data[position : position + length])
+        assert run is not None, "a run that was just encoded can be opened"
+        run.read, run.unsaved = partial(self._files.read, name), data
+        return run
+
+    def _new_name(self) -> str:
+        return f"{self.index.log.topic}-{self.index.log.partition}-{next(self._environment.serials)}{SUFFIX}"
+
+
+def owner_of(index: KeyIndex) -> int:
+    """Return the number that marks a run as belonging to this index: it depends on seed, topic and partition."""
+    return index.hash_of(b"%d-%d" % (index.log.topic, index.log.partition))

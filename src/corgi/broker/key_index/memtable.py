@@ -1,0 +1,71 @@
+"""The memtable: postings in offset order, collected in memory until they are sealed into a run."""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left
+from collections.abc import Iterable
+
+from corgi.base.ids import LeaderEpoch, Offset
+from corgi.base.lazy_numpy import np
+from corgi.base.limits import MIB
+from corgi.broker.key_index.runs import SPAN_MAX, Footer, Postings, RunWriter
+
+MEMTABLE_POSTINGS = 65_536
+MEMTABLE_LOG_BYTES = 64 * MIB  # bounds how much of the log a restart reads to rebuild a memtable
+SHORT_SEARCH = 512  # up to this many postings are searched without numpy, which costs more per call
+
+
+class Memtable:
+    """Covers the offsets from ``first`` to before ``end``. The other attributes are those of a run's footer."""
+
+    __slots__ = ("complete", "end", "epoch", "first", "hashes", "log_bytes", "offsets")
+
+    def __init__(self, first: Offset, epoch: LeaderEpoch) -> None:
+        self.first = self.end = first
+        self.epoch = epoch
+        self.complete = True
+        self.log_bytes = 0
+        self.hashes = array("q")
+        self.offsets = array("q")
+
+    @property
+    def full(self) -> bool:
+        return len(self.hashes) >= MEMTABLE_POSTINGS or self.log_bytes >= MEMTABLE_LOG_BYTES
+
+    def reaches(self, end: int) -> bool:
+        """Return whether offsets up to ``end`` fit in the same run as the present postings."""
+        return not self.offsets or end - self.offsets[0] < SPAN_MAX
+
+    def add(self, offsets: Iterable[int], hashes: Iterable[int]) -> None:
+        self.offsets.extend(offsets)
+        self.hashes.extend(hashes)
+
+    def find(self, key_hash: int, first: int, limit: int) -> list[int]:
+        """Return the first ``limit`` offsets of a key at or after ``first``."""
+        start = bisect_left(self.offsets, first)
+        if len(self.hashes) - start > SHORT_SEARCH:
+            positions = (np.frombuffer(self.hashes, np.int64)[start:] == key_hash).nonzero()[0][:limit]
+            return [self.offsets[start + i] for i in positions.tolist()]
+        return [self.offsets[i] for i, one in enumerate(self.hashes[start:], start) if one == key_hash][:limit]
+
+    def between(self, first: int, end: int) -> tuple[list[int], list[int]]:
+        """Return the offsets from ``first`` to before ``end`` that hold a message, and their hashes."""
+        start, stop = bisect_left(self.offsets, first), bisect_left(self.offsets, end)
+        return self.offsets[start:stop].tolist(), self.hashes[start:stop].tolist()
+
+    def by_offset(self) -> Postings:
+        return Postings(np.array(self.hashes, np.int64), np.array(self.offsets, np.int64))
+
+    def by_hash(self) -> Postings:
+        hashes, offsets = self.by_offset()
+        order = np.argsort(hashes, kind="stable")
+        return Postings(hashes[order], offsets[order])
+
+    def encode(self, owner: int) -> bytes:
+        """Return the file of a run with these postings."""
+        base = Offset(self.offsets[0]) if self.offsets else self.first
+        writer = RunWriter(Footer(owner, self.first, self.end, base, self.epoch, self.log_bytes, self.complete))
+        return b"".join(
+            (writer.add(self.by_hash()), writer.next_order(), writer.add(self.by_offset()), writer.finish())
+        )

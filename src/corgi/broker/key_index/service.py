@@ -1,0 +1,248 @@
+"""The key indexes of all queue partitions that this node hosts.
+
+An index is derived state. If one of its files is damaged, the index is reopened without that run. If its own code
+fails, it is discarded and rebuilt from the log. The node keeps running in both cases.
+"""
+
+from __future__ import annotations
+
+import re
+from collections import deque
+from collections.abc import Callable, Collection, Sequence
+from functools import partial
+from itertools import count
+
+from corgi.base.ids import GroupId, Offset
+from corgi.base.ports import DerivedFiles
+from corgi.broker.key_index.index import KeyIndex
+from corgi.broker.key_index.indexer import RECORD_COST, SUFFIX, Environment, Indexer, owner_of
+from corgi.broker.key_index.memory_files import MemoryFiles
+from corgi.broker.key_index.runs import DamagedRun, Run
+from corgi.broker.service.delivering import Delivering
+from corgi.broker.service.faults import report_rebuild
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.service import Service
+from corgi.broker.service.tasks import WAIT, Steps, Task
+from corgi.state.index import PartitionLog
+from corgi.state.settings import has_queues
+from corgi.state.settled import Settled
+
+SOON_S = 0.01
+TICK_S = 0.25
+CHECK_S = 1.0  # between periodic checks of one index
+CHECKS_AT_ONCE = 200
+MEMTABLES_POSTINGS_MAX = 1 << 20  # of all partitions together: 16 MiB
+SEARCH_STEP = 4_096
+_RUN_NAME = re.compile(rf"(\d+)-(\d+)-(\d+){re.escape(SUFFIX)}")
+
+
+class KeyIndexes(Service):
+    """Other services register callbacks here.
+
+    Attributes:
+        when_dropped: Receive each index that must not be used any more.
+        when_ticked: Receive the time, every TICK_S while there is an index.
+    """
+
+    def __init__(self, host: ServiceHost, delivering: Delivering) -> None:
+        self.indexers: dict[PartitionLog, Indexer] = {}
+        self.when_dropped: list[Callable[[KeyIndex], None]] = []
+        self.when_ticked: list[Callable[[float], None]] = []
+        self._host = host
+        self._seed = int.from_bytes(host.options.incarnation[:8], "little")
+        self._environment = Environment(
+            MemoryFiles(host.later), delivering.values, delivering.schedule.wake, host.count, count()
+        )
+        self._sleeping: dict[Task, None] = {}
+        self._paused: dict[PartitionLog, GroupId] = {}  # after a failure, until the next check
+        self._unchecked: deque[Indexer] = deque()
+        self._check_at = self._tick_at = self._due_at = 0.0
+        self._warm = False
+        delivering.when_appended = self._appended
+
+    @property
+    def files(self) -> DerivedFiles:
+        return self._environment.files
+
+    def open(self, files: DerivedFiles) -> None:
+        """Load the runs that a previous process left, and delete all other files. Call this once, after recovery."""
+        for indexer in list(self.indexers.values()):
+            self._drop(indexer, indexer.index.runs)
+        sizes = files.sizes()
+        matches = [match for name in sorted(sizes) if (match := _RUN_NAME.fullmatch(name))]
+        serials = count(max([int(match[3]) + 1 for match in matches], default=0))
+        self._environment = self._environment._replace(files=files, serials=serials)
+        found: dict[tuple[int, int], list[Run]] = {}
+        for match in matches:
+            if run := Run.open(match[0], sizes[match[0]], partial(files.read, match[0])):
+                found.setdefault((int(match[1]), int(match[2])), []).append(run)
+        for group in self._host.groups:
+            trusted = not self._host.options.is_memory(group.id)  # a memory topic may reuse the offsets it has lost
+            for partition, log in group.machine.partitions.items() if group.held else ():
+                if has_queues(log.config):
+                    runs = self._usable(log, found.get(partition, [])) if trusted else []
+                    self._start(group.id, log, runs)
+        kept = {run.name for indexer in self.indexers.values() for run in indexer.index.runs}
+        for name in sorted(sizes.keys() - kept):
+            files.delete(name)
+
+    def _usable(self, log: PartitionLog, runs: list[Run]) -> list[Run]:
+        """Return the runs that match the log. Of overlapping runs, left by an interrupted merge, the widest is kept."""
+        owner = owner_of(KeyIndex(log, self.files, self._seed))
+        usable: list[Run] = []
+        for run in sorted(runs, key=lambda run: (run.first, -run.end)):
+            footer = run.footer
+            matches = log.start < run.end <= log.end and log.epoch_at(Offset(run.end - 1)) == footer.epoch
+            if matches and footer.owner == owner and footer.complete and (not usable or usable[-1].end <= run.first):
+                usable.append(run)
+        return usable
+
+    def of(self, group: GroupId, log: PartitionLog) -> KeyIndex | None:
+        """Return the index of a queue partition, or None while it is paused after a failure."""
+        if log in self._paused or not log.open:
+            return None
+        return (self.indexers.get(log) or self._start(group, log, ())).index
+
+    def sets_of(self, group: GroupId, log: PartitionLog) -> Collection[Settled]:
+        """Return the settled sets of a partition's consumer groups."""
+        hosted = self._host.groups[group]
+        return hosted.machine.settled.by_partition.get((log.topic, log.partition), {}).values() if hosted.held else ()
+
+    def _start(self, group: GroupId, log: PartitionLog, runs: Sequence[Run]) -> Indexer:
+        """Start at the oldest unsettled message. Older messages are indexed in the background."""
+        if not self._warm:
+            self._warm = True
+            self.files.warm_up()
+        start = max(min([settled.floor for settled in self.sets_of(group, log)], default=log.start), log.start)
+        index = KeyIndex(log, self.files, self._seed, runs, start)
+        indexer = self.indexers[log] = Indexer(index, group, self._environment, partial(self.failed, index))
+        return indexer
+
+    def _drop(self, indexer: Indexer, deleted: Sequence[Run]) -> None:
+        index = indexer.index
+        del self.indexers[index.log]
+        indexer.close()
+        index.replace(list(deleted))
+        for dropped in self.when_dropped:
+            dropped(index)
+
+    def failed(self, index: KeyIndex, error: Exception) -> None:
+        """Replace an index that raised this exception."""
+        indexer = self.indexers.get(index.log)
+        if indexer is None or indexer.index is not index:
+            return
+        if isinstance(error, DamagedRun):
+            self._host.count("key_index_damage")
+            self._host.note("key-index-damaged", indexer.group, f"{error}; rebuilding it from the log")
+            self._drop(indexer, [error.run])
+            self._start(indexer.group, index.log, index.runs)
+        else:
+            report_rebuild(self._host, indexer.group, index.log, "key index", error)
+            self._paused[index.log] = indexer.group
+            self._drop(indexer, index.runs)
+
+    def _appended(self, group: GroupId, log: PartitionLog) -> None:
+        indexer = self.indexers.get(log)
+        if indexer is not None and (not log.open or indexer.diverged):
+            self._drop(indexer, indexer.index.runs)
+            indexer = None
+        if indexer is not None:
+            indexer.wake()
+        elif has_queues(log.config):
+            self.of(group, log)
+
+    # -- searching ----------------------------------------------------------------------------------------------------
+
+    def search(
+        self, group: GroupId, log: PartitionLog, key: bytes, limit: int, done: Callable[[list[Offset]], None]
+    ) -> None:
+        """Call ``done`` with the newest ``limit`` offsets of a key, ascending, once the index covers the whole log.
+
+        If the partition is deleted or moved away first, ``done`` receives no offsets.
+        """
+        end = log.end
+
+        def steps(task: Task) -> Steps[None]:
+            found: list[int] | None = None
+            while found is None and log.open:
+                index = self.of(group, log)
+                if index is None or index.covered_to(0) < end:
+                    self.wake_soon(task)
+                    yield WAIT
+                    continue
+                try:
+                    found = yield from _newest(index, index.hash_of(key), end, limit)
+                except DamagedRun as error:
+                    self.failed(index, error)
+                if self.of(group, log) is not index:
+                    found = None
+            done([Offset(offset) for offset in found or () if offset >= log.start])
+
+        def failed(error: Exception) -> None:
+            report_rebuild(self._host, group, log, "key search", error)
+
+        Task(steps, self._environment.wake, failed, urgent=True)
+
+    def wake_soon(self, task: Task) -> None:
+        """Wake a task that is waiting for an index to catch up."""
+        self._sleeping[task] = None
+        self._due_at = min(self._due_at, self._host.clock.now() + SOON_S)
+
+    # -- time ---------------------------------------------------------------------------------------------------------
+
+    def advance(self, now: float) -> None:
+        if now < self._due_at or not (self.indexers or self._paused or self._sleeping):
+            return
+        sleeping, self._sleeping = self._sleeping, {}
+        for task in sleeping:
+            task.wake()
+        if now >= self._tick_at:
+            self._tick_at = now + TICK_S
+            for ticked in self.when_ticked:
+                ticked(now)
+        if now >= self._check_at and not self._unchecked:
+            self._check_at = now + CHECK_S
+            paused, self._paused = self._paused, {}
+            for log, group in paused.items():
+                self.of(group, log)
+            self._unchecked.extend(self.indexers.values())
+        for _ in range(min(CHECKS_AT_ONCE, len(self._unchecked))):
+            self._check(self._unchecked.popleft())
+        self._due_at = now + SOON_S if self._limit_memory() or self._unchecked else self._tick_at
+
+    def _check(self, indexer: Indexer) -> None:
+        log = indexer.index.log
+        if self.indexers.get(log) is indexer:
+            group = self._host.groups[indexer.group]
+            if not log.open or group.machine.partitions.get((log.topic, log.partition)) is not log or not group.held:
+                self._drop(indexer, indexer.index.runs)
+            else:
+                indexer.retry()
+
+    def _limit_memory(self) -> bool:
+        """Seal the largest memtable if all of them together are too large, and return whether they were."""
+        if sum([len(indexer.index.tail.hashes) for indexer in self.indexers.values()]) <= MEMTABLES_POSTINGS_MAX:
+            return False
+        max(self.indexers.values(), key=lambda indexer: len(indexer.index.tail.hashes)).seal()
+        return True
+
+    def next_deadline(self) -> float | None:
+        return self._due_at if self.indexers or self._paused or self._sleeping else None
+
+    def gauges(self) -> dict[str, float]:
+        indexes = [indexer.index for indexer in self.indexers.values()]
+        return {
+            "key_index_runs": sum(len(index.runs) for index in indexes),
+            "key_index_bytes": sum(run.size for index in indexes for run in index.runs),
+            "key_index_lag": sum(max(index.log.end - index.covered_to(0), 0) for index in indexes),
+        }
+
+
+def _newest(index: KeyIndex, key_hash: int, end: Offset, limit: int) -> Steps[list[int]]:
+    found: list[int] = []
+    first = index.log.start
+    while first < end:
+        offsets, first = index.find(key_hash, first, end, SEARCH_STEP)
+        found = (found + offsets)[-limit:]
+        yield (len(offsets) + 1) * RECORD_COST
+    return found

@@ -1,0 +1,84 @@
+"""Requests that list and describe queues."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from corgi.base.errors import BY_NUMBER, NOT_LEADER, OK, TIMEOUT
+from corgi.base.limits import MIB
+from corgi.base.ports import ClientSession
+from corgi.broker.key_index.service import KeyIndexes
+from corgi.broker.queues.leading import Leading
+from corgi.broker.queues.listing import Lister, Listing
+from corgi.broker.queues.partition import Partition
+from corgi.broker.queues.queues import index_of
+from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.tasks import WAIT, Steps, Task
+from corgi.wire.queue_messages import FindQueues, FindQueuesReply
+
+STEP_COST = MIB // 2
+_NOTHING = Listing(0, ())
+
+Reply = Callable[[int, str, Listing], None]
+
+
+class Inspection(Service):
+    def __init__(self, host: ServiceHost, leading: Leading, indexes: KeyIndexes) -> None:
+        self._host = host
+        self._leading = leading
+        self._indexes = indexes
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {FindQueues: plain(self.find)}
+
+    def find(self, client: ClientSession, correlation: int, message: FindQueues) -> None:
+        """Reply once the key index covers everything that was published before the request."""
+        began = self._host.clock.now()
+
+        def reply(error: int, text: str, listing: Listing = _NOTHING) -> None:
+            if not client.closed:
+                text = text or (BY_NUMBER[error].meaning if error else "")
+                client.reply(correlation, FindQueuesReply(error, text, listing.total, listing.found, listing.exact))
+
+        def failed(part: Partition, error: Exception) -> None:
+            part.fail(error)
+            reply(NOT_LEADER, "the partition's key index is being rebuilt")
+
+        def go(part: Partition) -> None:
+            index_of(part)
+            Task(partial(self._find, part, message, began, reply), part.wake, partial(failed, part))
+
+        self._leading.at(message.topic, message.partition, go, reply)
+
+    def _find(self, part: Partition, message: FindQueues, began: float, reply: Reply, task: Task) -> Steps[None]:
+        index, end, clock = index_of(part), part.log.end, self._host.clock
+        deadline = began + timeout_s(message.timeout_ms)
+        settled = self._leading.settled(part, message.group)
+        while index.covered_to(settled.floor) < end and not part.ended and clock.now() < deadline:
+            index.wanted = min(index.wanted, settled.floor)
+            self._indexes.wake_soon(task)
+            yield WAIT
+
+        def worker_of(name: int) -> str:
+            work = part.works.get(message.group)
+            return "" if work is None else work.dispatch.worker_of(name)
+
+        def out_of_time() -> bool:
+            return message.budget_ms > 0 and (clock.now() - began) * 1000 >= message.budget_ms
+
+        lister = Lister(index, settled, end, worker_of)
+        if message.queue is None:
+            steps = lister.longest(message.most, out_of_time)
+        else:
+            steps = lister.one(index.hash_of(message.queue), message.most)
+        while not part.ended and clock.now() < deadline:
+            try:
+                next(steps)
+            except StopIteration as finished:
+                reply(OK, "", finished.value)
+                return
+            yield STEP_COST
+        reply(NOT_LEADER if part.ended else TIMEOUT, "", _NOTHING)

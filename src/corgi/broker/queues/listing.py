@@ -1,0 +1,110 @@
+"""Listing the queues of a partition that have unsettled messages."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Generator, Iterator
+from typing import NamedTuple
+
+from corgi.base.ids import Offset
+from corgi.broker.key_index.census import STEP_POSTINGS, open_counts, open_offsets
+from corgi.broker.key_index.index import UNREADABLE, KeyIndex
+from corgi.broker.key_index.runs import KeyCounter
+from corgi.state.settled import Settled
+from corgi.wire.queue_messages import QueueInfo
+
+EXACT_POSTINGS = 262_144  # this many messages are always counted, however long it takes
+CANDIDATES_MAX = 256
+_HASHES = 2**63
+
+
+class Listing(NamedTuple):
+    """``total`` queues have unsettled messages, and ``found`` are the longest. Both are estimates unless ``exact``."""
+
+    total: int
+    found: tuple[QueueInfo, ...]
+    exact: bool = True
+
+
+class Lister:
+    """Lists queues as of one settled set, for the messages before ``end``. Its methods yield between steps."""
+
+    def __init__(self, index: KeyIndex, settled: Settled, end: Offset, worker_of: Callable[[int], str]) -> None:
+        self._index = index
+        self._settled = settled
+        self._first = Offset(max(settled.floor, index.log.start))
+        self._end = end
+        self._worker_of = worker_of
+
+    def one(self, name: int, limit: int) -> Generator[None, None, Listing]:
+        """Describe one queue, with up to ``limit`` of its next messages."""
+        offsets = yield from self._next_offsets(name, limit)
+        return Listing(1, (self._info(name, len(offsets), offsets),) if offsets else ())
+
+    def longest(self, limit: int, out_of_time: Callable[[], bool]) -> Generator[None, None, Listing]:
+        """Count the queues in hash order until all are counted or time runs out.
+
+        Hashes are uniform, so the part that was counted gives an estimate of the total. The longest queues among the
+        rest are taken from the lists of frequent keys in the runs.
+        """
+        counter, fraction = KeyCounter(limit), 1.0
+        for step, (hashes, counts) in enumerate(open_counts(self._index, self._settled, self._first, self._end)):
+            counter.add(hashes, counts)
+            if len(hashes) and step * STEP_POSTINGS >= EXACT_POSTINGS and out_of_time():
+                fraction = int(hashes[-1]) / _HASHES
+                break
+            yield
+        lengths = Counter(dict(counter.top()))
+        if fraction < 1:
+            for name in self._candidates(int(fraction * _HASHES * (1 - 1e-9)), min(limit, CANDIDATES_MAX)):
+                lengths[name] = yield from self._length(name)
+        found = []
+        for name, length in lengths.most_common(limit):
+            if offsets := (yield from self._next_offsets(name, 1)):
+                found.append(self._info(name, length, offsets))
+        return Listing(round(counter.keys / fraction), tuple(found), fraction == 1)
+
+    def _candidates(self, from_hash: int, limit: int) -> list[int]:
+        counts: Counter[int] = Counter()
+        for run in self._index.runs:
+            if self._settled.count_open(max(run.first, self._first), run.end):
+                counts.update({name: count for name, count in run.footer.top if name >= from_hash})
+        del counts[UNREADABLE]
+        return [name for name, _ in counts.most_common(limit)]
+
+    def _length(self, name: int) -> Generator[None, None, int]:
+        """Count a queue's unsettled messages, using the stored count of each run in which nothing is settled."""
+        length, first = 0, self._first
+        for run in self._index.runs:
+            listed = dict(run.footer.top).get(name)
+            unsettled = self._settled.count_open(max(run.first, first), min(run.end, self._end))
+            if listed and unsettled == run.end - run.first:
+                length += listed + (yield from _counted(self._offsets(name, first, run.first)))
+                first = run.end
+        return length + (yield from _counted(self._offsets(name, first, self._end)))
+
+    def _offsets(self, name: int, first: int, end: int) -> Iterator[list[int]]:
+        return open_offsets(self._index, self._settled, name, first, end)
+
+    def _next_offsets(self, name: int, limit: int) -> Generator[None, None, list[int]]:
+        found: list[int] = []
+        for offsets in self._offsets(name, self._first, self._end):
+            found += offsets
+            if len(found) >= limit:
+                break
+            yield
+        return found[:limit]
+
+    def _info(self, name: int, length: int, offsets: list[int]) -> QueueInfo:
+        not_before_ms, attempts = self._settled.tries.get(offsets[0], (0, 0))
+        worker = self._worker_of(name)
+        return QueueInfo(length, Offset(offsets[0]), attempts, not_before_ms, worker, tuple(map(Offset, offsets)))
+
+
+def _counted(steps: Iterator[list[int]]) -> Generator[None, None, int]:
+    count = 0
+    for offsets in steps:
+        count += len(offsets)
+        if len(offsets) > CANDIDATES_MAX:
+            yield
+    return count

@@ -1,0 +1,44 @@
+"""The order in which ready queues take turns.
+
+Every queue gets one turn per round. A queue that becomes ready joins the next round, in which new queues go first, so a
+new queue waits for at most one round. The other queues go in log order, so that neighbouring messages share a read.
+"""
+
+from __future__ import annotations
+
+from array import array
+
+BUCKET_BITS = 10  # queues whose next messages are this close count as neighbours
+NEW = -1
+
+
+class Rounds:
+    """Holds queue names, 8 bytes each."""
+
+    __slots__ = ("_at", "_buckets", "_current", "_next", "count")
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._current = array("q")  # the bucket that is being served, from ``_at`` on
+        self._at = 0
+        self._buckets: list[array[int]] = []  # the rest of this round, last first
+        self._next: dict[int, array[int]] = {}
+
+    def add(self, name: int, head: int) -> None:
+        """Add a queue to the next round. ``head`` is the offset of its next message, or NEW."""
+        bucket = self._next.get(head >> BUCKET_BITS)
+        if bucket is None:
+            bucket = self._next[head >> BUCKET_BITS] = array("q")
+        bucket.append(name)
+        self.count += 1
+
+    def pop(self) -> int:
+        """Return the queue whose turn it is. There must be one."""
+        if self._at == len(self._current):
+            if not self._buckets:
+                self._buckets = [self._next[number] for number in sorted(self._next, reverse=True)]
+                self._next = {}
+            self._current, self._at = self._buckets.pop(), 0
+        self._at += 1
+        self.count -= 1
+        return self._current[self._at - 1]

@@ -1,0 +1,201 @@
+"""Settlement requests of workers: acknowledgements, retries and reopened messages, with or without results.
+
+Invariant: an invalid entry never prevents the other entries of its request from being applied, unless the request
+carries results, which are stored with all of its entries or not at all.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Protocol, cast
+
+import msgspec
+
+from corgi.base.batch import check_batch
+from corgi.base.command import Buffer, CommandKind, encode_data
+from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED, OK, CorgiError
+from corgi.base.ids import CHECKPOINTS, Offset, TopicId
+from corgi.base.limits import COMMAND_BYTES_MAX
+from corgi.base.ports import ClientSession
+from corgi.base.settled_by import worker_label
+from corgi.broker.queues.leading import Leading
+from corgi.broker.queues.partition import GroupWork, Partition
+from corgi.broker.queues.queues import index_of
+from corgi.broker.queues.workers import Worker
+from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.service import Handler, Service
+from corgi.broker.service.validation import check_writable
+from corgi.state.commands import guard_producer_at
+from corgi.state.outcomes import Outcome
+from corgi.state.settled import Settled, SettledKey, Settlement, can_reopen, encode_settlement, ranges_of, tries_max
+from corgi.wire.queue_bounds import DELAY_MS_MAX, REASON_MAX
+from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply
+
+WARNING_INTERVAL_S = 60.0
+
+Appends = list[tuple[TopicId, int, Buffer]]
+
+
+class Reply(Protocol):
+    def __call__(
+        self,
+        error: int,
+        text: str = "",
+        stored: tuple[Offset, ...] = (),
+        time_ms: int = -1,
+        refused: tuple[int, ...] = (),
+    ) -> None: ...
+
+
+class Settling(Service):
+    """``heard`` is called for each request, which is a sign of life of its client."""
+
+    def __init__(
+        self, host: ServiceHost, router: PartitionRouter, leading: Leading, heard: Callable[[ClientSession], None]
+    ) -> None:
+        self._host = host
+        self._router = router
+        self._leading = leading
+        self._heard = heard
+        self._warn_at = 0.0
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {SettleMessages: cast("Handler", self.settle)}
+
+    def settle(self, client: ClientSession, correlation: int, message: SettleMessages, payload: memoryview) -> None:
+        """Reply once the settlement has been applied."""
+        self._heard(client)
+
+        def reply(
+            error: int,
+            text: str = "",
+            stored: tuple[Offset, ...] = (),
+            time_ms: int = -1,
+            refused: tuple[int, ...] = (),
+        ) -> None:
+            if not client.closed:
+                text = text or (BY_NUMBER[error].meaning if error else "")
+                client.reply(correlation, SettleMessagesReply(error, text, stored, time_ms, refused))
+
+        def go(part: Partition) -> None:
+            index_of(part)
+            self._settle(part, client, message, self._results(part, message, payload), reply)
+
+        self._leading.at(message.topic, message.partition, go, reply)
+
+    def _results(self, part: Partition, message: SettleMessages, payload: memoryview) -> Appends:
+        appends: Appends = []
+        at = 0
+        for topic, partition, length in message.results:
+            batch = payload[at : at + length]
+            at += length
+            if check_batch(batch).producer_id >= 0:
+                raise CorgiError(
+                    "invalid-argument", "results must not have a producer ID: the settlement identifies them"
+                )
+            route = self._router.to_write(topic, partition)
+            check_writable(route, batch)
+            if route.group != part.group:
+                hint = "create the results topic with colocate_with=<the queue topic>"
+                raise CorgiError(
+                    "invalid-argument", "the results are in another Paxos group than the message", hint=hint
+                )
+            appends.append((topic, partition, batch))
+        return appends
+
+    def _settle(
+        self, part: Partition, client: ClientSession, message: SettleMessages, appends: Appends, reply: Reply
+    ) -> None:
+        settled, now_ms = self._leading.settled(part, message.group), self._host.wall_ms()
+        message, refused = _valid_entries(message, settled, part)
+        if refused and (appends or not (message.done or message.again or message.reopened)):
+            log = part.log
+            text = f"message {refused[0]} is not stored; the partition holds offsets {log.start} to {log.end}"
+            raise CorgiError("offset-out-of-range", text)
+        settlement = Settlement(
+            ranges_of(message.done),
+            self._retries(part, message, settled, now_ms),
+            message.reopened,
+            once=bool(appends),
+            by=worker_label(message.worker),
+            why=message.reasons,
+        )
+
+        def applied(outcome: Outcome) -> None:
+            work = part.works.get(message.group)
+            if work is not None and not part.ended and outcome.error in (OK, CHECKPOINT_MOVED):
+                self._release(work, client, message, applied=not outcome.error)
+            if outcome.error:
+                reply(outcome.error, outcome.detail)
+            else:
+                stored = tuple([result.base_offset for result in outcome.appends[: len(appends)]])
+                reply(OK, "", stored, outcome.timestamp_ms, refused)
+
+        batch = encode_settlement(SettledKey(message.group, message.topic, message.partition), settlement, now_ms)
+        body = encode_data(
+            [*appends, (CHECKPOINTS, int(part.group), batch)], [guard_producer_at(0, 0)] if appends else ()
+        )
+        if len(body) > COMMAND_BYTES_MAX:
+            raise CorgiError(
+                "record-too-large", f"the results have {len(body)} bytes; the limit is {COMMAND_BYTES_MAX}"
+            )
+        self._host.submit(part.group, CommandKind.DATA, body, applied, timeout_s=timeout_s(message.timeout_ms))
+
+    def _retries(
+        self, part: Partition, message: SettleMessages, settled: Settled, now_ms: int
+    ) -> tuple[tuple[int, int, int], ...]:
+        """Return the entries for the retry table. Those that do not fit wait in this leader's memory only."""
+        capacity = tries_max(self._host.groups[part.group].machine.level)
+        free, entries = capacity - len(settled.tries), []
+        for offset, delay_ms in message.again:
+            tried = settled.tries.get(offset)
+            free -= tried is None
+            if tried is not None or free >= 0:
+                entries.append((offset, now_ms + delay_ms, 1 + (tried.attempts if tried else 0)))
+        if len(entries) < len(message.again):
+            self._host.count("queue_retries_not_recorded", len(message.again) - len(entries))
+            if self._host.clock.now() >= self._warn_at:
+                self._warn_at = self._host.clock.now() + WARNING_INTERVAL_S
+                topic = self._router.topics.by_id.get(part.log.topic)
+                where = f"{topic.name if topic else part.log.topic}/{part.log.partition}"
+                text = f"{capacity} messages of {where} wait for a retry by consumer group {message.group!r}"
+                text += "; the attempts of further messages are not counted"
+                self._host.note("retry-table-full", part.group, text)
+        return tuple(entries)
+
+    def _release(self, work: GroupWork, client: ClientSession, message: SettleMessages, *, applied: bool) -> None:
+        """Update the dispatcher. A request that was not applied had results for a message that was settled before."""
+        dispatch = work.dispatch
+        dispatch.settled = self._leading.settled(work.part, work.name)
+        dispatch.done(message.done if applied else list(filter(dispatch.settled.has, message.done)), client)
+        now_ms = self._leading.steady_ms()
+        for offset, delay_ms in message.again if applied else ():
+            if dispatch.settled.has(offset):  # it was purged, or it expired, while it was in flight
+                dispatch.failed(offset, 0, client)
+            elif unsure := dispatch.failed(offset, now_ms + delay_ms, client):
+                cast("Worker", unsure).request_reattach()
+        work.stir()
+
+
+def _valid_entries(
+    message: SettleMessages, settled: Settled, part: Partition
+) -> tuple[SettleMessages, tuple[int, ...]]:
+    """Return the request without entries that cannot be applied, and their offsets. Delays and reasons are capped."""
+    end = part.log.end
+    refused = [offset for offset in (*message.done, *[offset for offset, _ in message.again]) if not 0 <= offset < end]
+    reopened = tuple([offset for offset in message.reopened if can_reopen(settled, offset, part.log)])
+    if not (refused or message.again or message.reopened or message.reasons):
+        return message, ()
+    refused += sorted(set(message.reopened).difference(reopened))
+    valid = msgspec.structs.replace(
+        message,
+        done=tuple([offset for offset in message.done if 0 <= offset < end]),
+        again=tuple(
+            [(offset, min(max(delay, 0), DELAY_MS_MAX)) for offset, delay in message.again if 0 <= offset < end]
+        ),
+        reopened=reopened,
+        reasons=tuple([(offset, reason[:REASON_MAX]) for offset, reason in message.reasons if 0 <= offset < end]),
+    )
+    return valid, tuple(refused)

@@ -1,0 +1,43 @@
+"""What a dispatcher needs to know about a partition: which queue each message belongs to."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from corgi.base.ids import Offset
+from corgi.state.index import PartitionLog
+
+
+class Source(Protocol):
+    """A queue's name is a positive number. ``KeyIndex`` is the source for queue topics, and describes the methods."""
+
+    log: PartitionLog
+    wanted: Offset
+
+    def covered_to(self, offset: int) -> Offset: ...
+
+    def find(self, key_hash: int, first: int, end: int, limit: int) -> tuple[list[int], Offset]: ...
+
+    def between(self, first: int, end: int) -> tuple[list[int], list[int]]: ...
+
+    def hash_at(self, offset: int) -> int | None: ...
+
+
+class Unkeyed:
+    """The source for a share group on a plain topic, where every message is a queue of its own."""
+
+    def __init__(self, log: PartitionLog) -> None:
+        self.log = log
+        self.wanted = log.end
+
+    def covered_to(self, offset: int) -> Offset:
+        return Offset(max(offset, self.log.end))
+
+    def find(self, key_hash: int, first: int, end: int, limit: int) -> tuple[list[int], Offset]:
+        return [key_hash - 1] if first < key_hash <= end else [], Offset(max(first, end))
+
+    def between(self, first: int, end: int) -> tuple[list[int], list[int]]:
+        return list(range(first, end)), list(range(first + 1, end + 1))
+
+    def hash_at(self, offset: int) -> int | None:
+        return offset + 1

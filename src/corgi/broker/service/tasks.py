@@ -1,0 +1,91 @@
+"""Background tasks: generators that run in the delivery schedule, a bounded amount in each event loop iteration."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator, Sequence
+from typing import TypeAlias, TypeVar
+
+from corgi.base.command import Buffer
+from corgi.base.errors import CorgiError
+from corgi.base.ports import ClientSession, Message
+from corgi.delivery.turns import Job, Turn
+
+T = TypeVar("T")
+
+# A task yields the cost of the step it just took, in bytes of the schedule's budget, or WAIT to sleep until it is
+# woken. It may be woken for any reason, so it checks again what it was waiting for.
+Steps: TypeAlias = Generator[int | None, None, T]
+WAIT = None
+
+
+class NoClient:
+    """The client of a job that serves no single connection. It is never slow and never closes."""
+
+    closed = False
+
+    def reply(self, correlation: int, response: Message, payload: Sequence[Buffer] = ()) -> None: ...
+
+    def push(self, message: Message, payload: Sequence[Buffer]) -> None: ...
+
+    def buffered(self) -> int:
+        return 0
+
+    def fail(self, error: CorgiError) -> None: ...
+
+
+class Task:
+    """Runs ``steps(task)`` until it returns or is cancelled. ``failed`` receives any exception that it raises."""
+
+    __slots__ = ("_failed", "_running", "_steps", "_wake", "client", "done", "queued", "urgent")
+
+    def __init__(
+        self,
+        steps: Callable[[Task], Steps[None]],
+        wake: Callable[[Job], None],
+        failed: Callable[[Exception], None],
+        *,
+        urgent: bool = False,
+    ) -> None:
+        self.client: ClientSession = NoClient()
+        self.queued = False
+        self.urgent = urgent
+        self.done = False
+        self._running = False
+        self._wake = wake
+        self._failed = failed
+        self._steps = steps(self)
+        wake(self)
+
+    def wake(self) -> None:
+        if not self.done:
+            self._wake(self)
+
+    value_ready = wake
+
+    def cancel(self) -> None:
+        self.done = True
+        if not self._running:
+            self._steps.close()
+
+    def parked(self) -> None: ...
+
+    def run(self, turn: Turn) -> bool:
+        """Take one step, and return whether another can follow at once."""
+        if self.done:
+            return False
+        self._running = True
+        try:
+            cost = next(self._steps)
+        except StopIteration:
+            self.done = True
+            return False
+        except Exception as error:  # noqa: BLE001 - a task builds derived state, which its owner can rebuild
+            self.done = True
+            self._failed(error)
+            return False
+        finally:
+            self._running = False
+        if cost is WAIT:
+            return False
+        turn.spend(1, cost)
+        return True

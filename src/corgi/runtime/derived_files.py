@@ -1,0 +1,114 @@
+"""The ``DerivedFiles`` port on real files, in the subfolder ``derived`` of a node's data folder."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import importlib
+import os
+import shutil
+from collections import OrderedDict
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from pathlib import Path
+from typing import TypeVar
+
+from corgi.base.errors import CorgiError
+from corgi.base.ports import Stored
+from corgi.runtime.folder import DERIVED
+from corgi.runtime.segments import NO_ROOM, write_fully
+from corgi.runtime.store import Own
+
+OPEN_FILES_MAX = 64
+
+T = TypeVar("T")
+
+
+class DerivedFolder:
+    """Writes in one thread, which starts on first use. ``headroom`` bytes of the disk are left free for the log."""
+
+    def __init__(self, folder: Path, loop: asyncio.AbstractEventLoop, own: Own, headroom: int) -> None:
+        self._folder = folder / DERIVED
+        self._loop = loop
+        self._own = own
+        self._headroom = headroom
+        self._thread = ThreadPoolExecutor(1, "corgi-derived")
+        self._open: OrderedDict[str, int] = OrderedDict()  # descriptors for ``read``, least recently used first
+        self._closed = False
+
+    def sizes(self) -> dict[str, int]:
+        try:
+            return {path.name: path.stat().st_size for path in self._folder.iterdir()}
+        except OSError:
+            return {}
+
+    def read(self, name: str, offset: int, length: int) -> bytes:
+        try:
+            descriptor = self._open.get(name)
+            if descriptor is None:
+                if len(self._open) >= OPEN_FILES_MAX:
+                    os.close(self._open.popitem(last=False)[1])
+                descriptor = self._open[name] = os.open(self._folder / name, os.O_RDONLY)
+            self._open.move_to_end(name)
+            return os.pread(descriptor, length, offset)
+        except OSError:
+            return b""
+
+    def fetch(self, name: str, offset: int, length: int, done: Callable[[bytes], None]) -> None:
+        self._run(lambda: self._fetch(name, offset, length), done)
+
+    def append(self, name: str, data: bytes, done: Stored) -> None:
+        self._run(lambda: self._append(name, data), done)
+
+    def delete(self, name: str) -> None:
+        if (descriptor := self._open.pop(name, None)) is not None:
+            os.close(descriptor)
+        self._run(lambda: self._delete(name), lambda _: None)
+
+    def warm_up(self) -> None:
+        self._run(lambda: importlib.import_module("numpy"), lambda _: None)
+
+    def close(self) -> None:
+        """Wait for the call in progress and cancel the others. No ``done`` is called afterwards."""
+        self._closed = True
+        self._thread.shutdown(cancel_futures=True)
+        while self._open:
+            os.close(self._open.popitem()[1])
+
+    def _run(self, work: Callable[[], T], done: Callable[[T], None]) -> None:
+        def finished(future: asyncio.Future[T]) -> None:
+            if not self._closed:
+                self._own(lambda: done(future.result()))
+
+        if not self._closed:
+            self._loop.run_in_executor(self._thread, work).add_done_callback(finished)
+
+    # -- in the thread ------------------------------------------------------------------------------------------------
+
+    def _fetch(self, name: str, offset: int, length: int) -> bytes:
+        try:
+            with (self._folder / name).open("rb", buffering=0) as file:
+                os.posix_fadvise(file.fileno(), offset + length, 4 * length, os.POSIX_FADV_WILLNEED)
+                return os.pread(file.fileno(), length, offset)
+        except OSError:
+            return b""
+
+    def _append(self, name: str, data: bytes) -> CorgiError | None:
+        try:
+            self._folder.mkdir(mode=0o700, exist_ok=True)
+            if shutil.disk_usage(self._folder).free < self._headroom + len(data):
+                raise OSError(errno.ENOSPC, "the remaining disk space is reserved for the log")
+            descriptor = os.open(self._folder / name, os.O_WRONLY | os.O_CREAT, 0o600)
+            try:
+                write_fully(descriptor, [data], os.fstat(descriptor).st_size)
+            finally:
+                os.close(descriptor)
+        except OSError as error:
+            text = f"cannot write {self._folder / name}: {error.strerror}"
+            return CorgiError("disk-full" if error.errno in NO_ROOM else "disk-failed", text)
+        return None
+
+    def _delete(self, name: str) -> None:
+        with contextlib.suppress(OSError):
+            (self._folder / name).unlink()

@@ -1,0 +1,51 @@
+"""The ``DerivedFiles`` port of a simulated process. A crash loses, truncates or corrupts any of the files."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from corgi.base.errors import CorgiError
+from corgi.base.ports import Stored
+from corgi.broker.key_index.memory_files import MemoryFiles
+
+if TYPE_CHECKING:
+    from corgi.sim.process import Process
+
+CALL_S = 0.000_2
+
+
+class SimDerivedFiles(MemoryFiles):
+    """Keeps the files on the simulated disk."""
+
+    def __init__(self, process: Process) -> None:
+        super().__init__(self._soon)
+        self._process = process
+        self._disk = process.computer.disk
+        self._chance = process.world.stream(f"derived/{process.id}/{process.computer.starts}")
+        self.files = self._disk.derived
+
+    def append(self, name: str, data: bytes, done: Stored) -> None:
+        if self._disk.full:
+            self._soon(lambda: done(CorgiError("disk-full", "no space is left")))
+        else:
+            super().append(name, data, done)
+
+    def crash(self) -> None:
+        """Damage each file with a probability of 3 in 8."""
+        for name, content in list(self.files.items()):
+            at = self._chance.randrange(len(content))
+            match self._chance.randrange(8):
+                case 0:
+                    del self.files[name]
+                case 1:
+                    del content[at + 1 :]
+                case 2:
+                    content[at] ^= 0xFF
+
+    def _soon(self, call: Callable[[], None]) -> None:
+        def finish() -> None:
+            if self._process.alive:
+                self._process.call(call)
+
+        self._process.world.after(CALL_S, finish)

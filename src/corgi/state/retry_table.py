@@ -1,0 +1,160 @@
+"""The retry table: attempts and retry times of the failed messages of one consumer group in one partition.
+
+The table is an immutable mapping in sorted pages. An update copies only the pages it touches and the list of pages, so
+it stays cheap with a million entries, and snapshots can keep the old version. An entry takes 24 bytes.
+"""
+
+from __future__ import annotations
+
+from array import array
+from bisect import bisect_left, bisect_right
+from collections.abc import Iterable, Iterator, Mapping, Sequence
+from typing import NamedTuple
+
+PAGE_ENTRIES = 512  # a page is split when it holds twice as many
+_FIELD_MAX = 2**63 - 1
+
+
+class Try(NamedTuple):
+    """A message has failed ``attempts`` times and may be redelivered at ``not_before_ms`` (since 1970)."""
+
+    not_before_ms: int
+    attempts: int
+
+    @property
+    def orphaned(self) -> bool:
+        """Whether the last attempt failed because its worker died. Such a message has no backoff."""
+        return not self.not_before_ms
+
+
+class _Page(NamedTuple):
+    """Parallel columns, sorted by offset. Never empty, and never changed once a table refers to it."""
+
+    offsets: array[int]
+    times: array[int]
+    attempts: array[int]
+
+    def part(self, start: int, stop: int | None) -> _Page:
+        return _Page(self.offsets[start:stop], self.times[start:stop], self.attempts[start:stop])
+
+
+class RetryTable(Mapping[int, Try]):
+    """Maps offsets to their ``Try``. Iterates in offset order."""
+
+    __slots__ = ("_count", "_firsts", "_pages")
+
+    def __init__(self) -> None:
+        self._pages: list[_Page] = []
+        self._firsts: list[int] = []  # the first offset of each page
+        self._count = 0
+
+    def __len__(self) -> int:
+        return self._count
+
+    def __iter__(self) -> Iterator[int]:
+        for page in self._pages:
+            yield from page.offsets
+
+    def __getitem__(self, offset: int) -> Try:
+        found = self._locate(offset)
+        if found is None:
+            raise KeyError(offset)
+        page, i = found
+        return Try(page.times[i], page.attempts[i])
+
+    def __contains__(self, offset: object) -> bool:
+        return bool(self._count) and isinstance(offset, int) and self._locate(offset) is not None
+
+    def __repr__(self) -> str:
+        return f"RetryTable({self._count} entries)"
+
+    def _locate(self, offset: int) -> tuple[_Page, int] | None:
+        number = bisect_right(self._firsts, offset) - 1
+        if number < 0:
+            return None
+        page = self._pages[number]
+        i = bisect_right(page.offsets, offset) - 1
+        return (page, i) if page.offsets[i] == offset else None
+
+    def entries(self) -> Iterator[tuple[int, Try]]:
+        """Iterate like ``items``, without a search for each entry."""
+        for page in self._pages:
+            yield from zip(page.offsets, map(Try, page.times, page.attempts), strict=True)
+
+    def updated(self, entries: Iterable[tuple[int, Try]]) -> RetryTable:
+        """Return a table with these entries added or replaced."""
+        table = self._copy()
+        pages, firsts = table._pages, table._firsts
+        copied: set[int] = set()  # ids of the pages that only the new table refers to
+        for offset, (not_before_ms, attempts) in entries:
+            if not pages:
+                pages.append(_Page(array("q"), array("q"), array("q")))
+                firsts.append(offset)
+            number = max(bisect_right(firsts, offset) - 1, 0)
+            page = pages[number]
+            if id(page) not in copied:
+                page = pages[number] = page.part(0, None)
+                copied.add(id(page))
+            i = bisect_left(page.offsets, offset)
+            if i == len(page.offsets) or page.offsets[i] != offset:
+                for column in page:
+                    column.insert(i, offset)
+                firsts[number] = page.offsets[0]
+                table._count += 1
+            page.times[i], page.attempts[i] = min(not_before_ms, _FIELD_MAX), min(attempts, _FIELD_MAX)
+            if len(page.offsets) >= 2 * PAGE_ENTRIES:
+                halves = page.part(0, PAGE_ENTRIES), page.part(PAGE_ENTRIES, None)
+                copied.remove(id(page))
+                copied.update(map(id, halves))
+                pages[number : number + 1] = halves
+                firsts.insert(number + 1, halves[1].offsets[0])
+        return table
+
+    def without(self, ranges: Sequence[tuple[int, int]]) -> RetryTable:
+        """Return a table without the offsets in these half-open ranges, or this table if it has none of them."""
+        table = self
+        for first, end in ranges:
+            number = max(bisect_right(table._firsts, first) - 1, 0)
+            stop = bisect_left(table._firsts, end)
+            for at in range(stop - 1, number - 1, -1):
+                offsets = table._pages[at].offsets
+                low, high = bisect_left(offsets, first), bisect_left(offsets, end)
+                if low < high:
+                    if table is self:
+                        table = self._copy()
+                    table._cut(at, low, high)
+        return table
+
+    def not_after(self, time_ms: int) -> RetryTable:
+        """Return a table in which no retry is later than ``time_ms``, or this table if none is."""
+        table = self
+        for number, page in enumerate(self._pages):
+            if max(page.times) > time_ms:
+                if table is self:
+                    table = self._copy()
+                table._pages[number] = page._replace(times=array("q", [min(one, time_ms) for one in page.times]))
+        return table
+
+    def _copy(self) -> RetryTable:
+        table = RetryTable()
+        table._pages, table._firsts, table._count = self._pages[:], self._firsts[:], self._count
+        return table
+
+    def _cut(self, number: int, low: int, high: int) -> None:
+        """Remove entries ``low`` to ``high`` of a page, in a table that is still being built."""
+        self._count -= high - low
+        old = self._pages[number]
+        if high - low == len(old.offsets):
+            del self._pages[number], self._firsts[number]
+            return
+        page = self._pages[number] = old.part(0, None)
+        for column in page:
+            del column[low:high]
+        self._firsts[number] = page.offsets[0]
+        if number and len(page.offsets) + len(self._pages[number - 1].offsets) <= PAGE_ENTRIES:
+            before = self._pages[number - 1]
+            self._pages[number - 1] = _Page(*[left + right for left, right in zip(before, page, strict=True)])
+            del self._pages[number], self._firsts[number]
+
+
+NO_RETRIES = RetryTable()
