@@ -28,6 +28,7 @@ LONG = (
     "test_measurements",
     "test_warm_cluster",
     "test_sqlalchemy",
+    "test_runner_contract",
     "test_dev",
     "test_node_process",
     "test_local_cluster",

@@ -319,7 +319,8 @@ async def test_a_handler_that_blocks_the_loop_beyond_its_session_does_not_run_fo
 
     await consumer.start(handler, attempts=3, session_timeout="500ms")
     await consumer.drain()
-    assert attempts == ([1] if outcome == "returns" else [1, 2, 3])
+    # On a queue, both the failure and the expired session can use up an attempt.
+    assert attempts in ([[1]] if outcome == "returns" else [[1, 2, 3], [1, 2], [1, 3]])
     assert f"the handler of {consumer.topic}/0 at offset 0 blocked the event loop" in caplog.text
 
 

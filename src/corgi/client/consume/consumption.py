@@ -150,14 +150,6 @@ class Consumption:
         for unit in touched:
             self.committer.touch(unit, now=True)
 
-    def can_commit(self, message: Delivered[Any], result: Result) -> bool:
-        """Return whether a result can be part of the message's commit. Two phases exclude topics in memory."""
-        routing = self._shell.core.routing
-        if result.group == routing.group_of(message.topic, message.partition):
-            return True
-        routes = [one for one in routing.topics.values() if one.name == message.topic or one.topic == result.topic]
-        return not any(route.info.config.get("durability") == "memory" for route in routes)
-
     def commit(self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None) -> None:
         """Acknowledge a message with the next commit of its unit, atomically with its results."""
         unit: AssignedUnit = message.held

@@ -99,6 +99,7 @@ class DatabaseSource:
     """
 
     delay_max_s = inf
+    stores_results = False
 
     def __init__(
         self,
@@ -184,9 +185,6 @@ class DatabaseSource:
     def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
         message.attempt += 1
         self._roll_back(self._backlogs[message.held], delay_s, batch_size=1)
-
-    def can_commit(self, message: Delivered[Any], result: Result) -> bool:
-        return False
 
     async def commit(
         self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None

@@ -138,7 +138,7 @@ class FailureHandler:
                     result = await self._writer.place(message, topic, fields)
                     if not leases.holds(message):
                         return
-                    if self._may_be_atomic(result) and leases.can_commit(message, result):
+                    if leases.stores_results and self._can_be_atomic(message, result):
                         results.append(result)
                     else:
                         await self._writer.publish(message, topic, result)
@@ -153,9 +153,14 @@ class FailureHandler:
                 logger.warning("%s, attempt %d: %s; moved to %s", location(message), message.attempt, reason, topic)
                 return
 
-    def _may_be_atomic(self, result: Result) -> bool:
-        bytes_max = min(result.batch_bytes_max, BATCH_BYTES_MAX)
-        return self._shell.loop.time() >= self._separate_until and fits(result.fields, bytes_max)
+    def _can_be_atomic(self, message: Delivered[Any], result: Result) -> bool:
+        source = self._shell.core.routing.topics.get(message.topic)
+        return (
+            source is not None
+            and source.groups[message.partition : message.partition + 1] == (result.group,)
+            and fits(result.fields, min(result.batch_bytes_max, BATCH_BYTES_MAX))
+            and self._shell.loop.time() >= self._separate_until
+        )
 
     async def _back_off(self, message: Delivered[Any], topic: str, error: CorgiError, backoff: Backoff) -> None:
         self._writer.invalidate()

@@ -54,6 +54,7 @@ class GroupIteration:
     """Implements ``UnitSettler`` and ``Leases``. Messages in ``waiting`` are delivered through ``begin``."""
 
     delay_max_s = inf
+    stores_results = True
 
     def __init__(self, shell: Shell, options: ConsumeOptions, failures: FailureHandler, decode: Decode | None) -> None:
         self.waiting: deque[Delivered[Any]] = deque()
@@ -223,9 +224,6 @@ class GroupIteration:
         again = replace(message, value=stored_value(message), attempt=message.attempt + 1, verdict=None)
         self._retries[id(again)] = self._shell.loop.call_later(delay_s, self._resume, again)
         self.finished(message.held)
-
-    def can_commit(self, message: Delivered[Any], result: Result) -> bool:
-        return self.consumption.can_commit(message, result)
 
     async def commit(
         self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None

@@ -33,6 +33,7 @@ class PartitionSource:
     """Implements ``Source``. Each unit's ``ready`` messages already hold their lanes."""
 
     delay_max_s = inf
+    stores_results = True
 
     def __init__(
         self, shell: Shell, options: ConsumeOptions, order: str, failures: FailureHandler, listener: SourceListener
@@ -97,9 +98,6 @@ class PartitionSource:
         unit.running -= 1
         if unit.state is UnitState.DRAINING:
             self._consumption.finished(unit)
-
-    def can_commit(self, message: Delivered[Any], result: Result) -> bool:
-        return self._consumption.can_commit(message, result)
 
     async def commit(
         self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None

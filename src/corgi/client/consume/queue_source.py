@@ -38,6 +38,7 @@ class QueueSource:
     """Implements ``Source``."""
 
     delay_max_s = DELAY_MS_MAX / 1000
+    stores_results = True
 
     def __init__(
         self,
@@ -123,9 +124,6 @@ class QueueSource:
 
     def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
         message.held.retry(message, delay_s, reason)
-
-    def can_commit(self, message: Delivered[Any], result: Result) -> bool:
-        return bool(result.group == message.held.work.wish.home)
 
     async def commit(
         self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None

@@ -154,7 +154,7 @@ class Redrive:
 
     async def _republish(self, chunk: Sequence[Letter], tx: Atomic) -> list[Letter]:
         route, dead = await route_of(self._shell, self._topic), await route_of(self._shell, self._dead_topic)
-        in_memory = any(one.info.config.get("durability") == "memory" for one in (route, dead))
+        two_phases = not any(one.queues or one.info.config.get("durability") == "memory" for one in (route, dead))
         failed = []
         for letter in chunk:
             original = await self._original(letter) if letter.header(letters.OMITTED) is not None else letter
@@ -164,7 +164,7 @@ class Redrive:
             headers = [header for header in original.headers if header[0] not in letters.OWN]
             fields = (original.key, original.value, headers, int(self._shell.wall() * 1000))
             partition = _partition_for(route, letter, original.key)
-            atomic = not in_memory or route.groups[partition] == dead.groups[letter.partition]
+            atomic = two_phases or route.groups[partition] == dead.groups[letter.partition]
             if atomic and original is letter and letters.fits(fields, route.batch_bytes_max):
                 tx.publish(self._topic, original.value, key=original.key, headers=headers, partition=partition)
             elif (batch := _smallest_batch(fields, route.batch_bytes_max)) is not None:

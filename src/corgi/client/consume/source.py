@@ -35,16 +35,17 @@ class Leases(Protocol):
         """The longest delay that ``requeue`` supports."""
         ...
 
+    @property
+    def stores_results(self) -> bool:
+        """Whether ``commit`` accepts results. If not, a dead letter must be published before it is called."""
+        ...
+
     def holds(self, message: Delivered[Any]) -> bool:
         """Return whether the message is unsettled and still leased to this consumer."""
         ...
 
     def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
         """Count a failed attempt and redeliver the message after the delay, ahead of the rest of its key."""
-        ...
-
-    def can_commit(self, message: Delivered[Any], result: Result) -> bool:
-        """Return whether this dead letter or retry record can be stored atomically with the acknowledgement."""
         ...
 
     async def commit(
