@@ -75,7 +75,7 @@ def test_a_file_of_other_options_or_other_code_is_refused(
     with pytest.raises(CorgiError, match="other code"):
         seeds_of(journal, range(2))
     journal.write_text("what is this\n")
-    with pytest.raises(CorgiError, match="no file of a campaign"):
+    with pytest.raises(CorgiError, match="not a campaign journal"):
         seeds_of(journal, range(2))
 
 
@@ -136,9 +136,9 @@ def test_a_failure_tells_the_broken_rule_what_was_said_about_the_slot_and_how_to
     assert lines[0].startswith("seed 3: chosen-without-quorum at ")
     assert lines[-1] == "repeat: corgi sim --seed 3 --nodes 3 --mutant quorum-minus-one --trace"
     titles = [line for line in lines if line.startswith("-- ")]
-    assert titles[0] == "-- what befell the cluster"
-    assert titles[1].startswith("-- what was said about group ")
-    assert titles[-1] == "-- how the replicas stood at the end"
+    assert titles[0] == "-- faults and restarts"
+    assert titles[1].startswith("-- messages about group ")
+    assert titles[-1] == "-- final state of the replicas"
     assert len(lines) < 200
     said = lines[lines.index(titles[1]) + 1 : lines.index(titles[2])]
     assert said

@@ -1,1 +1,1 @@
-"""A cluster in one thread, in virtual time, from a seed: the real nodes between simulated links, disks and clients."""
+"""Deterministic simulation: real nodes with simulated links, disks and clients, in one thread and in virtual time."""

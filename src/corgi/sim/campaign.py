@@ -1,9 +1,8 @@
-"""Many seeds: spread over processes, told as they end, and kept in a file so that a campaign can be taken up again.
+"""Campaigns: many seeds run across processes, with a journal that lets an interrupted campaign resume.
 
-A seed's run is the same wherever it happens, so only its order depends on the number of processes. The file begins with
-a line that says what was run with which code; every further line is one seed's outcome. A line that was torn by the end
-of the machine is cut, and its seed runs again; a file of other options or other code is refused, because its outcomes
-would say nothing about these.
+A seed behaves the same in every process, so only the order of outcomes depends on the number of jobs. The journal's
+first line identifies the code and options, and each further line is one outcome. A torn last line is discarded and its
+seed runs again. A journal from other code or options is refused, because its outcomes do not apply.
 """
 
 from __future__ import annotations
@@ -33,12 +32,12 @@ from corgi.sim.run import RUNAWAY, Options, run_seed
 
 FORMAT = 1
 JOBS_MAX = 256
-SEED_WALL_S = 900  # a run that takes longer hangs
-AHEAD = 2  # seeds per process that wait for it
+SEED_WALL_S = 900  # a run that takes longer is considered hung
+AHEAD = 2  # seeds queued for each process
 
 
 class Task(msgspec.Struct, frozen=True):
-    """What is done with each seed."""
+    """How to run each seed."""
 
     options: Options
     mutant: str = ""
@@ -46,7 +45,7 @@ class Task(msgspec.Struct, frozen=True):
 
 
 class Found(msgspec.Struct, frozen=True):
-    """A broken rule by its name, what was seen, and when (virtual seconds)."""
+    """A violation: the check's name, a description, and the virtual time in seconds."""
 
     name: str
     detail: str
@@ -54,7 +53,7 @@ class Found(msgspec.Struct, frozen=True):
 
 
 class SeedOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
-    """What became of a seed. ``report`` is text for people; ``transcript`` is all that happened, if asked for."""
+    """The outcome of a seed. ``report`` is readable text, and ``transcript`` is filled only for traced runs."""
 
     seed: int
     trace_hash: str
@@ -72,7 +71,7 @@ class SeedOutcome(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class Head(msgspec.Struct, frozen=True):
-    """The first line of a campaign's file."""
+    """The first line of a journal."""
 
     corgi_sim: int
     code: str
@@ -80,7 +79,7 @@ class Head(msgspec.Struct, frozen=True):
 
 
 def run_one(task: Task, seed: int) -> SeedOutcome:
-    """Run one seed; a failure is run once more with its whole transcript, to tell what led to it."""
+    """Run one seed. A failed seed is run again with a full transcript, to build its report."""
     with MUTANTS[task.mutant].in_force() if task.mutant else nullcontext():
         result = run_seed(seed, task.options, trace=task.trace)
         report = explain(result, task.mutant)
@@ -92,10 +91,10 @@ def run_one(task: Task, seed: int) -> SeedOutcome:
 
 
 class Campaign:
-    """Runs seeds that are not yet in its file, if it has one. Use as a context; ``outcomes`` may be left early."""
+    """Runs the seeds that are not yet in the journal. Use it as a context manager; ``outcomes`` may be abandoned."""
 
     def __init__(self, task: Task, *, jobs: int = 1, journal: Path | None = None) -> None:
-        """Raises CorgiError "invalid-argument" when the file holds something else."""
+        """Raises CorgiError "invalid-argument" if the journal belongs to another campaign or is not a journal."""
         self.task = task
         self.jobs = jobs
         self.known: dict[int, SeedOutcome] = {}
@@ -112,7 +111,7 @@ class Campaign:
             self._file = -1
 
     def outcomes(self, seeds: range) -> Iterator[SeedOutcome]:
-        """Each seed's outcome as it comes: those known from the file first, the others as their runs end."""
+        """Yield each seed's outcome: first those from the journal, then the others as their runs end."""
         yield from (self.known[seed] for seed in seeds if seed in self.known)
         missing = (seed for seed in seeds if seed not in self.known)
         for outcome in self._alone(missing) if self.jobs == 1 else self._spread(missing):
@@ -129,18 +128,18 @@ class Campaign:
     def _spread(self, seeds: Iterator[int]) -> Iterator[SeedOutcome]:
         context = multiprocessing.get_context("spawn")
         with ProcessPoolExecutor(self.jobs, mp_context=context, initializer=_live_with_the_parent) as pool:
-            under_way = {pool.submit(_bounded, self.task, seed): seed for seed in islice(seeds, self.jobs * AHEAD)}
+            running = {pool.submit(_bounded, self.task, seed): seed for seed in islice(seeds, self.jobs * AHEAD)}
             try:
-                while under_way:
-                    done, _ = wait(under_way, return_when=FIRST_COMPLETED)
-                    for future in sorted(done, key=lambda one: under_way[one]):
-                        yield _result_of(future, under_way.pop(future))
-                    for seed in islice(seeds, self.jobs * AHEAD - len(under_way)):
-                        under_way[pool.submit(_bounded, self.task, seed)] = seed
+                while running:
+                    done, _ = wait(running, return_when=FIRST_COMPLETED)
+                    for future in sorted(done, key=lambda one: running[one]):
+                        yield _result_of(future, running.pop(future))
+                    for seed in islice(seeds, self.jobs * AHEAD - len(running)):
+                        running[pool.submit(_bounded, self.task, seed)] = seed
             finally:
                 pool.shutdown(wait=False, cancel_futures=True)
 
-    # ---- the file
+    # ---- the journal
 
     def _open(self, path: Path) -> None:
         head = Head(FORMAT, code_fingerprint(), msgspec.json.encode(self.task).decode())
@@ -159,18 +158,18 @@ class Campaign:
             found = msgspec.json.decode(lines[0], type=Head)
             self.known = {one.seed: one for one in (msgspec.json.decode(line, type=SeedOutcome) for line in lines[1:])}
         except msgspec.MsgspecError as error:
-            raise CorgiError("invalid-argument", f"--journal {path} is no file of a campaign: {error}") from error
+            raise CorgiError("invalid-argument", f"--journal {path} is not a campaign journal: {error}") from error
         if found != head:
-            what = "options" if found.code == head.code else "code"
+            differs = "options" if found.code == head.code else "code"
             raise CorgiError(
                 "invalid-argument",
-                f"--journal {path} tells of runs with other {what}",
-                hint="name a new file; outcomes of different code or options do not add up",
+                f"--journal {path} was written with other {differs}",
+                hint="use a new file; outcomes of different code or options cannot be combined",
             )
 
 
 def code_fingerprint() -> str:
-    """A hash over the package's source: two campaigns with one fingerprint ran the same code."""
+    """Return a hash of the package's source, which identifies the code that a campaign ran."""
     root = Path(corgi.__file__).parent
     whole = hashlib.blake2b(digest_size=12)
     for path in sorted(root.rglob("*.py")):
@@ -179,7 +178,7 @@ def code_fingerprint() -> str:
 
 
 def _bounded(task: Task, seed: int) -> SeedOutcome:
-    """In a process of its own: a run that hangs ends with an error that says where."""
+    """Run a seed in a worker process. If it hangs, return a failure with the traceback."""
     try:
         with _alarm(SEED_WALL_S, lambda: TimeoutError(f"the run takes more than {SEED_WALL_S} s")):
             return run_one(task, seed)
@@ -206,12 +205,12 @@ def _result_of(future: Future[SeedOutcome], seed: int) -> SeedOutcome:
     try:
         return future.result()
     except BrokenProcessPool as error:
-        what = f"a process that ran seeds died, perhaps for want of memory; seed {seed} or one near it was under way"
-        raise CorgiError("invariant-failed", what, hint="use fewer --jobs") from error
+        text = f"a worker process died, possibly out of memory, while running seed {seed} or a nearby one"
+        raise CorgiError("invariant-failed", text, hint="use fewer --jobs") from error
 
 
 def _live_with_the_parent() -> None:
-    """In a process that runs seeds: interrupts are the parent's to handle, and its death is ours."""
+    """Make a worker process ignore interrupts, which the parent handles, and exit when the parent does."""
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     threading.Thread(target=_die_with_the_parent, daemon=True).start()
 

@@ -1,4 +1,4 @@
-"""The simulated cluster: computers, their links, and what an operator or a calamity does to them."""
+"""The simulated cluster: its computers and links, and the operations and failures that affect them."""
 
 from __future__ import annotations
 
@@ -33,15 +33,15 @@ from corgi.wire.spool_messages import Spool
 RETENTION_INTERVAL_S = 0.3
 COMPACTION_INTERVAL_S = 0.5
 NEVER_S = 1e6
-REWRITE_BYTES_PER_S = 64 * 1024  # a small segment each second
+REWRITE_BYTES_PER_S = 64 * 1024  # one small segment per second
 SCRUB_PAUSE_S = 1.0
 OPERATOR_S = 1.0
 CLUSTER = bytes.fromhex("c0491c0491c0491c0491c0491c0491c0")
-PORT = 7000  # of node 0, which there is not
+PORT = 7000  # node N listens on PORT + N
 
 
 def address_of(node: NodeId) -> tuple[str, int]:
-    """Where clients are told to dial."""
+    """Return the address that the node advertises to clients."""
     return f"node-{node}", PORT + node
 
 
@@ -54,7 +54,7 @@ class ClusterOptions:
     """The shape of a cluster; sizes in bytes."""
 
     nodes: int = 3
-    founders: int = 0  # on so many of them the groups lie at first; 0: on all
+    founders: int = 0  # nodes that host the Paxos groups initially; 0 means all
     groups: int = 4
     memory_groups: int = 0
     segment_bytes: int = 256 * 1024
@@ -67,7 +67,7 @@ class ClusterOptions:
     restart_work_max: int = RESTART_WORK_MAX
     chunk_bytes: int = PROMISE_CHUNK_BYTES
     far_slots: int = FAR_SLOTS
-    rise_after_s: float = 0.0  # all nodes know the newest feature level: from then on
+    rise_after_s: float = 0.0  # delay before the feature level rises
     replace_after_s: float = NEVER_S
     move_bytes_per_s: int = 8 * 1024 * 1024
     rewrite_below: float = 0.25
@@ -81,7 +81,7 @@ class ClusterOptions:
 
 @dataclass(slots=True)
 class Image:
-    """A disk as it was at some time, and what the checks knew to be on it."""
+    """A copy of a disk at some time, with the checks' record of its contents."""
 
     segments: dict[int, bytes]
     memory: DiskMemory
@@ -91,14 +91,14 @@ class Image:
     noted_kernel: int
     memory_lost: str
     level: Level
-    durable_to: int  # as the node tells its peers
-    starts: tuple[int, ...]  # of each computer, when the image was taken
+    durable_to: int  # as the node reports it to its peers
+    starts: tuple[int, ...]  # of each peer, when the image was taken
     snapshots: dict[SnapshotName, bytes]
     freed: set[int]  # segments that the node had deleted
 
 
 def _settled(copies: Sequence[Group], view: View) -> bool:
-    """The group lies where it is wanted and nowhere else, and all hold the same."""
+    """Return whether the group is hosted exactly where it should be, and all replicas have the same state."""
     here = [one for one in copies if not one.absent]
     members, place = set(here[0].replica.replicas), view.places.get(copies[0].id)
     if view.nodes and (members != {one.replica.me for one in here} or (place and members != set(place.nodes))):
@@ -107,7 +107,7 @@ def _settled(copies: Sequence[Group], view: View) -> bool:
 
 
 def _in_doubt(copies: Mapping[NodeId, Group]) -> list[NodeId]:
-    """The members of a memory group that take no part, if no majority of them votes."""
+    """Return the members of a memory group that do not participate, if the group has no voting majority."""
     latest = max(copies.values(), key=lambda one: (not one.absent, one.machine.replica_set.slot))
     acceptors = {node: copies[node].replica.acceptor for node in latest.replica.members.nodes if node in copies}
     if sum(acceptor.voting for acceptor in acceptors.values()) >= latest.replica.members.majority:
@@ -116,7 +116,7 @@ def _in_doubt(copies: Mapping[NodeId, Group]) -> list[NodeId]:
 
 
 class Cluster:
-    """All computers of a run. A node is up, paused, or down; what a client would reach is ``process_of``."""
+    """All computers of a run. A node is up, paused or down. ``process_of`` returns the process that clients reach."""
 
     def __init__(self, world: World, options: ClusterOptions) -> None:
         self.world = world
@@ -131,9 +131,10 @@ class Cluster:
         self._recorded = (0, Nodes().view)
         self.coverage: Counter[str] = Counter()
         self.on_exit: list[Callable[[Process], None]] = []
-        self.on_batches: Callable[[NodeId, Produce | Spool, memoryview], None] = lambda *_: None  # a node gets some
+        # called when a node receives batches
+        self.on_batches: Callable[[NodeId, Produce | Spool, memoryview], None] = lambda *_: None
         self.on_apply: list[Callable[[Machine, Slot, Buffer], None]] = []  # called after a replica applied a value
-        self.on_turn: Callable[[Process], None] | None = None  # a trap of the faults
+        self.on_turn: Callable[[Process], None] | None = None  # a trap that faults can set
         self._chance = world.stream("cluster")
         self.computers = {node: self._computer(node) for node in self.members}
 
@@ -158,7 +159,7 @@ class Cluster:
     def count(self, name: str, by: int = 1) -> None:
         self.coverage[name] += by
 
-    # ---- who runs
+    # ---- running nodes
 
     def process_of(self, node: NodeId) -> Process | None:
         """The running process of a node, paused or not."""
@@ -172,7 +173,7 @@ class Cluster:
         return [n for n in self.members if self.process_of(n) is None]
 
     def trusted(self, node: NodeId) -> bool:
-        """The node runs and votes in every group."""
+        """Return whether the node runs and votes in all its Paxos groups."""
         process = self.process_of(node)
         if process is None or process.paused:
             return False
@@ -180,14 +181,14 @@ class Cluster:
         return process.node.identity.voting and all(group.replica.role != "recovering" for group in own)
 
     def recorded(self) -> View:
-        """The last that any node was seen to know of the nodes."""
+        """Return the newest membership view that any node was seen to have."""
         for computer in self.computers.values():
             if computer.process is not None and (meta := computer.process.node.meta).nodes_end > self._recorded[0]:
                 self._recorded = (meta.nodes_end, meta.nodes.view)
         return self._recorded[1]
 
     def join(self, node: NodeId, incarnation: bytes) -> None:
-        """A machine was let in."""
+        """Add and start a machine that has joined the cluster."""
         self.members = (*self.members, node)
         computer = self.computers[node] = self._computer(node)
         computer.incarnation, computer.level = incarnation, levels.REPLICA_SETS
@@ -195,13 +196,13 @@ class Cluster:
         self.start(node)
 
     def retire(self, node: NodeId) -> None:
-        """A machine was removed."""
+        """Shut down a machine that was removed from the cluster."""
         self.count("dead_nodes_replaced" if self.computers[node].dead else "nodes_removed")
         self.computers[node].dead = True
         self.kill(node)
         self.members = tuple(other for other in self.members if other != node)
 
-    # ---- lives
+    # ---- starting and stopping
 
     def start_all(self) -> None:
         for node in self.members:
@@ -264,8 +265,11 @@ class Cluster:
             self.network.process_up(process)
 
     def watch_memory(self, stuck: bool = False) -> None:
-        """The operator looks every second: where no majority of the memory groups votes for long, although all nodes
-        run, those in doubt are started anew with the loss accepted."""
+        """Act as the operator of memory groups, once a second.
+
+        If a memory group has no voting majority twice in a row although all nodes run, restart its recovering members
+        with the loss accepted.
+        """
         first = self.options.groups
         groups = {node: p.node.groups for node in self.up() if (p := self.process_of(node)) is not None}
         each = range(first, first + self.options.memory_groups) if len(groups) == len(self.members) else ()
@@ -280,7 +284,7 @@ class Cluster:
         self.world.after(OPERATOR_S, self.watch_memory, now_stuck)
 
     def kill(self, node: NodeId, *, power: bool = False) -> None:
-        """kill -9, or with ``power`` the whole computer: then what was not synced is in danger."""
+        """Kill the process, or with ``power`` cut the computer's power, which endangers unsynced writes."""
         computer = self.computers[node]
         process = computer.process
         if process is not None:
@@ -293,37 +297,37 @@ class Cluster:
             self.forget(node)
 
     def forget(self, node: NodeId) -> None:
-        """What was not synced may be gone: votes in memory groups that were answered."""
+        """Record that the node may have lost acknowledged but unsynced votes in memory groups."""
         if self.options.memory_groups:
             computer = self.computers[node]
             computer.forgotten += 1
             self.ledger.power_lost(node, computer.memory)
 
     def stop(self, node: NodeId) -> None:
-        """Ask a node to stop in good order."""
+        """Ask a node to stop gracefully."""
         process = self.process_of(node)
         if process is not None:
             self.world.note("cluster", f"stop node {node}")
             process.call(process.node.stop)
 
     def exited(self, process: Process) -> None:
-        """A node has stopped by itself, as asked."""
+        """Handle the end of a graceful stop."""
         self.world.note("cluster", f"node {process.id} has stopped")
         self.count("graceful_stops")
         self._end(process)
         process.kill()
 
     def sync_failed(self, process: Process) -> None:
-        """A node's disk failed: it stops at once and says nothing more."""
+        """Stop a node immediately and silently, because its disk has failed."""
         self.world.note("cluster", f"a sync fails at node {process.id}, which stops")
         self.count("failed_syncs")
         self._end(process)
         process.kill()
-        process.computer.noted_kernel = -1  # as the folder notes it
+        process.computer.noted_kernel = -1  # as the data folder records it
         self.forget(process.id)
 
     def failed(self, process: Process, text: str) -> None:
-        """A node found a fault, in itself or on its disk."""
+        """Report that a node raised an exception, and end its process."""
         self.findings.violate("node-failed", f"node {process.id}: {text}", Focus(process.id))
         self._end(process)
         process.kill()
@@ -336,11 +340,11 @@ class Cluster:
         self.count("facts", process.facts)
         self.count("syncs", process.wal.syncs)
         self.network.process_down(process)
-        for told in self.on_exit:
-            told(process)
+        for callback in self.on_exit:
+            callback(process)
 
     def finish(self) -> None:
-        """Count what the living have counted."""
+        """Add the counters of the running nodes to the coverage."""
         for node in self.members:
             process = self.process_of(node)
             if process is not None:
@@ -374,13 +378,13 @@ class Cluster:
         return tuple(self.computers[other].starts for other in self.members if other != node)
 
     def outdated(self, node: NodeId, image: Image) -> bool:
-        """Every neighbour has written down that the node's log was longer than this image of it."""
+        """Return whether every neighbour has durably recorded that the node's log grew beyond this image."""
         process = self.process_of(node)
         peers = [self.computers[other].memory for other in (process.node.local_groups.neighbours if process else ())]
         return bool(peers) and all(memory.marks.get(node, 0) > image.durable_to for memory in peers)
 
     def wipe(self, node: NodeId) -> None:
-        """The disk of a node that is down is lost; the operator makes the node anew with --rejoin."""
+        """Erase the disk of a stopped node. The operator will restart it with --rejoin."""
         computer = self.computers[node]
         assert computer.process is None
         self.world.note("cluster", f"wipe the disk of node {node}")
@@ -395,19 +399,19 @@ class Cluster:
         self.count("wiped_disks")
 
     def begin_anew(self, node: NodeId) -> None:
-        """Every segment is gone: what the data folder then does at the next start."""
+        """Give a node a new incarnation, as the data folder does when it finds all segments gone."""
         computer = self.computers[node]
         computer.disk.wipe()
         computer.incarnation = self._fresh_incarnation()
         computer.recovering = True
 
     def put_back(self, node: NodeId, image: Image) -> None:
-        """Somebody puts an older copy of the disk back."""
+        """Restore an older copy of a node's disk."""
         computer = self.computers[node]
         assert computer.process is None
         self.world.note("cluster", f"put an old disk back into node {node}")
         computer.disk.put_back(image.segments, image.snapshots, image.freed)
-        if image.incarnation != computer.incarnation:  # it had been replaced by an empty one
+        if image.incarnation != computer.incarnation:  # the disk had been replaced by an empty one
             self.count("replaced_disks_back")
             computer.incarnation, computer.recovering = image.incarnation, image.recovering
             computer.doubted += 1
@@ -422,16 +426,16 @@ class Cluster:
         if image.starts != self._starts(node):
             self.count("old_disks_behind_restarts")
 
-    # ---- the end
+    # ---- the end of a run
 
     def replicas_equal(self) -> bool:
-        """Every node runs, and votes in memory groups, and every group has the same prefix and state everywhere."""
+        """Return whether every node runs and votes in its memory groups, and all replicas of each group are equal."""
         processes = [self.process_of(node) for node in self.members]
         if any(p is None or p.paused for p in processes):
             return False
         acceptors = [g.replica.acceptor for p in processes if p is not None for g in p.node.groups if g.held]
         if not all(acceptor.voting for acceptor in acceptors if acceptor.lazy):
-            return False  # the operator may yet start a node anew
+            return False  # the operator may still restart a node
         nodes = [process.node for process in processes if process is not None]
         if len({node.meta.end for node in nodes}) > 1:
             return False
@@ -439,8 +443,11 @@ class Cluster:
         return all(_settled(copies, nodes[0].meta.nodes.view) for copies in groups)
 
     def rest_compaction(self) -> bool:
-        """Have no node begin to compact any more; whether none is about to. Left alone it may go on for long: clocks
-        that went back hold log time, and so the time of tombstones, and a small memory for keys takes many passes."""
+        """Stop nodes from starting compaction passes, and return whether none is running or about to.
+
+        Otherwise compaction could continue for long: a clock that was set back delays log time and thus the expiry of
+        tombstones, and a small key table needs many passes.
+        """
         rests = True
         for node in self.members:
             process = self.process_of(node)
@@ -452,7 +459,7 @@ class Cluster:
         return rests
 
     def compare_states(self) -> None:
-        """What replicas hold is the same to the last producer; the digest tells only of values and outcomes."""
+        """Compare the replicas' complete state, including producers. The digest covers only values and outcomes."""
         for group in range(self.options.groups + self.options.memory_groups + len(self.recorded().further)):
             prints = {}
             for node in self.members:
@@ -464,7 +471,7 @@ class Cluster:
                 self.findings.violate("diverged", f"states of group {group} differ: {prints}")
 
     def describe(self) -> list[str]:
-        """One line per node and group: for the transcript of a failure."""
+        """Return one line for each node and Paxos group, for failure reports."""
         lines: list[str] = []
         for node in self.members:
             process = self.process_of(node)

@@ -1,7 +1,7 @@
-"""Damage of disks: which bits may go wrong so that no entry is damaged on more than a minority of the nodes.
+"""Disk corruption that never damages an entry on more than a minority of the nodes.
 
-It reads the disks as a restart would, so it knows what is there and what was damaged before and is not repaired yet. A
-batch behind which nothing lies is left alone: nobody could tell damage there from a write that was torn.
+The module scans the disks as a restart would, so it knows their contents and any unrepaired damage. It never damages
+the last batch of a log, because that cannot be distinguished from a torn write.
 """
 
 from __future__ import annotations
@@ -17,15 +17,18 @@ from corgi.log.recovery import Scan
 from corgi.sim.cluster import Cluster
 
 RECENT = 40  # records near the end of a log
-NEWEST = 8  # votes that are not known chosen yet are among them
+NEWEST = 8  # records that include the votes not yet known to be chosen
 _WITH_VALUE = (RecordKind.ACCEPT, RecordKind.LEARNED, RecordKind.STORE)
 
 _Key = tuple[GroupId, Slot]
 
 
 class Content(NamedTuple):
-    """What a disk holds: ``records`` that something lies behind, with the offset of their batch; entries of which some
-    copy is damaged, or some is whole; up to which slot a snapshot covers each group."""
+    """The contents of one disk.
+
+    ``records`` may be damaged safely, and come with the offset of their batch. ``damaged`` and ``whole`` are the
+    entries with at least one such copy. ``covered`` is the last slot in each Paxos group's snapshot.
+    """
 
     records: list[tuple[LogRecord, int]]
     damaged: set[_Key]
@@ -33,25 +36,25 @@ class Content(NamedTuple):
     covered: dict[GroupId, Slot]
 
     def lacks(self, key: _Key) -> bool:
-        """The entry is damaged there, or is not there though the node knows it chosen: it came by a snapshot."""
+        """Return whether the entry is damaged on this disk, or absent because a snapshot replaced it."""
         return key in self.damaged or (key not in self.whole and key[1] <= self.covered.get(key[0], 0))
 
 
 class Damage:
-    """Spoils disks. All chance comes from the faults' stream."""
+    """Corrupts disks, drawing only from the faults' random stream."""
 
     def __init__(self, cluster: Cluster, chance: Random) -> None:
         self._cluster = cluster
         self._chance = chance
-        self._doubtful: dict[NodeId, tuple[int, int]] = {}  # nodes with a hole: starts and recoveries before it
+        self._doubtful: dict[NodeId, tuple[int, int]] = {}  # nodes with a hole -> earlier starts and recoveries
 
     @property
     def clean(self) -> bool:
-        """No disk has lost anything that is not made good: one may be lost now."""
+        """Whether all earlier damage has been repaired, so that a disk may be lost now."""
         return not self._in_doubt() and not any(self._content(node).damaged for node in self._cluster.members)
 
     def flip_values(self, count: int, *, newest: bool = False) -> int:
-        """Turn over a bit in up to ``count`` values, on nodes that run and on others; how many."""
+        """Flip one bit in each of up to ``count`` values, on running or stopped nodes. Return how many were flipped."""
         if self._in_doubt():
             return 0
         members = self._cluster.members
@@ -75,8 +78,10 @@ class Damage:
         return flipped
 
     def flip_outvoted(self, loser: NodeId) -> NodeId:
-        """Turn over a bit in a value that another node has voted for in a higher ballot than ``loser`` for its own in
-        the same slot, rather in one that the disk does not tell as chosen; which node, 0 if there is none."""
+        """Flip a bit in a value that another node voted for in a higher ballot than ``loser`` did in the same slot.
+
+        Values that the disk does not record as chosen are preferred. Return the node, or 0 if there is no such value.
+        """
         process = self._cluster.process_of(loser)
         if process is None or self._in_doubt():
             return NodeId(0)
@@ -107,7 +112,7 @@ class Damage:
         return node
 
     def flip_header(self, node: NodeId) -> bool:
-        """Spoil the header of a record, a batch or a segment; of a node that runs, only where it writes no more."""
+        """Corrupt the header of a record, batch or segment. On a running node, only sealed segments are affected."""
         disk = self._cluster.computers[node].disk
         scanned = disk.scan_from * disk.segment_bytes
         records = [(record, batch) for record, batch in self._content(node).records if record.position >= scanned]
@@ -132,7 +137,7 @@ class Damage:
         return True
 
     def lose_segment(self, node: NodeId) -> bool:
-        """Delete or truncate a file of a node that is down; it may be the newest, or one that was never used."""
+        """Delete or truncate a segment of a stopped node. It may be the newest one, or an unused one."""
         computer = self._cluster.computers[node]
         segments = computer.disk.segments
         scanned = [number for number in sorted(segments) if number >= computer.disk.scan_from]
@@ -164,7 +169,7 @@ class Damage:
         self._doubtful[node] = (computer.starts, computer.memory.settled)
 
     def _in_doubt(self) -> bool:
-        """A hole was made, and the node has not been started and recovered since, nor found it while it ran."""
+        """Return whether a node has a hole that it has not yet recovered from, or a machine is dead."""
         for node, (starts, settled) in list(self._doubtful.items()):
             computer = self._cluster.computers[node]
             started = computer.starts > starts and self._cluster.trusted(node)
@@ -175,7 +180,7 @@ class Damage:
     def _content(self, node: NodeId) -> Content:
         computer = self._cluster.computers[node]
         segments = computer.disk.segments
-        first = min(segments, default=1)  # values live in segments before those that a restart scans
+        first = min(segments, default=1)  # earlier segments than a restart scans still hold values
         scan = Scan(computer.disk.identity, segment_bytes=computer.disk.segment_bytes, first_segment=first)
         records: list[tuple[LogRecord, int]] = []
         damaged: set[_Key] = set()
@@ -195,7 +200,7 @@ class Damage:
         safe = [(r, batch) for r, batch in records if r.position < last and not isinstance(r, FaultyRecord)]
         if (
             computer.process is not None or computer.disk.undoable
-        ) and safe:  # a power loss may take the last batch and lay the one before bare
+        ) and safe:  # a power loss may remove the last batch and make the previous one the last
             record, batch = safe[-1]
             bare = record.position - record.position % computer.disk.segment_bytes + batch
             safe = [(r, batch) for r, batch in safe if r.position < bare]
@@ -203,8 +208,10 @@ class Damage:
         return Content(safe, damaged, whole, covered)
 
     def _counts(self, node: NodeId, record: FaultyRecord) -> bool:
-        """Whether the node may lack the entry because of this copy: it is the one in use, or a restart may rely on it.
-        Another copy, which the node does not know of, does not help it."""
+        """Return whether this damaged copy matters: the node uses it, or a restart may rely on it.
+
+        An intact copy that the node does not know about does not help.
+        """
         computer = self._cluster.computers[node]
         if computer.process is None or record.position >= computer.disk.scan_from * computer.disk.segment_bytes:
             return True

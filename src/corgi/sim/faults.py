@@ -1,7 +1,7 @@
-"""Faults, swarm fashion: each seed draws which kinds it has and how often, so that rare pairs meet undisturbed.
+"""Fault injection by swarm testing: each seed enables only some kinds, so that rare pairs occur together.
 
-A fault has a beginning and an end of its own; at most one of those that lose a disk is under way, and never beside
-another node's absence, because with a majority gone for good no protocol keeps its promises. ``heal`` ends all.
+Each fault schedules its own end, and ``heal`` ends all of them. At most one disk is lost at a time, and never while
+another node is absent, because no protocol survives the permanent loss of a majority.
 """
 
 from __future__ import annotations
@@ -29,16 +29,16 @@ RARE = frozenset(
     {"power-all", "wipe", "bit-flip", "header-flip", "lost-segment", "old-disk", "stop", "clock-jump", "failed-sync"}
 )
 COMMON_CHANCE, RARE_CHANCE = 0.35, 0.2
-OUTVOTE_CHANCE = 0.1  # drawn from a stream of its own
-LATE_SHARE, LAST_SHARE = 5 / 8, 5 / 6  # of the time until everything heals: by then something has happened
-ALONE_S = 2.0  # how long at most a fault lasts that befalls the only node
-SETTLE_S = 4.0  # undisturbed time that a node with a lost disk gets to recover
-OUTVOTED_S = 1.5  # so long a leader is cut off until others have decided its slots
-ALL_FULL_SHARE = 0.3  # of full disks befall every node
+OUTVOTE_CHANCE = 0.1  # drawn from a separate stream
+LATE_SHARE, LAST_SHARE = 5 / 8, 5 / 6  # of the fault phase; a fault is forced if none has happened by then
+ALONE_S = 2.0  # the longest fault in a single-node cluster
+SETTLE_S = 4.0  # fault-free time for a node to recover from a lost disk
+OUTVOTED_S = 1.5  # how long a leader is partitioned, so that the others decide its slots
+ALL_FULL_SHARE = 0.3  # of the full-disk faults affect every node
 
 
 class Faults:
-    """Injects faults until ``heal``. All chance comes from its own stream."""
+    """Injects faults until ``heal`` is called, drawing from its own random stream."""
 
     def __init__(
         self, cluster: Cluster, connections: Connections, *, only: tuple[str, ...] | None = None, until: float
@@ -56,7 +56,7 @@ class Faults:
             enabled += ("outvote",)
         self.enabled = only if only is not None else enabled or ("kill",)
         self.pace = self.chance.choice((0.4, 0.8, 1.5, 3.0))  # mean seconds between faults
-        self.length = self.chance.choice((0.3, 1.0, 3.0))  # mean seconds that one lasts
+        self.length = self.chance.choice((0.3, 1.0, 3.0))  # mean duration of a fault (s)
         self.injected = 0
         self.damage = Damage(cluster, self.chance)
         self.healed = False
@@ -73,7 +73,7 @@ class Faults:
         self.world.at(self._last_s, self._at_least_one)
 
     def _at_least_one(self) -> None:
-        """A run in which nothing befell the cluster proves nothing."""
+        """Force a fault if there has been none, because such a run proves nothing."""
         if not self.injected:
             self._try("kill")
 
@@ -93,11 +93,11 @@ class Faults:
             disk.slow = disk.stuck_until = 0.0
             disk.on_write = None
             disk.full = disk.fails_next_sync = False
-            self.cluster.computers[node].dead = False  # not replaced by now: another one takes its id, by --rejoin
+            self.cluster.computers[node].dead = False  # not replaced in time: a new machine rejoins with its id
             self.cluster.start(node)
 
     def _restart_stopped(self, process: Process) -> None:
-        """A node that was asked to stop has done so only after healing."""
+        """Restart a node whose graceful stop finished only after healing."""
         if self.healed:
             self.world.after(0.1, self.cluster.start, process.id)
 
@@ -109,7 +109,7 @@ class Faults:
             return
         kind = self.chance.choice(self.enabled)
         if not self.injected and self.world.now > self._late_s:
-            kind = "kill"  # what the seed drew cannot happen in this cluster
+            kind = "kill"  # the enabled faults do not apply to this cluster
         self._try(kind)
 
     def _try(self, kind: str) -> None:
@@ -117,10 +117,10 @@ class Faults:
             self.injected += 1
             self.cluster.count(f"fault {kind}")
 
-    # ---- what goes
+    # ---- helpers
 
     def _lasting(self) -> float:
-        """Seconds. While the only node is away nothing happens that could go wrong."""
+        """Draw a fault's duration (s). It is short for a single node, since nothing is tested while that is down."""
         seconds = 0.02 + self.chance.expovariate(1.0) * self.length
         return seconds if len(self.cluster.members) > 1 else min(seconds, ALONE_S)
 
@@ -138,7 +138,7 @@ class Faults:
     # ---- processes
 
     def _leader(self) -> NodeId | None:
-        """A node that leads something, more often than not."""
+        """Choose a running node, usually one that leads a Paxos group."""
         up = self.cluster.up()
         leaders = [
             node
@@ -157,7 +157,7 @@ class Faults:
         return True
 
     def _kill_in_flight(self) -> bool:
-        """Kill the next leader that has several slots under way: what it leaves behind may have gaps."""
+        """Kill the next leader that has several slots in flight, which may leave gaps."""
 
         def look(process: Process) -> None:
             flights = (len(group.replica.tenure.flights) for group in process.node.groups if group.replica.tenure)
@@ -169,7 +169,7 @@ class Faults:
         return True
 
     def _mumble(self) -> bool:
-        """A leader loses half of what it says for a moment and dies before it could repeat itself: that leaves gaps."""
+        """Drop half of a leader's messages briefly, and kill it before it retransmits them, which leaves gaps."""
         node = self._leader()
         if node is None or not self.cluster.network.options.datagrams:
             return False
@@ -186,7 +186,7 @@ class Faults:
         self._later(self._lasting(), self.cluster.start, node)
 
     def _power(self) -> bool:
-        """Often in the middle of a write, when there is something to tear."""
+        """Cut a node's power, usually during a write that can be torn."""
         node = self._leader()
         if node is None:
             return False
@@ -218,7 +218,7 @@ class Faults:
         return True
 
     def _stall(self) -> bool:
-        """A loop stands still for about as long as others take to become suspicious, and nothing else is wrong."""
+        """Stall a node's event loop for about as long as its peers take to suspect it."""
         node = self._leader()
         if node is None:
             return False
@@ -269,7 +269,7 @@ class Faults:
         return self._block([(source, target)])
 
     def _bridge(self) -> bool:
-        """One node reaches all; the others are cut into two sides that do not reach each other."""
+        """Split the nodes into two sides that are connected through one node only."""
         members = list(self.cluster.members)
         self.chance.shuffle(members)
         sides = members[1:]
@@ -277,14 +277,14 @@ class Faults:
         return self._block(self._between(sides[:half], sides[half:])) if half else False
 
     def _chain(self) -> bool:
-        """Each node reaches its neighbours only."""
+        """Arrange the nodes in a line in which each reaches only its neighbours."""
         members = list(self.cluster.members)
         self.chance.shuffle(members)
         far = [(a, b) for (i, a), (j, b) in combinations(enumerate(members), 2) if j - i > 1]
         return self._block([way for a, b in far for way in ((a, b), (b, a))])
 
     def _ring(self) -> bool:
-        """Each node reaches its two neighbours in a ring, or only the next one: what comes back comes round."""
+        """Arrange the nodes in a ring in which each reaches both neighbours, or only the next one."""
         members = list(self.cluster.members)
         if len(members) < 3:
             return False
@@ -316,7 +316,7 @@ class Faults:
         return self._trouble(Trouble(overtake=self.chance.choice((0.05, 0.5))))
 
     def _trouble(self, trouble: Trouble) -> bool:
-        """One direction between two nodes, or all that one node says."""
+        """Impair one direction between two nodes, or all outgoing links of one node."""
         if len(self.cluster.members) < 2:
             return False
         source, target = self.chance.sample(self.cluster.members, 2)
@@ -343,7 +343,7 @@ class Faults:
         return True
 
     def _full_disk(self) -> bool:
-        """No room for another segment, for long enough that one is wanted; now and then on all disks at once."""
+        """Leave no space for another segment, for long enough that one is needed. Sometimes this affects all disks."""
         one, share = self.chance.choice(self.cluster.members), self.chance.random()
         for node in self.cluster.members if share < ALL_FULL_SHARE else (one,):
             disk = self.cluster.computers[node].disk
@@ -352,7 +352,7 @@ class Faults:
         return True
 
     def _failed_sync(self) -> bool:
-        """The next sync fails, the node stops, and comes back; perhaps behind a power loss, or before one."""
+        """Fail the next sync, which stops the node, and restart it. A power loss may come before or after that."""
         node = self._leader()
         if node is None:
             return False
@@ -375,7 +375,7 @@ class Faults:
         return True
 
     def _hide(self) -> bool:
-        """No client reaches this node, while its peers do."""
+        """Make a node unreachable for clients but not for its peers."""
         node = self.chance.choice(self.cluster.members)
         self.connections.unreachable.add(node)
         self.connections.cut(node)
@@ -385,7 +385,7 @@ class Faults:
     # ---- lost disks
 
     def _calm(self) -> bool:
-        """Every node votes, and no link is blocked: one disk may be lost now."""
+        """Return whether every node votes and no link is blocked, so that one disk may be lost."""
         return (
             not self.cluster.network.blocked
             and len(self.cluster.members) > 2
@@ -409,7 +409,8 @@ class Faults:
         return True
 
     def _bit_flip(self) -> bool:
-        """Values go wrong, each on a minority of the nodes. Nobody may notice for long, or all restart at once."""
+        """Corrupt values, each on a minority of the nodes. It may go unnoticed for long, or all nodes restart at
+        once."""
         how = self.chance.random()
         if how < 0.3:
             for node in self.cluster.members:
@@ -423,9 +424,13 @@ class Faults:
         return flipped > 0 or how < 0.3
 
     def _outvote(self) -> bool:
-        """A leader is cut off, asked something in each group, and so votes for what nobody else hears of, until others
-        have chosen other values in these slots. One of those goes wrong on one disk, and all that its node reaches when
-        it starts is the one that was outvoted."""
+        """Make a node repair a damaged value while its only reachable peer holds a vote that lost.
+
+        1. A partitioned leader receives a command in each group, and votes for values that no other node sees.
+        2. The others choose different values in those slots.
+        3. One chosen value is corrupted on one disk.
+        4. That node restarts and can reach only the old leader.
+        """
         node = self._leader()
         process = self.cluster.process_of(node) if node is not None else None
         if node is None or process is None or not self._calm():
@@ -437,7 +442,7 @@ class Faults:
         for source, target in ways:
             self.cluster.network.block(source, target)
         self._ask(node, led)
-        if self.chance.random() < 0.5:  # so that their disks know the slots chosen
+        if self.chance.random() < 0.5:  # so that their disks record the slots as chosen
             for other in self.cluster.members:
                 if other != node:
                     self._later(0.8 * OUTVOTED_S, self._ask, other, led)
@@ -446,7 +451,7 @@ class Faults:
         return True
 
     def _ask(self, node: NodeId, groups: list[GroupId]) -> None:
-        """Have something chosen that changes nothing."""
+        """Submit a command that changes nothing to each of the groups."""
         process = self.cluster.process_of(node)
         if process is None:
             return
@@ -481,10 +486,10 @@ class Faults:
         return True
 
     def _old_disk(self) -> bool:
-        """The first time an image is taken, later it is put back.
+        """Take a disk image on the first call, and restore it on a later one.
 
-        Only when every peer has durably noted that the log had grown since. A copy that is younger than that is what a
-        crash would leave without its last moments, which no peer can tell from a synced log that lost them.
+        It is restored only once every peer has durably recorded that the log has grown since. A more recent copy looks
+        like a crash that lost the last moments, which no peer can detect.
         """
         if self._image is None:
             node = self.chance.choice(self.cluster.members)
@@ -496,7 +501,7 @@ class Faults:
             return False
         self._image = None
         self._lose(node, lambda: self.cluster.put_back(node, image))
-        if self.chance.random() < 0.4:  # and those who knew better restart before they are asked
+        if self.chance.random() < 0.4:  # restart the peers that know better before they are asked
             for other in self.cluster.members:
                 if other != node:
                     self._power_off(other)

@@ -1,11 +1,11 @@
-"""An event loop of asyncio in virtual time, so that the whole SDK runs in the simulator and not only its core.
+"""An asyncio event loop in virtual time, which lets the whole SDK run in the simulator.
 
-One loop is one process of a user. Its turns are events of the world: what is ready runs in one of them, and what that
-makes ready runs in the next, a moment later. It can stand still for a while, as a process that was stopped does, and
-is wound up beyond the world's end, so that no coroutine is left hanging in the middle.
+Each loop is one client process. An iteration is an event of the world: it runs the ready callbacks, and those that they
+schedule run in the next iteration. A loop can stall like a stopped process. After the run it continues alone until its
+coroutines have finished.
 
-It knows no socket and no thread: links are the shell's. Tasks have hashes that count, because asyncio keeps them in
-sets. Invariant: what runs, and in which order, is a function of the world alone.
+The loop has no sockets or threads; the shell provides the links. Tasks have sequential hashes, because asyncio keeps
+them in sets. Invariant: the order of callbacks depends only on the world.
 """
 
 from __future__ import annotations
@@ -37,7 +37,7 @@ class SimTask(asyncio.Task[T]):
 
 
 class SimLoop(asyncio.BaseEventLoop):
-    """``fault`` is told what nobody caught. Times in seconds of the world."""
+    """The loop. ``fault`` is called with unhandled exceptions. Times are world seconds."""
 
     def __init__(self, world: World, fault: Callable[[str], None]) -> None:
         super().__init__()
@@ -50,13 +50,13 @@ class SimLoop(asyncio.BaseEventLoop):
         self._still_until = 0.0
         self._number = 0
         self._over = False
-        self._beyond_s = 0.0  # how far this loop has gone beyond the world's end
+        self._beyond_s = 0.0  # how far this loop has advanced since the run ended
 
     # ---- the simulator's side
 
     @contextmanager
     def running(self) -> Iterator[None]:
-        """Inside, this is the running loop."""
+        """Make this the running loop inside the block."""
         before = asyncio._get_running_loop()
         asyncio._set_running_loop(self)
         try:
@@ -65,11 +65,11 @@ class SimLoop(asyncio.BaseEventLoop):
             asyncio._set_running_loop(before)
 
     def stand_still(self, seconds: float) -> None:
-        """Run nothing for a while; what comes meanwhile waits."""
+        """Run nothing for a while. Callbacks that become ready wait."""
         self._still_until = max(self._still_until, self._world.now + seconds)
 
     def wind_up(self, task: asyncio.Task[Any]) -> bool:
-        """The world is over: run on, from one timer to the next, until the task has ended. False if it does not."""
+        """After the run, advance from timer to timer until the task has ended. Return False if it never does."""
         self._over = True
         self._still_until = 0.0
         for _ in range(WIND_UP_TURNS):
@@ -85,10 +85,10 @@ class SimLoop(asyncio.BaseEventLoop):
 
     @property
     def still_until(self) -> float:
-        """Until when it stands still, or did last."""
+        """The end of the current or most recent stall."""
         return self._still_until
 
-    # ---- AbstractEventLoop, as far as the SDK uses it; what the base class has beyond that belongs to sockets
+    # ---- the part of AbstractEventLoop that the SDK uses; the rest concerns sockets
 
     def time(self) -> float:
         return self._world.now + self._beyond_s
@@ -134,17 +134,17 @@ class SimLoop(asyncio.BaseEventLoop):
         return False
 
     def set_debug(self, enabled: bool) -> None:
-        """Debugging measures real time: there is none here."""
+        """Do nothing: debug mode measures real time."""
 
     def is_running(self) -> bool:
         return True
 
     def is_closed(self) -> bool:
-        """When the world is over."""
+        """Return whether the run is over."""
         return self._over
 
     def __del__(self) -> None:
-        """It holds nothing that would have to be closed."""
+        """Do nothing: there are no resources to release."""
 
     def call_exception_handler(self, context: dict[str, Any]) -> None:
         if not self._over:
@@ -152,9 +152,9 @@ class SimLoop(asyncio.BaseEventLoop):
             self._fault(f"{context.get('message')}: {error!r}")
 
     def _timer_handle_cancelled(self, handle: asyncio.TimerHandle) -> None:
-        """It is passed over when its time comes."""
+        """Do nothing: a cancelled timer is skipped when it is due."""
 
-    # ---- turns
+    # ---- iterations
 
     def _want_turn(self) -> None:
         if not self._turn_due and not self._over:
@@ -173,7 +173,7 @@ class SimLoop(asyncio.BaseEventLoop):
             self._want_turn()
 
     def _run_ready(self) -> None:
-        """What is ready now, and timers that are due; what they make ready is for the next turn."""
+        """Run ready callbacks and due timers. Callbacks that they schedule run in the next iteration."""
         now = self.time()
         while self._timers and self._timers[0][0] <= now:
             self._runnable.append(heapq.heappop(self._timers)[2])

@@ -1,15 +1,15 @@
-"""The links between nodes: delays, blocked directions, broken and re-made connections, and a ruder datagram mode.
+"""Simulated links between nodes, with delays, blocked directions, reconnects and a datagram mode.
 
-In the stream mode a link behaves as TCP does: messages arrive in order, a blocked direction holds them back, and they
-are lost only with the connection. When a process dies, what it sent before still arrives, and the other end hears of
-the close later. In the datagram mode single messages are dropped, doubled and overtaken: rougher than anything a real
-node meets, to stress the core; single directions can be in such ``trouble`` in either mode. Heartbeats have a
-connection of their own.
+In stream mode a link behaves like TCP: messages arrive in order, a blocked direction holds them, and they are lost only
+with the connection. When a process dies, its earlier messages still arrive and the peer sees the close later. In
+datagram mode single messages are dropped, duplicated and reordered, which is harsher than a real deployment and
+stresses the core. ``trouble`` applies the same faults to one direction in either mode. Heartbeats have their own
+connection.
 
-A link may be narrow: what is sent waits until everything before it has passed. However wide it is, ``waiting`` tells
-how many bytes are on their way to a node, held ones too: the senders have to bound that.
+A link may have limited bandwidth. ``waiting`` counts the bytes in transit to a node, including held ones, which senders
+must keep bounded.
 
-Messages travel as objects and payloads as bytes; nobody may change either.
+Messages travel as objects and payloads as bytes. Neither may be mutated.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ from corgi.sim.world import World
 if TYPE_CHECKING:
     from corgi.sim.process import Process
 
-BEATS_HELD = 64  # heartbeats that a blocked direction keeps for later
+BEATS_HELD = 64  # heartbeats that a blocked direction buffers
 
 SendWatch = Callable[["Process", NodeId, PeerMessage, Buffer], None]
 
 
 @dataclass(slots=True)
 class NetworkOptions:
-    """What the links are like; times in seconds, chances per message. ``bytes_per_s``: of each direction."""
+    """Link properties. Times are in seconds, probabilities per message, and ``bytes_per_s`` per direction."""
 
     delay_min: float = 0.000_1
     delay_mean: float = 0.000_3
@@ -41,7 +41,7 @@ class NetworkOptions:
     spike_max: float = 0.030
     close_delay_max: float = 0.025  # a killed process's sockets are closed late
     reconnect_max: float = 0.060
-    break_after_max: float = 3.0  # a blocked connection gives up after at most this
+    break_after_max: float = 3.0  # the longest time until a blocked connection breaks
     datagrams: bool = False
     drop: float = 0.0
     duplicate: float = 0.0
@@ -50,11 +50,11 @@ class NetworkOptions:
 
 @dataclass(frozen=True, slots=True)
 class Trouble:
-    """What one direction of a link does beyond its usual delays, whatever the mode: chances per message."""
+    """Extra faults of one direction of a link in either mode, as probabilities per message."""
 
     drop: float = 0.0
     duplicate: float = 0.0
-    overtake: float = 0.0  # it waits up to ``overtake_max`` seconds, and what is sent later passes it
+    overtake: float = 0.0  # the message waits up to ``overtake_max`` seconds, and later ones pass it
     overtake_max: float = 0.050
 
 
@@ -62,18 +62,18 @@ NO_TROUBLE = Trouble()
 
 
 class End:
-    """One end of a connection: who listens there, since when, and what is on its way to it."""
+    """One end of a connection, with the messages in transit to it."""
 
     __slots__ = ("arrival", "free_at", "heard", "held", "opened", "peer", "process", "waiting")
 
     def __init__(self, process: Process, peer: NodeId, opened: float) -> None:
         self.process = process
         self.peer = peer
-        self.opened = opened  # when it is told; nothing arrives before
-        self.heard = False  # told that the connection is there
-        self.arrival = opened  # when the last message on its way arrives: order
-        self.free_at = opened  # when everything on its way has passed the link
-        self.waiting = 0  # payload bytes on their way
+        self.opened = opened  # when the process learns of the connection; nothing arrives earlier
+        self.heard = False  # the process knows that the connection is open
+        self.arrival = opened  # arrival time of the last message in transit, which keeps the order
+        self.free_at = opened  # when the link has transmitted everything sent so far
+        self.waiting = 0  # payload bytes in transit
         self.held: list[tuple[PeerMessage, Buffer]] = []  # sent into a blocked direction
 
 
@@ -96,20 +96,20 @@ class SimNetwork:
         self.watch = watch
         self.chance = world.stream("network")
         self.processes: dict[NodeId, Process] = {}
-        self.slow: dict[NodeId, float] = {}  # seconds added to whatever the node sends
-        self.loss: dict[NodeId, float] = {}  # chance that a datagram of the node is dropped, if above the usual
+        self.slow: dict[NodeId, float] = {}  # extra delay (s) of everything that a node sends
+        self.loss: dict[NodeId, float] = {}  # a node's drop probability, if above the usual one
         self.trouble: dict[tuple[NodeId, NodeId], Trouble] = {}  # source and target
         self.blocked: set[tuple[NodeId, NodeId]] = set()
         self._connections: dict[tuple[NodeId, NodeId], Connection] = {}
-        self._closing: dict[tuple[NodeId, NodeId], float] = {}  # (who, peer): when the last close is told
+        self._closing: dict[tuple[NodeId, NodeId], float] = {}  # (node, peer) -> when the last close is reported
         self._beats_held: dict[tuple[NodeId, NodeId], list[Heartbeat | Gossip]] = {}
         self.dropped = self.doubled = self.overtaken = 0
-        self.waiting_max = 0  # bytes that were ever on their way from one node to another
+        self.waiting_max = 0  # the most bytes that were ever in transit from one node to another
 
-    # ---- what nodes do
+    # ---- called by nodes
 
     def send(self, process: Process, peer: NodeId, message: PeerMessage, payload: Buffer) -> None:
-        """A message of ``process``; dropped unless its end of a connection to ``peer`` is open."""
+        """Send a message. It is dropped unless the sender's end of the connection is open."""
         self.watch(process, peer, message, payload)
         source = process.id
         connection = self._connections.get(_pair(source, peer))
@@ -131,7 +131,7 @@ class SimNetwork:
             self._carry(connection, target, message, payload)
 
     def beat(self, process: Process, peer: NodeId, message: Heartbeat | Gossip) -> None:
-        """A heartbeat or gossip, on their own connection."""
+        """Send a heartbeat or gossip on their separate connection."""
         source = process.id
         if isinstance(message, Heartbeat) and process.beaten != message.number:
             process.beaten = message.number
@@ -147,19 +147,19 @@ class SimNetwork:
         if self.options.drop and self.chance.random() < self.options.drop:
             self.dropped += 1
             return
-        self.world.after(self._delay(source), _hand_beat, target, source, message)
+        self.world.after(self._delay(source), _deliver_beat, target, source, message)
 
-    # ---- what happens to processes
+    # ---- process lifecycle
 
     def process_up(self, process: Process) -> None:
-        """A process listens: connect it with everybody it can reach, one by one."""
+        """Connect a newly started process to each reachable peer."""
         self.processes[process.id] = process
         for other in sorted(self.processes):
             if other != process.id:
                 self._reconnect_later(process.id, other)
 
     def process_down(self, process: Process) -> None:
-        """A process died: its peers hear of it when the kernel has closed its sockets."""
+        """Break the connections of a dead process. Its peers notice when the kernel has closed its sockets."""
         if self.processes.get(process.id) is process:
             del self.processes[process.id]
         delay = self.chance.random() * self.options.close_delay_max
@@ -167,10 +167,10 @@ class SimNetwork:
             if process.id in pair and connection.ends[process.id].process is process:
                 self._break(pair, connection, delay)
 
-    # ---- what faults do
+    # ---- faults
 
     def block(self, source: NodeId, target: NodeId, *, reset: bool = False) -> None:
-        """Let nothing pass from ``source`` to ``target``; with ``reset`` the connection breaks at once."""
+        """Block the traffic from ``source`` to ``target``. With ``reset`` the connection breaks immediately."""
         self.blocked.add((source, target))
         pair = _pair(source, target)
         connection = self._connections.get(pair)
@@ -179,7 +179,7 @@ class SimNetwork:
             self.world.after(patience, self._break_if_blocked, pair, connection)
 
     def unblock(self, source: NodeId, target: NodeId) -> None:
-        """Let messages pass again, those held first."""
+        """Unblock a direction, delivering the held messages first."""
         self.blocked.discard((source, target))
         connection = self._connections.get(_pair(source, target))
         if connection is not None:
@@ -190,14 +190,14 @@ class SimNetwork:
         for beat in self._beats_held.pop((source, target), ()):
             receiver = self.processes.get(target)
             if receiver is not None:
-                self.world.after(self._delay(source), _hand_beat, receiver, source, beat)
+                self.world.after(self._delay(source), _deliver_beat, receiver, source, beat)
 
     def unblock_all(self) -> None:
         for source, target in sorted(self.blocked):
             self.unblock(source, target)
 
     def cut(self, one: NodeId, other: NodeId) -> None:
-        """Break the connection of two nodes; they connect again."""
+        """Break the connection between two nodes. They reconnect."""
         pair = _pair(one, other)
         connection = self._connections.get(pair)
         if connection is not None:
@@ -206,7 +206,7 @@ class SimNetwork:
     def connected(self, one: NodeId, other: NodeId) -> bool:
         return _pair(one, other) in self._connections
 
-    # ---- how it is done
+    # ---- internals
 
     def _delay(self, source: NodeId) -> float:
         options, chance = self.options, self.chance
@@ -216,7 +216,7 @@ class SimNetwork:
         return delay + self.slow.get(source, 0.0)
 
     def _carry(self, connection: Connection, end: End, message: PeerMessage, payload: Buffer) -> None:
-        """Put a message on its way; in the stream mode behind everything sent before."""
+        """Schedule the arrival of a message, in stream mode after all earlier ones."""
         options, chance = self.options, self.chance
         source = end.peer
         trouble = self.trouble.get((source, end.process.id), NO_TROUBLE)
@@ -240,14 +240,14 @@ class SimNetwork:
             arrival = max(arrival, end.opened)
         if duplicate and chance.random() < duplicate:
             self.doubled += 1
-            self.world.at(arrival + self._delay(source), self._tell, end, message, payload)
+            self.world.at(arrival + self._delay(source), self._deliver, end, message, payload)
         self.world.at(arrival, self._arrive, end, message, payload)
 
     def _arrive(self, end: End, message: PeerMessage, payload: Buffer) -> None:
         end.waiting -= len(payload)
-        self._tell(end, message, payload)
+        self._deliver(end, message, payload)
 
-    def _tell(self, end: End, message: PeerMessage, payload: Buffer) -> None:
+    def _deliver(self, end: End, message: PeerMessage, payload: Buffer) -> None:
         if end.heard:
             end.process.fact("peer_message", end.peer, message, memoryview(payload))
 
@@ -286,7 +286,7 @@ class SimNetwork:
             self._break(pair, connection, self.chance.random() * 0.2)
 
     def _break(self, pair: tuple[NodeId, NodeId], connection: Connection, delay: float) -> None:
-        """Both ends hear of it, each at its own time, after what is still on its way to them."""
+        """Close a connection. Each end is notified at its own time, after the messages in transit to it."""
         connection.broken = True
         del self._connections[pair]
         self._beats_held.pop(pair, None)
@@ -303,7 +303,7 @@ class SimNetwork:
             end.process.fact("peer_lost", end.peer)
 
 
-def _hand_beat(target: Process, source: NodeId, message: Heartbeat | Gossip) -> None:
+def _deliver_beat(target: Process, source: NodeId, message: Heartbeat | Gossip) -> None:
     if isinstance(message, Heartbeat):
         target.fact("heartbeat", source, message)
     else:

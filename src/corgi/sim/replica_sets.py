@@ -1,7 +1,7 @@
-"""Replica sets that change while all else goes on: in some runs, by chance of their own.
+"""Random replica set changes during a run, drawn from a separate random stream.
 
-An operator without a plan takes nodes in and out of groups, one at a time, with three of them at the least, whoever is
-down or cut off meanwhile. Leaders refuse what cannot be done just now.
+Nodes are added to and removed from Paxos groups one at a time, keeping at least three, regardless of which nodes are
+down or partitioned. Leaders refuse changes that are not possible at the moment.
 """
 
 from __future__ import annotations
@@ -12,17 +12,17 @@ from corgi.sim.cluster import Cluster
 from corgi.sim.process import Process
 from corgi.sim.world import World
 
-SHARE = 0.25  # of runs with more nodes than a group needs
+SHARE = 0.25  # of the runs that have more nodes than a group needs
 REPLICAS_MIN = 3
 
 
 def wanted(world: World, asked: bool | None) -> bool:
-    """Whether replica sets change in a run; None leaves it to the seed."""
+    """Return whether replica sets change in a run. With ``asked`` None the seed decides."""
     return world.stream("replica sets").random() < SHARE if asked is None else asked
 
 
 class SetChanges:
-    """Asks for changes until ``until`` (s)."""
+    """Requests changes until the time given to ``start``."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster

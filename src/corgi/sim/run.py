@@ -1,4 +1,4 @@
-"""One run from a seed, and a suite of them: chaos, then healing, then every operation ends and replicas are equal."""
+"""A simulated run: inject faults, heal, let every operation end, and check that the replicas are equal."""
 
 from __future__ import annotations
 
@@ -32,20 +32,20 @@ from corgi.sim.replica_sets import wanted as sets_wanted
 from corgi.sim.world import Note, World, line
 from corgi.sim.years import Years
 
-REST_S = 2.0  # no log start moves any more
-SETTLE_S = 15.0  # after that every operation must have ended and every replica be equal
-QUEUES_SETTLE_S = 40.0  # … and so much later with queues: one message after the other, and some kill several workers
-MOVES_SETTLE_S = 30.0  # … or where groups move, one after the other
+REST_S = 2.0  # for log starts to stop moving
+SETTLE_S = 15.0  # by then every operation must have ended and all replicas must be equal
+QUEUES_SETTLE_S = 40.0  # extra time for queues: messages are handled in order, and some kill several workers
+MOVES_SETTLE_S = 30.0  # extra time for Paxos groups to move, one after the other
 DRAIN_S = 10.0
 OPERATIONS_PER_S = 20
-SPREAD_SHARE = 0.6  # of the runs in which replica sets change: groups lie on some of the nodes
-EVENTS_MAX = 5_000_000  # of a run: fifty times what a busy one needs
+SPREAD_SHARE = 0.6  # of the runs with replica set changes host each Paxos group on only some nodes
+EVENTS_MAX = 5_000_000  # in a run; fifty times the need of a busy one
 RUNAWAY = "runaway"
 
 
 @dataclass(frozen=True, slots=True)
 class Phases:
-    """When everything heals, when producers make no new batches, and how long a run is at the least."""
+    """When the faults heal, when producers stop, and the minimum length of a run."""
 
     heal_at_s: float
     stop_at_s: float
@@ -58,32 +58,34 @@ SHORT = Phases(8.0, 10.0, 12.0)
 
 @dataclass(frozen=True, slots=True)
 class Options:
-    """How to run. ``faults`` None draws the kinds from the seed, ``nodes`` None their number, ``rough`` None the links:
-    True are lossy datagrams and a busy workload."""
+    """The options of a run. For each field that is None, the seed decides.
+
+    ``rough`` selects lossy datagram links and a busy workload.
+    """
 
     faults: tuple[str, ...] | None = None
     nodes: int | None = None
     rough: bool | None = None
-    groups: bool | None = None  # are there consumer groups?
+    groups: bool | None = None  # consumer groups
     transactions: bool | None = None
-    years: bool | None = None  # do clocks show another year, and messages grow old?
-    classic: bool | None = None  # is there a group of Kafka's classic protocol?
-    queues: bool | None = None  # is there a topic with queues?
-    sets: bool | None = None  # do replica sets change?
-    operator: bool = True  # … perhaps as nodes come and go? Else often and at random, as mutants need it
-    available: bool | None = None  # is there a topic that takes messages without a majority?
-    queue_features: tuple[str, ...] | None = None  # what the queue topic is combined with
-    shrink: bool | None = None  # are capacity limits shrunk?
-    background: bool = True  # are there producers and readers of plain topics?
+    years: bool | None = None  # clocks that are wrong by a year, and retention by age
+    classic: bool | None = None  # a consumer group of Kafka's classic protocol
+    queues: bool | None = None  # a queue topic
+    sets: bool | None = None  # replica set changes
+    operator: bool = True  # allow an operator to cause them; otherwise they are frequent and random, as mutants need
+    available: bool | None = None  # a topic that accepts messages without a majority
+    queue_features: tuple[str, ...] | None = None  # the features that the queue topic is combined with
+    shrink: bool | None = None  # shrunken capacity limits
+    background: bool = True  # producers and readers of plain topics
     short: bool = False  # a third of the time under faults
-    minimum: bool = True  # a run with too few operations is a failure of the simulator
+    minimum: bool = True  # fail a run that has too few operations to prove anything
 
     @property
     def phases(self) -> Phases:
         return SHORT if self.short else LONG
 
     def flags(self) -> str:
-        """The same for ``corgi sim``."""
+        """Return the ``corgi sim`` flags for these options."""
         flags = [f"--faults {','.join(self.faults)}"] if self.faults is not None else []
         if self.nodes is not None:
             flags.append(f"--nodes {self.nodes}")
@@ -104,7 +106,7 @@ class Options:
 
 @dataclass(slots=True)
 class Result:
-    """What a run found."""
+    """The result of a run."""
 
     seed: int
     violations: list[Violation]
@@ -115,9 +117,9 @@ class Result:
     faults: int
     coverage: Counter[str]
     options: Options
-    focus: Focus = NOWHERE  # where the first broken rule was
-    replicas: list[str] = field(default_factory=list)  # how each stood at the end of a failure
-    notes: Sequence[Note] = ()  # what happened, as it was noted: all of it when traced
+    focus: Focus = NOWHERE  # the location of the first violation
+    replicas: list[str] = field(default_factory=list)  # the state of each replica after a failure
+    notes: Sequence[Note] = ()  # the raw transcript; complete if the run was traced
     traced: bool = False
 
     @property
@@ -126,17 +128,17 @@ class Result:
 
     @property
     def transcript(self) -> list[str]:
-        """The notes, readable."""
+        """The notes as readable lines."""
         return [line(note) for note in self.notes]
 
 
 def run_seed(seed: int, options: Options | None = None, *, trace: bool = False) -> Result:
-    """Run one seed. With ``trace`` the transcript is kept as a whole; the run itself is the same."""
+    """Run one seed. ``trace`` keeps the whole transcript, and does not change the run."""
     collecting = gc.isenabled()
-    told = logging.getLogger("corgi.client")
-    quiet = told.disabled
-    gc.disable()  # what a run makes lives until its end
-    told.disabled = True  # what befalls simulated users is in the transcript
+    logger = logging.getLogger("corgi.client")
+    quiet = logger.disabled
+    gc.disable()  # a run's objects live until it ends
+    logger.disabled = True  # the transcript already has the clients' events
     options = options or Options()
     chosen = limits.choose(World(seed).stream("limits"), options.shrink)
     try:
@@ -147,7 +149,7 @@ def run_seed(seed: int, options: Options | None = None, *, trace: bool = False) 
                 run.world.note("faults", f"limits: {', '.join(f'{m}.{n}={v}' for (m, n), v in chosen.items())}")
             return run.run()
     finally:
-        told.disabled = quiet
+        logger.disabled = quiet
         if collecting:
             gc.enable()
 
@@ -155,7 +157,7 @@ def run_seed(seed: int, options: Options | None = None, *, trace: bool = False) 
 def run_suite(
     first: int, count: int, progress: Callable[[Result], None] | None = None, options: Options | None = None
 ) -> list[Result]:
-    """Run ``count`` seeds from ``first`` on, each told to ``progress``."""
+    """Run ``count`` seeds starting at ``first``, and pass each result to ``progress``."""
     results = []
     for seed in range(first, first + count):
         result = run_seed(seed, options)
@@ -221,7 +223,7 @@ class _Run:
         self.replicas: list[str] = []
 
     def _shape(self) -> ClusterOptions:
-        """The cluster that the seed asks for."""
+        """Draw the cluster's options from the seed."""
         chance = self.world.stream("shape")
         compaction = self.world.stream("compaction shape")
         flow = self.world.stream("flow")
@@ -281,7 +283,7 @@ class _Run:
                 self.violations.extend(self.workload.queues.verify())
             self.replicas = self.cluster.describe()
             self.cluster.finish()
-            self.workload.tell()
+            self.workload.record_results()
             self.violations.extend(check_history(self.history))
             self._check_size()
         result = self._result()
@@ -289,10 +291,10 @@ class _Run:
         return result
 
     def _until(self, when: float) -> bool:
-        """Whether something broke before ``when``."""
+        """Run until ``when``. Return whether there was a violation."""
         broke = self.world.run(when, EVENTS_MAX)
         if self.world.events >= EVENTS_MAX and not self.violations:
-            text = f"{EVENTS_MAX} events in {self.world.now:.3f} s: something goes round in a circle"
+            text = f"{EVENTS_MAX} events in {self.world.now:.3f} s: the run is in a loop"
             self.violations.append(Violation(RUNAWAY, text, self.world.now))
         return broke
 
@@ -302,7 +304,7 @@ class _Run:
         return self._until(self.phases.stop_at_s)
 
     def _finish(self) -> bool:
-        """No new work: every operation ends, and the replicas become equal."""
+        """Stop producing, and wait until every operation has ended and the replicas are equal."""
         self.context.producing = False
         limit, rest = self.phases.stop_at_s + SETTLE_S, self.phases.stop_at_s + REST_S
         if self.workload.queues is not None:
@@ -321,7 +323,7 @@ class _Run:
         ):
             return True
         if not self.cluster.rest_compaction():
-            self.history.unfinished.append("compaction does not come to rest")
+            self.history.unfinished.append("compaction does not finish")
         self.history.unfinished.extend(self.workload.unfinished())
         if not self.cluster.replicas_equal():
             self.history.unfinished.extend(["replicas differ", *self.cluster.describe()])
@@ -335,7 +337,7 @@ class _Run:
         drainers += [MemoryTopicReader(self.memory_topic, node) for node in members]
         for drainer in drainers:
             drainer.start()
-        # A group may go home meanwhile, when a node was started late.
+        # A Paxos group may still move to its preferred leader if a node started late.
         equal = self.cluster.replicas_equal
         if self._run_until(self.world.now + DRAIN_S, lambda: all(d.idle() for d in drainers) and equal()):
             return True
@@ -343,7 +345,7 @@ class _Run:
         return self._until(max(self.world.now, self.phases.seconds_min))
 
     def _run_until(self, limit: float, done: Callable[[], bool]) -> bool:
-        """Run until ``done``, asked every 50 ms, or ``limit``; whether something broke."""
+        """Run until ``done``, polled every 50 ms, or until ``limit``. Return whether there was a violation."""
         while self.world.now < limit and not done():
             if self._until(min(limit, self.world.now + 0.05)):
                 return True

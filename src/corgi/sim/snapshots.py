@@ -1,6 +1,6 @@
-"""The Snapshots port of one simulated process: whole files on the disk, or none.
+"""The Snapshots port of a simulated process. Snapshot files are atomic.
 
-What was committed is safe from kills and power losses; an unfinished snapshot is gone with its process.
+A committed snapshot survives kills and power losses. An unfinished one is lost with its process.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ if TYPE_CHECKING:
 
 
 class SimSnapshots:
-    """Every call takes as long as a sync of the disk, and pieces reach it one after the other."""
+    """Every call takes as long as a disk sync, and chunks are written in order."""
 
     def __init__(self, world: World, disk: SimDisk, process: Process) -> None:
         self.world = world

@@ -1,4 +1,4 @@
-"""The SpoolFiles port of one simulated process. A write that its end interrupts is lost, torn or kept."""
+"""The SpoolFiles port of a simulated process. A write that a crash interrupts is lost, torn or kept."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 
 class SimSpool:
-    """Every call takes as long as a sync of the disk."""
+    """Every call takes as long as a disk sync."""
 
     def __init__(self, process: Process) -> None:
         self._process = process

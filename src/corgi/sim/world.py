@@ -1,8 +1,8 @@
-"""Virtual time: one queue of events, clocks that disagree, chance from named streams, and a transcript with its hash.
+"""Virtual time: the event queue, skewed clocks, named random streams, and the transcript with its hash.
 
-Everything that happens in a run is an event of this queue. The order of two events at one time is the order in which
-they were scheduled, so a run is a function of its seed alone. The transcript keeps objects and formats them only when
-somebody wants to read it; the hash covers every note, so two runs with one hash did the same things at the same times.
+Everything in a run is an event in one queue. Simultaneous events run in the order in which they were scheduled, so a
+run depends only on its seed. The transcript stores objects and formats them on demand. The hash covers every note, so
+two runs with the same hash did the same things at the same times.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from typing import Any
 
 import msgspec
 
-WALL_AT_ZERO_MS = 1_700_000_000_000  # what an unskewed wall clock shows when a run begins
-TRANSCRIPT_LINES = 3_000  # kept when the run is not traced as a whole
+WALL_AT_ZERO_MS = 1_700_000_000_000  # the correct wall time at the start of a run
+TRANSCRIPT_LINES = 3_000  # kept when the run is not traced
 
-Note = tuple[float, str, object]  # when (s), who took it in, what
+Note = tuple[float, str, object]  # time (s), source, event
 
 _TIME = struct.Struct("<d")
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class World:
-    """The queue of events and the one true time, in seconds since the run began."""
+    """The event queue and the true time, in seconds since the run began."""
 
     __slots__ = ("_halted", "_hash", "_queue", "_sequence", "events", "now", "seed", "transcript")
 
@@ -43,11 +43,11 @@ class World:
         self._hash = hashlib.blake2b(digest_size=16)
 
     def stream(self, name: str) -> Random:
-        """A source of chance of its own, so that drawing from one never shifts another."""
+        """Return an independent random stream, so that drawing from one never changes another."""
         return Random(f"{self.seed}/{name}")
 
     def at(self, when: float, call: Callable[..., None], *arguments: object) -> None:
-        """Call at the time ``when`` (s), at once in the queue's order if that is past."""
+        """Schedule a call at ``when`` (s), or next in the queue's order if that time has passed."""
         sequence = self._sequence = self._sequence + 1
         heapq.heappush(self._queue, (max(when, self.now), sequence, call, arguments))
 
@@ -57,11 +57,11 @@ class World:
         heapq.heappush(self._queue, (self.now + delay, sequence, call, arguments))
 
     def halt(self) -> None:
-        """Let ``run`` return behind the event that happens now, for good."""
+        """Stop the run permanently after the current event."""
         self._halted = True
 
     def run(self, until: float, events_max: int = sys.maxsize) -> bool:
-        """Run events up to the time ``until``; True if the world was halted before, or has seen ``events_max``."""
+        """Run events up to the time ``until``. Return True if the run was halted or reached ``events_max``."""
         queue = self._queue
         pop = heapq.heappop
         while queue and queue[0][0] <= until and not self._halted:
@@ -76,7 +76,7 @@ class World:
         return self._halted
 
     def note(self, who: str, what: object) -> None:
-        """Put into the transcript and the hash: a text, or a struct that msgpack can write."""
+        """Add a text, or a struct that msgpack can encode, to the transcript and the hash."""
         self.transcript.append((self.now, who, what))
         self._hash.update(_TIME.pack(self.now))
         self._hash.update(who.encode())
@@ -87,13 +87,13 @@ class World:
 
 
 def line(note: Note) -> str:
-    """A note of the transcript, readable: time in ms, who, what."""
+    """Format a note of the transcript: time in ms, source, event."""
     time, who, what = note
     return f"{time * 1000:12.3f} {who:<10} {what}"
 
 
 class SimClock:
-    """The clock of one machine: it may start anywhere, run a little fast or slow, and its wall time may jump."""
+    """One machine's clock. It has an arbitrary origin and a slight drift, and its wall time can jump."""
 
     __slots__ = ("_offset", "_rate", "_wall_offset_ms", "_world")
 
@@ -114,5 +114,5 @@ class SimClock:
         self._wall_offset_ms += milliseconds
 
     def true_time(self, reading: float) -> float:
-        """When (world time, s) this clock's monotonic reading will be ``reading``."""
+        """Return the world time (s) at which this clock's monotonic reading will be ``reading``."""
         return (reading - self._offset) / self._rate

@@ -1,9 +1,9 @@
-"""Wall clocks that show another year, and a topic whose messages grow old: in some runs, by chance of their own.
+"""Wall clocks that are wrong by a year, combined with retention by age. Drawn from a separate random stream.
 
-One node's clock is wrong, always the same one's, or all of them at once, as on one machine; for 10 ms, for a second, or
-for good; ahead or behind. The topic keeps a week. Its producers (``records.date``) date some records two weeks back,
-which may go, and some a year ahead. Whatever clocks show, nothing younger goes (``lost-write``), and while most clocks
-are right log time never runs ahead (``log-time-ahead``).
+Either one fixed node's clock is wrong, or all clocks are, as on a single machine. The error lasts 10 ms, a second or
+permanently, in either direction. The topic retains one week. Its producers (``records.date``) date some records two
+weeks back, which may be deleted, and some a year ahead. No younger record may ever be deleted (``lost-write``), and log
+time must not run ahead while most clocks are right (``log-time-ahead``).
 """
 
 from __future__ import annotations
@@ -19,10 +19,10 @@ YEAR_MS = 365 * DAY_MS
 
 
 class Years:
-    """``topic`` is None in a run without all this."""
+    """The clock faults and their topic. ``topic`` is None in a run without them."""
 
     def __init__(self, cluster: Cluster, context: RunContext, wanted: bool | None = None) -> None:
-        """``wanted``: whether there is all this; None leaves it to the seed."""
+        """With ``wanted`` None, the seed decides whether the run has these faults."""
         self._cluster = cluster
         self._context = context
         self._world = context.world
@@ -34,10 +34,10 @@ class Years:
         members = cluster.members
         self._together = len(members) == 1 or chance.random() < 0.3
         self._wrong = members if self._together else (chance.choice(members),)
-        self._ahead_ms = 0  # of those clocks, now
+        self._ahead_ms = 0  # the current error of the affected clocks
 
     def start(self, until: float) -> None:
-        """Clocks go wrong now and then before ``until`` (s)."""
+        """Schedule a few clock jumps before ``until`` (s)."""
         if self.topic is not None:
             for _ in range(self._chance.choice((1, 3, 6))):
                 self._world.at(2.0 + self._chance.random() * (until - 2.0), self._jump)
@@ -56,10 +56,10 @@ class Years:
         self._ahead_ms = ahead_ms
 
     def verify(self) -> None:
-        """At the end of a run."""
+        """Check at the end of a run that log time has not run ahead."""
         true_ms = WALL_AT_ZERO_MS + int(self._world.now * 1000)
         if self.topic is None or self._together:
-            return  # a node that starts while all clocks are wrong can know of no other time
+            return  # a node that starts while all clocks are wrong cannot know the right time
         for node in self._cluster.up():
             process = self._cluster.process_of(node)
             for group in process.node.groups if process is not None else ():

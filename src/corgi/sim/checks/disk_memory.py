@@ -1,4 +1,4 @@
-"""What is durable on one disk, whatever its node believes."""
+"""The checks' own record of what is durable on one disk, independent of the node's view."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 
 
 class DiskMemory:
-    """Promises, votes and recoveries, as records told of them."""
+    """The promises, votes and recoveries in a disk's records."""
 
     __slots__ = (
         "excused",
@@ -24,26 +24,27 @@ class DiskMemory:
     )
 
     def __init__(self) -> None:
-        self.marks: dict[NodeId, int] = {}  # how far the log of each peer was durable, as this disk tells
-        self.past: set[tuple[GroupId, Slot, Ballot]] = set()  # votes that a recovery made up for
+        self.marks: dict[NodeId, int] = {}  # the durable log position of each peer, as recorded on this disk
+        self.past: set[tuple[GroupId, Slot, Ballot]] = set()  # votes that a recovery has superseded
         self.promised: dict[GroupId, Ballot] = {}  # by any record
-        self.written: dict[GroupId, Ballot] = {}  # by promises and votes; a segment's state may run ahead of them
+        self.written: dict[GroupId, Ballot] = {}  # by promises and votes; a segment's state record may be ahead of them
         self.votes: set[tuple[GroupId, Slot, Ballot]] = set()
-        self.faulty: set[tuple[GroupId, Slot, Ballot]] = set()  # of them those whose values are damaged
-        self.given_up: set[tuple[GroupId, Slot, Ballot]] = set()  # by the operator's word
-        self.known: dict[GroupId, Slot] = {}  # up to where records tell that slots are chosen
+        self.faulty: set[tuple[GroupId, Slot, Ballot]] = set()  # the votes whose values are damaged
+        self.given_up: set[tuple[GroupId, Slot, Ballot]] = set()  # losses that the operator accepted
+        self.known: dict[GroupId, Slot] = {}  # the last slot recorded as chosen
         self.sworn: dict[GroupId, Ballot] = {}  # by promises
-        self.settled = 0  # recoveries that are complete
-        self.settling: set[tuple[GroupId, Slot, Ballot]] = set()  # votes before a recovery, which makes up for them
-        self.excused: set[tuple[GroupId, Slot, Ballot]] = set()  # synced in this life; a restart need not find them
+        self.settled = 0  # completed recoveries
+        self.settling: set[tuple[GroupId, Slot, Ballot]] = set()  # votes that the running recovery will supersede
+        # synced by this process, but a restart need not find them
+        self.excused: set[tuple[GroupId, Slot, Ballot]] = set()
 
     def lacks(self, other: DiskMemory) -> bool:
-        """A vote or a promise of the other is not here."""
+        """Return whether ``other`` has a vote or promise that this disk lacks."""
         promised = any(self.promised.get(group, 0) < ballot for group, ballot in other.promised.items())
         return promised or not other.votes <= self.votes
 
     def copy(self) -> DiskMemory:
-        """For a disk image: what the image holds."""
+        """Return a copy for a disk image."""
         other = DiskMemory()
         other.marks = dict(self.marks)
         other.promised = dict(self.promised)

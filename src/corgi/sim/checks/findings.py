@@ -1,4 +1,4 @@
-"""Which rules a run broke. The first one ends it."""
+"""The violations of a run. The first one ends it."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from corgi.sim.world import World
 
 
 class Focus(NamedTuple):
-    """Where a rule was broken, as far as one can tell: 0 is every node or slot, -1 every group."""
+    """The location of a violation, as far as it is known. 0 means any node or slot, and -1 any Paxos group."""
 
     node: int = 0
     group: int = -1
@@ -30,7 +30,7 @@ def show(ballot: Ballot) -> str:
 
 
 class Findings:
-    """``focus`` tells where the first one is."""
+    """The violations so far. ``focus`` is the location of the first."""
 
     def __init__(self, world: World) -> None:
         self.violations: list[Violation] = []
@@ -38,7 +38,7 @@ class Findings:
         self._world = world
 
     def violate(self, name: str, detail: str, focus: Focus | None = None) -> None:
-        """A broken rule, by name; ``focus`` tells where, for those who read what led to it."""
+        """Record a violation and halt the run. ``focus`` selects the transcript excerpts in the report."""
         if not self.violations and focus is not None:
             self.focus = focus
         self.violations.append(Violation(name, detail, self._world.now))

@@ -1,6 +1,6 @@
-"""What is on each disk and what each replica believes, held against the votes that are durable.
+"""Checks of disk contents and replica state against the durable votes.
 
-A restart has to find what was synced, unless a recovery made up for it, a snapshot covers it, or a disk was damaged.
+A restart must find every synced record, unless a recovery superseded it, a snapshot covers it, or the disk was damaged.
 """
 
 from __future__ import annotations
@@ -29,27 +29,27 @@ _PROMISING = (RecordKind.PROMISE, RecordKind.ACCEPT, RecordKind.STATE)
 
 
 class Ledger:
-    """What disks hold and replicas believe in one run."""
+    """The checks' view of all disks and replicas in one run."""
 
     def __init__(self, findings: Findings, nodes: int, groups: int = 2**16, memory_groups: int = 2**16) -> None:
-        """``memory_groups`` lie behind the first ``groups``."""
+        """The ids of the ``memory_groups`` follow those of the first ``groups``."""
         self._memory = range(groups, groups + memory_groups)
         self.votes = Votes(nodes, findings)
         self.messages = MessageChecks(self._memory, self.votes, findings)
-        # Memory groups that went on although a majority had forgotten votes: from which slot on, and the ballot that
-        # all had promised; votes below it choose nothing there any more.
+        # Memory groups that continued after a majority lost votes, with the first affected slot and the ballot that all
+        # nodes promised. From that slot on, votes in lower ballots choose nothing.
         self.restarted: dict[GroupId, list[tuple[Slot, Ballot]]] = {}
         self.findings = findings
         self._lossy_seen: set[tuple[GroupId, Ballot]] = set()
         self._digests: dict[tuple[GroupId, Slot], tuple[int, NodeId]] = {}
-        self._taken: dict[tuple[NodeId, GroupId], list[Ballot]] = {}  # granted and told to a node in doubt
+        self._taken: dict[tuple[NodeId, GroupId], list[Ballot]] = {}  # ballots granted to a recovering node
 
     # ---- disks
 
     def synced(self, node: NodeId, memory: DiskMemory, records: Sequence[LogRecord]) -> None:
-        """These records became durable on this node's disk, in this order."""
+        """Record that these records became durable on the node's disk, in this order."""
         for record in records:
-            self._write_down(node, memory, record)
+            self._record(node, memory, record)
             self.messages.own_proposal(node, record)
             if record.kind in (RecordKind.LEARNED, RecordKind.STORE):
                 ballots = self.votes.slots.get((record.group, record.slot))
@@ -65,14 +65,14 @@ class Ledger:
         holes: int,
         covered: Sequence[Slot] = (),
     ) -> bool:
-        """A restart read these records. What was synced before is among them, covered by a group's snapshot, or
-        overtaken by a later vote in the slot, unless there are ``holes``.
+        """Check the records that a restart read. Return True if promises or votes were lost in a hole.
 
-        True: promises or votes are lost in one.
+        Unless there are ``holes``, every synced record must be among them, covered by a snapshot, or superseded by a
+        later vote in its slot.
         """
         found = DiskMemory()
         for record in records:
-            self._write_down(node, found, record, memory)
+            self._record(node, found, record, memory)
             self.messages.own_proposal(node, record)
         found.votes |= {vote for vote in memory.votes if covered and vote[1] <= covered[vote[0]]}
         highest = {(group, slot): ballot for group, slot, ballot in sorted(found.votes)}
@@ -82,10 +82,10 @@ class Ledger:
             if covered and (slot <= covered[group] or ballot < highest.get((group, slot), 0))
         }
         found.votes |= known
-        # The end of a recovery, or the operator's word, may have reached the disk without anybody's hearing of it.
+        # The end of a recovery, or an accepted loss, may have reached the disk without being reported.
         memory.votes -= (found.past & memory.settling) | found.given_up
         if holes:
-            memory.votes -= {vote for vote in memory.votes - found.votes if self._made_up_for(node, vote, found)}
+            memory.votes -= {vote for vote in memory.votes - found.votes if self._superseded(node, vote, found)}
         lost = holes > 0 and found.lacks(memory)
         if lost:
             self.votes.forget_unheard(node, found)
@@ -115,7 +115,7 @@ class Ledger:
     def lazily_lost(
         self, node: NodeId, memory: DiskMemory, records: Sequence[LogRecord], covered: Sequence[Slot]
     ) -> bool:
-        """Of what a restart is about to read, votes in memory groups are missing that nothing has made up for."""
+        """Return whether the records of a restart lack memory group votes that nothing has superseded."""
         found = DiskMemory()
         highest: dict[tuple[GroupId, Slot], Ballot] = {}
         for record in records:
@@ -128,12 +128,12 @@ class Ledger:
             group in self._memory
             and slot > (covered[group] if covered else 0)
             and ballot > highest.get((group, slot), 0)
-            and not self._made_up_for(node, (group, slot, ballot), found)
+            and not self._superseded(node, (group, slot, ballot), found)
             for group, slot, ballot in memory.votes
         )
 
     def power_lost(self, node: NodeId, memory: DiskMemory) -> None:
-        """What this disk knew of memory groups may be gone, but for its promises."""
+        """Forget the disk's memory group votes, which a power loss may have removed. Promises are kept."""
         for group in [group for group in memory.promised if group in self._memory]:
             memory.promised[group] = memory.sworn.get(group, Ballot(0))
             memory.written.pop(group, None)
@@ -144,8 +144,10 @@ class Ledger:
         self.votes.forget_unheard(node, memory, groups=self._memory)
 
     def restarted_with_loss(self, process: Process, group: GroupId, first: Slot) -> None:
-        """A leader was promised by all, of whom a majority may have forgotten votes: what was chosen from ``first`` on,
-        which none of them has applied, may be gone."""
+        """Record that a memory group continues although a majority may have lost votes.
+
+        All nodes have promised the new leader. Values chosen from ``first`` on, which no node has applied, may be gone.
+        """
         running = [other for node in process.cluster.members if (other := process.cluster.process_of(node)) is not None]
         running = [other for other in running if other.id in process.node.groups[group].replica.members.bit]
         first = Slot(max(first, 1 + max(other.node.groups[group].machine.applied for other in running)))
@@ -159,22 +161,22 @@ class Ledger:
             for node in tenure.lossy:
                 self.messages.granted[(*process.peer_losses(node, group), group)] = tenure.ballot
 
-    def _made_up_for(self, node: NodeId, vote: tuple[GroupId, Slot, Ballot], found: DiskMemory) -> bool:
-        """The node has recovered since, and promised a ballot above this vote: a hole where it lay means nothing."""
+    def _superseded(self, node: NodeId, vote: tuple[GroupId, Slot, Ballot], found: DiskMemory) -> bool:
+        """Return whether the node has since recovered and promised a higher ballot, so that losing the vote is
+        harmless.
+        """
         group, _, ballot = vote
         promised = found.promised.get(group, 0)
         return any(ballot < granted <= promised for granted in self._taken.get((node, group), ()))
 
     def granted(self, node: NodeId, message: Rejoined) -> None:
-        """A node in doubt is told of a fresh ballot."""
+        """Record that a recovering node received a fresh ballot."""
         self._taken.setdefault((node, message.group), []).append(message.ballot)
 
-    def _write_down(
-        self, node: NodeId, memory: DiskMemory, record: LogRecord, before: DiskMemory | None = None
-    ) -> None:
-        """``before``: what is known of the disk, if this is a second look at it."""
+    def _record(self, node: NodeId, memory: DiskMemory, record: LogRecord, before: DiskMemory | None = None) -> None:
+        """Add a record to ``memory``. ``before`` is the earlier view of the disk if a restart is rereading it."""
         if record.kind is RecordKind.NODE and record.group == NO_GROUP:
-            self._told(memory, msgspec.msgpack.decode(record.payload, type=NodeRecord))
+            self._node_record(memory, msgspec.msgpack.decode(record.payload, type=NodeRecord))
         group, ballot = record.group, record.ballot
         itself = record.kind in (RecordKind.STATE, RecordKind.LEARNED)
         memory.known[group] = max(memory.known.get(group, Slot(0)), record.slot if itself else record.commit)
@@ -185,54 +187,54 @@ class Ledger:
             memory.settling.discard(vote)
             if not isinstance(record, FaultyRecord):
                 memory.faulty.discard(vote)
-            elif vote not in memory.votes:  # else it can be read where it lay before
+            elif vote not in memory.votes:  # otherwise the earlier copy is still readable
                 memory.faulty.add(vote)
             if vote in memory.votes:
                 return  # copied forward to a newer segment
             memory.votes.add(vote)
             if not isinstance(record, FaultyRecord) and not (before is not None and self._given_up(vote)):
                 self.votes.add(node, record)
-            known = vote in memory.past and record.release is None  # only a copy is told to nobody
+            known = vote in memory.past and record.release is None  # only copied records have no release
             known |= before is not None and (vote in before.votes or vote in before.past)
             if known and memory.written.get(group, 0) > ballot:
-                return  # copied forward, and the segment where it lay first was freed
+                return  # copied forward, and its original segment was freed
         memory.promised[group] = max(memory.promised.get(group, Ballot(0)), ballot)
         if record.kind is not RecordKind.STATE:
             written = memory.written.get(group, Ballot(0))
             if ballot < written:
-                text = f"node {node}: {record} behind a promise of {show(written)}"
+                text = f"node {node}: {record} after a promise of {show(written)}"
                 self.findings.violate("promise-went-back", text, focus_of(node, record))
             memory.written[group] = max(written, ballot)
         if record.kind is RecordKind.PROMISE:
             memory.sworn[group] = max(memory.sworn.get(group, Ballot(0)), ballot)
 
     def _given_up(self, vote: tuple[GroupId, Slot, Ballot]) -> bool:
-        """A lossy restart went past this vote, of which no promise told: what a disk still tells of it is history."""
+        """Return whether a restart with loss passed this vote, which no promise reported. It no longer counts."""
         group, slot, ballot = vote
         return any(slot >= first and ballot < promised for first, promised in self.restarted.get(group, ()))
 
-    def _told(self, memory: DiskMemory, told: NodeRecord) -> None:
-        for group, slot in told.cut:  # the operator accepts the loss: of what was known chosen, and of damaged votes
+    def _node_record(self, memory: DiskMemory, note: NodeRecord) -> None:
+        for group, slot in note.cut:  # the operator accepts the loss of slots known chosen, and of damaged votes
             known = memory.known.get(group, Slot(0))
-            behind = {vote for vote in memory.votes if vote[0] == group and vote[1] > slot}
-            lost = {vote for vote in behind if vote[1] <= known or vote in memory.faulty}
+            later = {vote for vote in memory.votes if vote[0] == group and vote[1] > slot}
+            lost = {vote for vote in later if vote[1] <= known or vote in memory.faulty}
             memory.known[group] = min(known, slot)
             memory.votes -= lost
             memory.faulty -= lost
             memory.given_up |= lost
             memory.past |= lost
-        if told.accepted or told.cut or told.emptied:
+        if note.accepted or note.cut or note.emptied:
             return
-        if told.peer:
-            if told.durable_to >= 0:
-                memory.marks[NodeId(told.peer)] = told.durable_to
+        if note.peer:
+            if note.durable_to >= 0:
+                memory.marks[NodeId(note.peer)] = note.durable_to
             return
-        lazy = bool(told.memory)  # a recovery is of the memory groups, or of all others
+        lazy = bool(note.memory)  # a recovery concerns either the memory groups or all others
         over = {vote for vote in memory.settling if (vote[0] in self._memory) == lazy}
-        if told.recovering and not told.repeated:
+        if note.recovering and not note.repeated:
             memory.settling -= over
             memory.settling |= {vote for vote in memory.votes if (vote[0] in self._memory) == lazy}
-        elif not told.recovering:
+        elif not note.recovering:
             memory.excused |= memory.votes & over
             memory.past |= memory.votes & over
             memory.votes -= over
@@ -242,7 +244,7 @@ class Ledger:
     # ---- replicas
 
     def turn_ended(self, process: Process) -> None:
-        """Compare what this node believes with what is durable."""
+        """Compare the node's view of chosen slots with the durable votes."""
         seen = process.seen
         process.held = {group.id for group in process.node.groups if group.held}
         for group in process.node.groups:
@@ -254,7 +256,7 @@ class Ledger:
             prefix = replica.prefix
             number = group.id
             if group.founders and number not in self.votes.founders:
-                self._born(process, number, group.founders)
+                self._group_created(process, number, group.founders)
             if prefix != seen[number] and (replica.votes or number not in self._memory):
                 for slot in range(seen[number] + 1, prefix + 1):
                     ballots = self.votes.slots.get((number, Slot(slot)))
@@ -269,8 +271,8 @@ class Ledger:
                     text = f"node {process.id} applied {group.machine.applied} of group {number}, chosen {prefix}"
                     self.findings.violate("chosen-without-quorum", text, Focus(process.id, number))
 
-    def _born(self, process: Process, group: GroupId, founders: tuple[NodeId, ...]) -> None:
-        """The first node knows of a group: what disks lost before is no matter there."""
+    def _group_created(self, process: Process, group: GroupId, founders: tuple[NodeId, ...]) -> None:
+        """Register a new Paxos group, in which earlier disk losses do not matter."""
         self.votes.founders[group] = ReplicaSet(Slot(0), founders)
         for node in founders:
             self.messages.granted[(*process.peer_losses(node, group), group)] = Ballot(0)
@@ -284,7 +286,7 @@ class Ledger:
     # ---- clients
 
     def answered(self, process: Process, request: WireMessage, reply: WireMessage) -> None:
-        """A node answers a client: what it confirms it must have applied."""
+        """Check that a node has applied the appends that it confirms."""
         if not isinstance(request, Produce) or not isinstance(reply, ProduceReply) or request.acks != 2:
             return
         for (topic, partition, _), (error, offset, _) in zip(request.batches, reply.results, strict=True):
@@ -293,8 +295,8 @@ class Ledger:
                 found = (group.machine.partitions.get((topic, partition)) for group in groups)
                 logs = [log for log in found if log is not None]
                 if offset < 0 and any(has_delays(log.config) for log in logs):
-                    continue  # something of the batch comes later
+                    continue  # part of the batch is delayed
                 ends = [log.end for log in logs]
-                if ends and not any(0 <= offset < end for end in ends):  # none: deleted in the same turn
+                if ends and not any(0 <= offset < end for end in ends):  # no log: deleted in the same iteration
                     text = f"node {process.id} confirms {topic}/{partition}@{offset}, its end is {ends}"
                     self.findings.violate("early-answer", text, Focus(process.id))

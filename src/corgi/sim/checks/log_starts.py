@@ -1,9 +1,8 @@
-"""Where partitions may begin: what is gone was asked away by a client, or was too much to keep.
+"""Checks of log starts: messages are deleted only at a client's request or by retention.
 
-The checks over the history forgive whatever lies below a partition's start, so the start itself has to be checked.
-It moves by LOG_START commands alone. Each is judged on the replica that applies it first; every other replica, and each
-restart and snapshot, then has to tell the same start at the same slot. How old something may become is judged by nobody
-here.
+The history checks ignore everything below a partition's start, so the start itself must be checked. Only LOG_START and
+TRIM_SETTLED commands move it. Each command is checked on the first replica that applies it. Every other replica,
+restart and snapshot must then have the same start at the same slot. Retention by age is not checked here.
 """
 
 from __future__ import annotations
@@ -32,8 +31,11 @@ Apply: TypeAlias = "Callable[[Slot, Buffer], list[Outcome]]"
 
 
 class _Move(NamedTuple):
-    """A partition that is about to begin at ``wanted``: that is ``start``, as compaction may have left nothing there.
-    ``last_bytes``: the length of the last whole batch that goes."""
+    """A pending move of a log start to ``wanted``.
+
+    The actual ``start`` may be higher if compaction left nothing there. ``last_bytes`` is the length of the last whole
+    batch that is deleted.
+    """
 
     log: PartitionLog
     wanted: Offset
@@ -42,22 +44,22 @@ class _Move(NamedTuple):
 
 
 class LogStarts:
-    """One run's. ``violate`` takes the name of a broken rule and what was seen."""
+    """The log starts of one run. ``violate`` takes the name of a check and a description."""
 
     def __init__(self, violate: Callable[[str, str], None]) -> None:
         self._violate = violate
-        self._asked: dict[Place, int] = {}  # up to where clients have had records deleted
-        self._known: dict[Place, list[tuple[Slot, Offset]]] = {}  # from which slot on a partition begins where
-        self._moving: dict[GroupId, set[Slot]] = {}  # slots with a LOG_START
-        self._seen: dict[GroupId, Slot] = {}  # up to which slot anybody has applied
+        self._asked: dict[Place, int] = {}  # the highest offset that clients asked to delete up to
+        self._known: dict[Place, list[tuple[Slot, Offset]]] = {}  # (first slot, log start) for each move
+        self._moving: dict[GroupId, set[Slot]] = {}  # slots with a command that moves a log start
+        self._seen: dict[GroupId, Slot] = {}  # the last slot that any replica has applied
 
     def asked(self, message: DeleteRecords) -> None:
-        """A client has the beginnings of partitions deleted; it names offsets, not "the end"."""
+        """Record a client's request to delete records. It must name offsets, not "the end"."""
         for topic, partition, offset in message.partitions:
             self._asked[topic, partition] = max(offset, self._asked.get((topic, partition), 0))
 
     def watched(self, node: NodeId, machine: Machine) -> Apply:
-        """``machine.apply``, and a look at what it did."""
+        """Return a wrapper of ``machine.apply`` that checks log start moves."""
         apply, group = machine.apply, machine.group
         moving = self._moving.setdefault(group, set())
 
@@ -80,12 +82,12 @@ class LogStarts:
         return watching
 
     def compare(self, node: NodeId, machine: Machine) -> None:
-        """Each partition of a group begins where what this node has applied lets it begin."""
+        """Check that every partition of the machine has the log start that belongs to its applied slot."""
         for log in machine.partitions.values():
             self._compare(node, machine.applied, log)
 
     def forget(self, group: GroupId, first: Slot) -> None:
-        """A group whose votes were lost goes on from this slot with other values."""
+        """Forget the slots from ``first`` on, because the group lost its votes and continues with other values."""
         self._seen[group] = min(self._seen.get(group, Slot(0)), Slot(first - 1))
         self._moving[group] -= {slot for slot in self._moving[group] if slot >= first}
 
@@ -98,11 +100,11 @@ class LogStarts:
             self._violate(NAME, text)
 
     def _judge(self, slot: Slot, move: _Move) -> None:
-        """The first replica has applied it."""
+        """Check a move that the first replica has just applied."""
         log = move.log
         known = self._known.setdefault((log.topic, log.partition), [])
         while known and known[-1][0] >= slot:
-            known.pop()  # a group that has lost votes went another way
+            known.pop()  # the group lost votes and chose other values
         before = known[-1][1] if known else BEGINNING
         known.append((slot, log.start))
         if cleanup_groups(log.config) and log.start >= before:
@@ -110,8 +112,8 @@ class LogStarts:
         if log.start < before or log.start != move.start:
             text = f"{_name(log)} began at {before}, is to begin at {move.wanted}, and begins at {log.start}"
             self._violate(NAME, text)
-        elif move.wanted > self._asked.get((log.topic, log.partition), 0) and not _too_much(move):
-            text = f"{_name(log)} began at {before} and begins at {log.start}, for which nobody has asked"
+        elif move.wanted > self._asked.get((log.topic, log.partition), 0) and not _over_retention(move):
+            text = f"{_name(log)} began at {before} and begins at {log.start}, which was never requested"
             self._violate(NAME, f"{text}: {log.bytes} bytes are left, {move.last_bytes} went last, {log.config}")
 
 
@@ -120,7 +122,7 @@ def _name(log: PartitionLog) -> str:
 
 
 def _moves(machine: Machine, value: Buffer) -> list[_Move]:
-    """The partitions that this value is about to have begin later."""
+    """Return the log start moves that this value will make."""
     found: dict[Place, _Move] = {}
     for command in iter_commands(value):
         wanted = decode_log_start(command.body) if command.kind in MOVING else None
@@ -136,9 +138,11 @@ def _moves(machine: Machine, value: Buffer) -> list[_Move]:
     return list(found.values())
 
 
-def _too_much(move: _Move) -> bool:
-    """Even the last batch that went was more than the partition keeps. It has only grown since somebody reckoned so,
-    unless it is compacted."""
+def _over_retention(move: _Move) -> bool:
+    """Return whether retention justifies the move: keeping even the last deleted batch would exceed the limit.
+
+    Unless it is compacted, the partition can only have grown since the leader computed the move.
+    """
     log = move.log
     if log.topic < FIRST_USER_TOPIC:
         return log.bytes + move.last_bytes > system_bytes(log.topic)

@@ -1,4 +1,4 @@
-"""What nodes tell each other: it must be on their disks, and who has forgotten votes gives no new ones."""
+"""Checks of peer messages: their content must be durable, and a node that lost votes must not vote until recovered."""
 
 from __future__ import annotations
 
@@ -28,20 +28,22 @@ if TYPE_CHECKING:
 
 
 class MessageChecks:
-    """``memory``: the numbers of the memory groups."""
+    """``memory`` is the range of the memory groups' ids."""
 
     def __init__(self, memory: range, votes: Votes, findings: Findings) -> None:
-        self.granted: dict[tuple[NodeId, int, GroupId], Ballot] = {}  # who, after which loss, from which ballot on
+        # (node, loss count, group) -> first allowed ballot
+        self.granted: dict[tuple[NodeId, int, GroupId], Ballot] = {}
         self._memory = memory
         self._votes = votes
         self._findings = findings
-        self._committed: dict[tuple[GroupId, Ballot], Slot] = {}  # commit indexes told, per ballot
-        self._forwards: dict[tuple[Origin, int], set[Ballot]] = {}  # command, in which ballots it may be proposed
-        self._changes: dict[tuple[GroupId, Ballot], Slot] = {}  # of the replica set: the last slot of its ballot
+        self._committed: dict[tuple[GroupId, Ballot], Slot] = {}  # the highest announced commit index
+        self._forwards: dict[tuple[Origin, int], set[Ballot]] = {}  # command -> the ballots that may propose it
+        # the slot of a replica set change, which ends its ballot
+        self._changes: dict[tuple[GroupId, Ballot], Slot] = {}
         self._proposed: dict[tuple[GroupId, Slot], list[Buffer]] = {}
 
     def sent(self, process: Process, peer: NodeId, message: PeerMessage, payload: Buffer) -> None:
-        """A node sends: what it says must be on its disk."""
+        """Check a message that a node sends."""
         if isinstance(message, Accepted):
             vote = (message.group, message.slot, message.ballot)
             if vote not in process.memory.votes and vote not in process.memory.excused:
@@ -72,29 +74,31 @@ class MessageChecks:
             self.granted[key] = min(message.ballot, self.granted.get(key, message.ballot))
 
     def beaten(self, process: Process, message: Heartbeat) -> None:
-        """A node sends a heartbeat: a leader's tells a commit index as well."""
+        """Check the commit indexes in a leader's heartbeat."""
         for lead in message.leads:
             if lead.quorum_age_ms >= 0 and ballot_node(lead.ballot) == process.id:
                 self._check_commit(process, lead.group, lead.ballot, lead.prefix)
 
     def _check_commit(self, process: Process, group: GroupId, ballot: Ballot, commit: Slot) -> None:
-        """Who voted in this ballot will take its vote for chosen up to the commit index."""
-        told = self._committed.get((group, ballot), 0)
-        if commit <= told:
+        """Check a commit index: voters of this ballot will treat their votes up to it as chosen."""
+        announced = self._committed.get((group, ballot), 0)
+        if commit <= announced:
             return
         self._committed[group, ballot] = commit
-        for slot in range(told + 1, commit + 1):
+        for slot in range(announced + 1, commit + 1):
             ballots = self._votes.slots.get((group, Slot(slot)))
             vote = ballots.by_ballot.get(ballot) if ballots is not None else None
             if ballots is not None and vote is not None and ballots.chosen and vote[0] != ballots.value:
                 text = (
-                    f"node {process.id} tells slot {slot} of group {group} as chosen in {show(ballot)}, where it lost"
+                    f"node {process.id} reports slot {slot} of group {group} as chosen in {show(ballot)}, where it lost"
                 )
                 self._findings.violate("false-commit", text, Focus(process.id, group, slot))
 
     def own_proposal(self, node: NodeId, record: LogRecord) -> None:
-        """A leader's vote for what it proposes may be on its disk before the value was sent to anybody; after a kill
-        between write and sync a restart is the first to tell of it."""
+        """Check a leader's vote for its own proposal, which may be durable before the value is sent.
+
+        After a kill between the write and the sync, the restart is the first time that the checks see it.
+        """
         if (
             record.kind is RecordKind.ACCEPT
             and ballot_node(record.ballot) == node
@@ -103,25 +107,27 @@ class MessageChecks:
             self._check_proposal(node, record, record.payload)
 
     def _check_proposal(self, node: NodeId, message: Accept | LogRecord, value: Buffer) -> None:
-        """What others forwarded may enter the log only in the ballot that the forward named."""
+        """Check that forwarded commands are proposed only in the ballot that the forward named."""
         known = self._proposed.setdefault((message.group, message.slot), [])
         if any(other is value or other == value for other in known):
-            return  # proposed again, as it was
+            return  # an unchanged reproposal
         known.append(value)
         for command in iter_commands(value):
             if origin_node(command.origin) != node:
                 ballots = self._forwards.get((command.origin, command.counter), ())
                 if message.ballot not in ballots:
-                    what = f"command {command.counter} of node {origin_node(command.origin)}"
-                    text = f"node {node} proposes {what} in {show(message.ballot)}, forwarded in {sorted(ballots)}"
+                    forward = f"command {command.counter} of node {origin_node(command.origin)}"
+                    text = f"node {node} proposes {forward} in {show(message.ballot)}, forwarded in {sorted(ballots)}"
                     self._findings.violate("forward-out-of-ballot", text, Focus(node, message.group, message.slot))
 
     def _check_change(self, node: NodeId, message: Accept, value: Buffer) -> None:
-        """A new change of the replica set is proposed when all before it is chosen, the leader's epoch record among it,
-        and nothing follows it in its ballot."""
+        """Check that a replica set change is the last proposal of its ballot, and that all earlier slots are chosen.
+
+        The earlier slots include the leader's epoch record.
+        """
         group, slot = message.group, message.slot
         if slot > self._changes.get((group, message.ballot), slot):
-            text = f"node {node} proposes {message} behind a change of the replica set"
+            text = f"node {node} proposes {message} after a change of the replica set"
             self._findings.violate("change-out-of-turn", text, Focus(node, group, slot))
         if may_change_set(value):
             self._changes.setdefault((group, message.ballot), slot)
@@ -132,7 +138,7 @@ class MessageChecks:
     def _check_doubt(self, process: Process, group: GroupId, ballot: Ballot) -> None:
         memory = group in self._memory
         if memory and process.node.groups[group].replica.acceptor.lossy:
-            return  # says so, and counts only beside all others
+            return  # it declares the loss, and counts only together with all other nodes
         losses = process.doubted + (process.forgotten if memory else 0)
         if losses:
             granted = self.granted.get((process.id, losses, group))

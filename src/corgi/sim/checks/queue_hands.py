@@ -1,8 +1,8 @@
-"""Looks on at what workers of queues have in hand, and checks that no queue is in two hands at the same time.
+"""A check that two workers never hold messages of the same queue at the same time.
 
-A ``Watch`` stands between the core of the SDK and one of its consumers, where a partition's messages come in. By the
-world's true time, and whoever leads: when a worker gets a message, no other worker of the group that is alive may
-believe that it has one of the same queue. A process that stands still believes so until its session is over.
+A ``Watch`` sits between the SDK's core and a consumer, where the messages of a partition arrive. When a worker receives
+a message, no other living worker of the group may believe that it holds one of the same queue, in true time and
+whichever node leads. A stalled process holds that belief until its session expires.
 """
 
 from __future__ import annotations
@@ -18,11 +18,11 @@ from corgi.history.model import NEVER
 from corgi.sim.clients.machines import Machine
 from corgi.wire.queue_messages import Taken
 
-AWAKE_S = 0.002  # who stood still needs a few turns to notice what is over
+AWAKE_S = 0.002  # a process needs a few iterations after a stall to notice expired sessions
 
 
 class Watch:
-    """The ``Listener`` of one work. ``handled``: offsets whose handler has ended, though that may not be stored yet."""
+    """The ``Listener`` of one attachment. ``handled`` has the offsets whose handler has ended, settled or not."""
 
     def __init__(self, hands: Hands, machine: Machine, wish: Wish, listener: Listener) -> None:
         self.machine = machine
@@ -34,7 +34,7 @@ class Watch:
         self._place = cast("QueuePartition", listener)
 
     def believes(self, now: float) -> bool:
-        """Whether it holds to what it has."""
+        """Return whether the worker still considers its leases valid."""
         if not self.machine.alive or (self.work is not None and self.work.ended):
             return False
         still_until = self.machine.loop.still_until
@@ -43,19 +43,19 @@ class Watch:
         return now <= self.work.confirmed_at + self.wish.session_ms / 1000
 
     def overdue(self, now: float) -> bool:
-        """Whether nobody has confirmed for a session that it is alive, and it had the time to notice."""
+        """Return whether the session has expired unconfirmed, and the worker has had time to notice."""
         awake = self.machine.loop.still_until + AWAKE_S < now
         return awake and self.work is not None and now > self.work.confirmed_at + self.wish.session_ms / 1000
 
-    def in_hand(self) -> dict[bytes, int]:
-        """The queues of which it has messages that it will handle or does, each with one of them."""
+    def in_flight(self) -> dict[bytes, int]:
+        """Return one offset for each queue of which the worker has a message that it is handling or will handle."""
         return {
             one.key or b"": offset
             for offset, one in self._place.open.items()
             if offset not in self.handled and one.attempt <= self._hands.attempts
         }
 
-    # The work's facts
+    # The Listener interface
 
     def held(self) -> Sequence[Offset]:
         return self._place.held()
@@ -83,8 +83,11 @@ class Watch:
 
 
 class Hands:
-    """All works of a run. ``attempts``: that a message has before it is put aside. ``interrupted`` is told who
-    has lost what it had; ``violate`` of a queue in two hands."""
+    """All attachments of a run.
+
+    ``attempts`` is the limit before a message is dead-lettered. ``interrupted`` is called with a worker that lost its
+    leases, and ``violate`` with a violation.
+    """
 
     def __init__(
         self, attempts: int, interrupted: Callable[[Machine], None], violate: Callable[[str, str], None]
@@ -95,7 +98,7 @@ class Hands:
         self._watches: list[Watch] = []
 
     def watch(self, machine: Machine) -> None:
-        """Look on at all that this process will take."""
+        """Watch every attachment that this process will make."""
         works = machine.shell.core.works
         begin = works.begin
 
@@ -109,7 +112,7 @@ class Hands:
         works.begin = begun  # type: ignore[method-assign]
 
     def taken_at(self, machine: Machine, partition: int, offset: int) -> float:
-        """When the process got a message, NEVER if nobody knows."""
+        """Return when the process received a message, or NEVER if that is unknown."""
         times = [
             watch.taken_at.get(offset, NEVER)
             for watch in self._watches
@@ -118,22 +121,22 @@ class Hands:
         return max(times, default=NEVER)
 
     def handled(self, machine: Machine, partition: int, offset: int) -> None:
-        """A handler has come to its end."""
+        """Record that a handler has ended."""
         for watch in self._watches:
             if watch.machine is machine and watch.wish.partition == partition:
                 watch.handled.add(offset)
 
     def check(self, now: float) -> None:
-        """Whether two workers have messages of one queue, or one has some for too long."""
+        """Report a queue that two workers hold, or a worker that holds messages after its session."""
         held: dict[tuple[str, int, bytes, int], tuple[Watch, int]] = {}
         for watch in self._watches:
             if watch.believes(now):
-                if watch.overdue(now) and watch.in_hand():
+                if watch.overdue(now) and watch.in_flight():
                     self._violate(
-                        "queue-held-too-long", f"{watch.machine.name} has {watch.in_hand()} after its session"
+                        "queue-held-too-long", f"{watch.machine.name} has {watch.in_flight()} after its session"
                     )
                     return
-                for queue, offset in watch.in_hand().items():
+                for queue, offset in watch.in_flight().items():
                     place = watch.wish.group, watch.wish.partition, queue, watch.wish.topic
                     other, another = held.setdefault(place, (watch, offset))
                     if other.wish.worker != watch.wish.worker:

@@ -1,4 +1,4 @@
-"""Which value is chosen in which slot, reckoned from the votes that are durable, whatever nodes believe."""
+"""The chosen value of each slot, computed from durable votes and independently of the nodes' views."""
 
 from __future__ import annotations
 
@@ -11,33 +11,34 @@ from corgi.sim.checks.findings import Findings, Focus, focus_of, show
 
 
 class Ballots:
-    """The votes of one slot: per ballot the value and who voted."""
+    """The votes of one slot: the value and the voters of each ballot."""
 
     __slots__ = ("by_ballot", "chosen", "value")
 
     def __init__(self) -> None:
         self.by_ballot: dict[Ballot, tuple[bytes, set[NodeId]]] = {}
-        self.chosen = Ballot(0)  # the lowest ballot known to have chosen
+        self.chosen = Ballot(0)  # the lowest ballot known to have chosen the value
         self.value = b""
 
 
 class Votes:
-    """All votes of a run. ``chosen_slots`` counts those that were ever chosen."""
+    """All votes of a run. ``chosen_slots`` counts the slots that were ever chosen."""
 
     def __init__(self, nodes: int, findings: Findings) -> None:
-        """``nodes``: so many, from 1 on, vote in groups that have not changed their replica set."""
+        """Nodes 1 to ``nodes`` vote in Paxos groups whose replica set has not changed."""
         self._sets: dict[GroupId, list[ReplicaSet]] = {}  # changes, in the order of their slots
         self._first = ReplicaSet(Slot(0), tuple(map(NodeId, range(1, nodes + 1))))
         self.founders: dict[GroupId, ReplicaSet] = {}
         self.chosen_slots = 0
         self.slots: dict[tuple[GroupId, Slot], Ballots] = {}
-        self.highest: dict[GroupId, Slot] = {}  # prefix of the replica that is furthest
+        self.highest: dict[GroupId, Slot] = {}  # the longest chosen prefix of any replica
         self._heard: set[tuple[NodeId, GroupId, Slot, Ballot]] = set()
-        self._unheard: set[tuple[NodeId, GroupId, Slot, Ballot]] = set()  # forgotten, but perhaps still on their way
+        # lost from disk, but possibly still in transit
+        self._unheard: set[tuple[NodeId, GroupId, Slot, Ballot]] = set()
         self._findings = findings
 
     def add(self, node: NodeId, record: LogRecord) -> None:
-        """A vote is durable on the disk of ``node``."""
+        """Record a vote that is durable on the disk of ``node``."""
         key = (record.group, record.slot)
         ballots = self.slots.get(key)
         if ballots is None:
@@ -58,12 +59,15 @@ class Votes:
             self._choose(key, ballots, record.ballot, value)
 
     def _set_at(self, group: GroupId, slot: Slot) -> ReplicaSet:
-        """Who decides the slot, by the changes that are chosen so far."""
+        """Return the replica set that decides the slot, according to the changes chosen so far."""
         earlier = (one for one in reversed(self._sets.get(group, [])) if one.slot < slot)
         return next(earlier, self.founders.get(group, self._first))
 
     def _has_majority(self, key: tuple[GroupId, Slot], voters: set[NodeId]) -> bool:
-        """A slot that was chosen before the change in front of it stays so: majorities of both sets meet."""
+        """Return whether the voters are a majority.
+
+        A slot that was chosen before an earlier change stays chosen, because majorities of both sets intersect.
+        """
         nodes = self._set_at(*key).nodes
         return 2 * len(voters.intersection(nodes)) > len(nodes)
 
@@ -80,7 +84,7 @@ class Votes:
                         self._choose(key, ballots, ballot, found)
 
     def heard(self, sender: NodeId, message: Accepted) -> None:
-        """A proposer counts this vote."""
+        """Record that a proposer counted this vote."""
         vote = (sender, message.group, message.slot, message.ballot)
         self._heard.add(vote)
         if vote in self._unheard:
@@ -92,7 +96,7 @@ class Votes:
                 self._choose((message.group, message.slot), ballots, message.ballot, value)
 
     def forget_unheard(self, node: NodeId, kept: DiskMemory, *, groups: range = range(2**16)) -> None:
-        """A disk lost votes. Those that nobody has heard of never happened, unless somebody hears of them yet."""
+        """Discard the lost votes of a disk that no proposer has counted. They count again if they still arrive."""
         for (group, slot), ballots in sorted(self.slots.items()):
             if slot <= self.highest.get(group, 0) or group not in groups:
                 continue
@@ -107,7 +111,7 @@ class Votes:
                 ballots.chosen = Ballot(0)
 
     def forget(self, group: GroupId, first: Slot) -> None:
-        """What was chosen from ``first`` on is gone."""
+        """Forget the values chosen from ``first`` on."""
         for key in [key for key in self.slots if key[0] == group and key[1] >= first]:
             del self.slots[key]
         self.highest[group] = min(self.highest.get(group, Slot(0)), Slot(first - 1))

@@ -1,1 +1,1 @@
-"""What simulated users do, by the protocol, through the core of the SDK, or with all of it."""
+"""Simulated clients, which use the raw protocol, the SDK's core, or the whole SDK."""

@@ -1,8 +1,9 @@
-"""A topic with ``availability=available`` in a run: the SDK publishes to it, and majorities go for seconds at a time.
+"""A topic with ``availability=available``, to which the SDK publishes while majorities are lost for seconds at a time.
 
-At the end all spools are empty, and the topic is read back. Whatever has a receipt is there, unless it was spooled on a
-disk that was lost; nothing is there twice; and what a publisher handed to one node alone is in its order. What
-was on its way when the majority went may be stored by that way, before older messages in the spool that it comes to.
+At the end all spools must be empty, and the topic is read back. Every message with a receipt must be there, unless it
+was spooled on a disk that was lost. No message may be there twice, and messages that a publisher sent to only one node
+must be in order. A message that was in flight when the majority was lost may still be stored through the normal path,
+ahead of older messages in the spool.
 """
 
 from __future__ import annotations
@@ -30,11 +31,11 @@ PARTITIONS = 3
 INTERVAL_S = 0.08
 OUTAGE_S = 2.5
 OUTAGES_APART_S = 9.0
-CRASH_CHANCE = 0.06  # that a node is killed about when it writes what it was handed
+CRASH_CHANCE = 0.06  # probability that a node is killed around the time of a spool write
 
 
 def wanted(world: World, asked: bool | None) -> bool:
-    """Whether a run has such a topic; None leaves it to the seed."""
+    """Return whether a run has such a topic. With ``asked`` None the seed decides."""
     return world.stream("available").random() < SHARE if asked is None else asked
 
 
@@ -47,7 +48,7 @@ class _Sent:
 
 
 class AvailableTopic:
-    """Faults of its own end at ``until`` (s)."""
+    """The workload. Its own faults end at ``until`` (s)."""
 
     def __init__(self, context: RunContext, until: float) -> None:
         self._context = context
@@ -57,8 +58,8 @@ class AvailableTopic:
         self._until = until
         self._machines: list[Machine] = []
         self._sent: list[_Sent] = []
-        self._handed: dict[bytes, dict[NodeId, int]] = {}  # to which nodes, and how often their disks were lost then
-        self._produced: set[bytes] = set()  # what some node got in the usual way
+        self._spooled_on: dict[bytes, dict[NodeId, int]] = {}  # value -> spooling node -> its wipe count at the time
+        self._produced: set[bytes] = set()  # values that a node received in a normal produce request
         self._topic = -1
         self._audited = False
 
@@ -67,7 +68,7 @@ class AvailableTopic:
         self._begin("early publisher")
 
     def idle(self) -> bool:
-        """Asked again and again when nothing new is published: has the topic read back when all is drained."""
+        """Start the audit once all spools are drained, and return whether it is over. Polled after publishing stops."""
         if self.unfinished():
             return False
         if not self._audited:
@@ -89,7 +90,7 @@ class AvailableTopic:
     # ---- faults
 
     def _plan(self) -> None:
-        """The topic is there. The second publisher connects during the first outage."""
+        """Schedule the outages once the topic exists. The second publisher connects during the first."""
         at = self._world.now + 2 * self._chance.random()
         if at < self._until:
             self._world.at(at + 0.5, self._begin, "late publisher")
@@ -98,7 +99,7 @@ class AvailableTopic:
             at += OUTAGES_APART_S
 
     def _outage(self) -> None:
-        """No node hears another, and clients reach all."""
+        """Partition all nodes from each other. Clients still reach them."""
         network, members = self._cluster.network, self._cluster.members
         pairs = [(one, other) for one in members for other in members if one != other]
         self._world.note("faults", "no majority anywhere")
@@ -113,7 +114,9 @@ class AvailableTopic:
                 if isinstance(message, Produce):
                     self._produced.add(record.value or b"")
                 else:
-                    self._handed.setdefault(record.value or b"", {})[node] = self._cluster.computers[node].disk.wipes
+                    self._spooled_on.setdefault(record.value or b"", {})[node] = self._cluster.computers[
+                        node
+                    ].disk.wipes
             at += length
         if isinstance(message, Spool) and self._chance.random() < CRASH_CHANCE:
             self._world.after(self._chance.random() * 0.0008, self._crash, node)
@@ -148,7 +151,7 @@ class AvailableTopic:
         for outcome in last:
             await machine.shell.until(outcome.when_done)
             if outcome.hear() is not None:
-                self._context.violate("stuck", f"{machine.name} cannot publish although all is well: {outcome.error}")
+                self._context.violate("stuck", f"{machine.name} cannot publish after healing: {outcome.error}")
 
     async def _create(self, machine: Machine) -> None:
         topics = Topics(machine.shell)
@@ -174,7 +177,7 @@ class AvailableTopic:
         offsets = dict(found)
         last: dict[tuple[str, int, int], int] = {}
         for sent in self._sent:
-            outcome, offset, handed = sent.outcome, offsets.get(sent.value), self._handed.get(sent.value, {})
+            outcome, offset, handed = sent.outcome, offsets.get(sent.value), self._spooled_on.get(sent.value, {})
             if outcome.hear() is not None:
                 continue
             self._context.history.other_operations += 1
@@ -189,8 +192,10 @@ class AvailableTopic:
     def _check_there(self, sent: _Sent, offset: int | None) -> None:
         node = NodeId(sent.outcome.spooled_on)
         self._cluster.count("spooled_receipts", bool(node))
-        if not node and offset != (told := sent.outcome.base_offset + sent.index):
-            self._context.violate("lost-write", f"{TOPIC}: {sent.value!r} was told to be at {told}, and is at {offset}")
+        if not node and offset != (expected := sent.outcome.base_offset + sent.index):
+            self._context.violate(
+                "lost-write", f"{TOPIC}: {sent.value!r} was acknowledged at {expected}, but is at {offset}"
+            )
         missing = offset is None and node in self._cluster.members
-        if missing and self._handed[sent.value][node] == self._cluster.computers[node].disk.wipes:
-            self._context.violate("lost-write", f"{TOPIC}: {sent.value!r} was spooled on node {node}, and is nowhere")
+        if missing and self._spooled_on[sent.value][node] == self._cluster.computers[node].disk.wipes:
+            self._context.violate("lost-write", f"{TOPIC}: {sent.value!r} was spooled on node {node}, but is lost")

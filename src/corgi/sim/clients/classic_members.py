@@ -1,9 +1,8 @@
-"""Members of one classic consumer group, as Kafka's clients are: they join, sync, beat, fetch and commit offsets.
+"""Members of a classic consumer group that behave like Kafka clients: they join, sync, heartbeat, fetch and commit.
 
-They come and go: some leave, some vanish without a word, some stand still for longer than their session lasts and go on
-as if nothing had happened. Each checkpoint is a register that has to linearize, and passes nothing that no member was
-given. Besides, a check holds against each other what the members of one generation are told, and what those of an
-earlier one may still do.
+Members leave, vanish, or stall beyond their session and then continue as if nothing had happened. Each committed offset
+is a register that must be linearizable, and it may not pass a message that no member received. Further checks compare
+the assignments within a generation, and verify that earlier generations are fenced.
 """
 
 from __future__ import annotations
@@ -33,11 +32,11 @@ WRITE_S = 0.1
 BEAT_S = 0.2
 SESSION_MS = 1_000
 REBALANCE_MS = 1_500
-PATIENCE_S = 1.5  # of a question about checkpoints
-ANSWER_S = 8.0  # for a join: it waits for others, and for the record
-FETCH_BYTES = 256 * 1024  # so that padded records that piled up are read in time
-LIFE_S = 3.0  # mean time until a member leaves, vanishes or stands still
-# Errors with which nothing was written.
+PATIENCE_S = 1.5  # for offset fetches and commits
+ANSWER_S = 8.0  # for a join, which waits for other members and for the group's record
+FETCH_BYTES = 256 * 1024  # large enough to read a backlog of padded records in time
+LIFE_S = 3.0  # mean time until a member leaves, vanishes or stalls
+# Errors that guarantee that nothing was written.
 _REFUSED = frozenset(
     {Fault.UNKNOWN_MEMBER, Fault.GENERATION_OVER, Fault.REBALANCING, Fault.INSTANCE_FENCED}
     | {errors.NOT_LEADER, errors.CONSUMER_FENCED, errors.OVERLOADED, errors.UNKNOWN_TOPIC, errors.UNKNOWN_PARTITION}
@@ -45,7 +44,7 @@ _REFUSED = frozenset(
 
 
 class ClassicGroup:
-    """The group as its members see it, and what the check remembers of them."""
+    """The group's members, and the state of its checks."""
 
     def __init__(self, context: RunContext, chance: Random) -> None:
         self.context = context
@@ -60,18 +59,18 @@ class ClassicGroup:
         self.committed: dict[int, int] = {}  # by partition
         self._leaders: dict[int, str] = {}  # by generation
         self._owners: dict[tuple[int, int], str] = {}  # by generation and partition
-        self._latest: dict[int, int] = {}  # the newest generation that was told a partition's checkpoint
+        self._latest: dict[int, int] = {}  # by partition: the newest generation that read its committed offset
 
     def start(self) -> None:
         for client in (self.writer, *self.members):
             client.start()
 
     def heal(self) -> None:
-        """Nobody comes or goes any more."""
+        """Stop members from leaving, vanishing and stalling."""
         self.healed = True
 
     def idle(self) -> bool:
-        """What is acknowledged has been passed by checkpoints."""
+        """Return whether the committed offsets have passed every acknowledged message."""
         return self.writer.idle() and not self.unfinished()
 
     def unfinished(self) -> list[str]:
@@ -83,23 +82,23 @@ class ClassicGroup:
         left = {number: end for number, end in ends.items() if self.committed.get(number, 0) < end}
         return [f"{GROUP} is to reach {left}, is at {self.committed}", *map(str, self.members)] if left else []
 
-    def tell(self) -> None:
-        """Everything is over: where the group is, into the history."""
+    def record_results(self) -> None:
+        """Add the group's final offsets to the history."""
         for number, offset in sorted(self.committed.items()):
             self.context.history.checkpoints.append(Checkpoint(GROUP, Partition(TOPIC, number), offset))
 
     def count(self, name: str, by: int = 1) -> None:
         self.context.connections.cluster.count(name, by)
 
-    # ---- what the check sees
+    # ---- checks
 
-    def joined(self, told: Joined) -> None:
-        """Members of one generation have one leader; the next process of an instance takes its place."""
-        leader = told.leader.rpartition("-")[0] if self._static else told.leader
-        self.count("classic_generations", told.generation not in self._leaders)
-        known = self._leaders.setdefault(told.generation, leader)
+    def joined(self, reply: Joined) -> None:
+        """Check that a generation has one leader. A static member's next process counts as the same member."""
+        leader = reply.leader.rpartition("-")[0] if self._static else reply.leader
+        self.count("classic_generations", reply.generation not in self._leaders)
+        known = self._leaders.setdefault(reply.generation, leader)
         if known != leader:
-            text = f"{leader} leads generation {told.generation} for {told.member}, {known} for others"
+            text = f"{leader} leads generation {reply.generation} for {reply.member}, {known} for others"
             self.context.violate("split-generation", text)
 
     def assigned(self, member: ClassicMember) -> None:
@@ -109,34 +108,34 @@ class ClassicGroup:
                 text = f"partition {number} is assigned to {owner} and to {member.identity}"
                 self.context.violate("split-generation", f"in generation {member.generation} {text}")
 
-    def told_checkpoint(self, generation: int, number: int) -> None:
+    def read_checkpoint(self, generation: int, number: int) -> None:
         self._latest[number] = max(self._latest.get(number, 0), generation)
 
     def latest(self, number: int) -> int:
-        """A commit that begins now has to be refused to earlier generations than this one."""
+        """Return the newest generation that has read the offset. A commit from an earlier one must now be refused."""
         return self._latest.get(number, 0)
 
 
 class ClassicMember(Client):
-    """One member, and whoever takes its place. It asks one thing at a time."""
+    """A member and its successors. It sends one request at a time."""
 
     def __init__(self, group: ClassicGroup, name: str, instance: str) -> None:
         super().__init__(group.context, name)
         self.group = group
         self.instance = instance
-        self.positions: dict[int, int] = {}  # of its partitions: where it reads on
-        self._told: dict[int, int] = {}  # what their checkpoints are, as far as it knows
+        self.positions: dict[int, int] = {}  # the next offset to read in each assigned partition
+        self._committed_offsets: dict[int, int] = {}  # the committed offsets, as far as this member knows
         self.generation = -1
-        self._begun = 0  # how often it went to where the checkpoints are
-        self._elsewhere: Client | None = None  # reads what does not lie on its coordinator
+        self._begun = 0  # how often it has restarted from the committed offsets
+        self._elsewhere: Client | None = None  # reads partitions that its coordinator does not host
         self._member = ""
-        self._leader: Joined | None = None  # the answer to its join, if it has to assign
+        self._leader: Joined | None = None  # the join response, if this member must assign
         self._step: Callable[[], None] = self._join
         self._question = 0
         self._asking = False
         self._still_until = 0.0
-        self._tired = False  # it will stand still when it has something to commit
-        self._hasty = False  # it has stood still, and goes on with what it was about to do
+        self._will_stall = False  # it will stall as soon as it has something to commit
+        self._stalled = False  # it has stalled, and will commit without a heartbeat first
         self._changes_at = self.world.now + self.chance.expovariate(1 / LIFE_S)
 
     def __str__(self) -> str:
@@ -169,13 +168,13 @@ class ClassicMember(Client):
             self._step()
 
     def _change(self) -> None:
-        """It leaves, vanishes, or stands still; whoever comes next knows nothing of it."""
+        """Leave, vanish or stall. A successor starts without any state."""
         self._changes_at = self.world.now + self.chance.expovariate(1 / LIFE_S)
         what = self.chance.choice(("leave", "vanish", "still", "still"))
         self.world.note(self.name, what)
         self.group.count(f"classic_{what}")
         if what == "still" or self.session is None:
-            self._tired = True
+            self._will_stall = True
             return
         self._still_until = self.world.now + self.chance.choice((0.3, 2.0, 3.5))
         if what == "leave" and self._member:
@@ -190,17 +189,17 @@ class ClassicMember(Client):
 
     def _forget(self) -> None:
         self._member, self.generation, self.positions, self._step = "", -1, {}, self._join
-        self._question += 1  # what is still to be answered was asked by somebody else
+        self._question += 1  # pending responses belong to the previous member
         self._asking = False
 
     def _client(self) -> SimSession:
         assert self.session is not None, "it is connected"
         return self.session
 
-    # ---- asking
+    # ---- requests
 
-    def _consult(self, ask: Callable[[Node, Callable[[Any], None]], None], told: Callable[[Any], None]) -> None:
-        """One question; without an answer for long the next node is asked."""
+    def _consult(self, ask: Callable[[Node, Callable[[Any], None]], None], callback: Callable[[Any], None]) -> None:
+        """Send one request. If no response arrives in time, change to another node."""
         session = self._client()
         self._asking = True
         self._question += 1
@@ -209,7 +208,7 @@ class ClassicMember(Client):
         def answered(what: Any) -> None:
             if number == self._question and session is self.session and self._asking:
                 self._asking = False
-                told(what)
+                callback(what)
 
         def expired() -> None:
             if number == self._question and session is self.session and self._asking:
@@ -219,7 +218,7 @@ class ClassicMember(Client):
         self.world.after(ANSWER_S, expired)
 
     def _fault(self, error: int) -> bool:
-        """Go on as the error asks for; whether there is one."""
+        """React to an error, and return whether there was one."""
         if error == errors.OK:
             return False
         self.world.note(self.name, (self._step.__name__, errors.BY_NUMBER[error].code))
@@ -239,14 +238,14 @@ class ClassicMember(Client):
         client = self._client()
         self._consult(lambda node, done: node.services.classic.join(client, GROUP, request, done), self._joined)
 
-    def _joined(self, told: Joined) -> None:
-        if told.error == Fault.MEMBER_ID_REQUIRED:
-            self._member = told.member
+    def _joined(self, reply: Joined) -> None:
+        if reply.error == Fault.MEMBER_ID_REQUIRED:
+            self._member = reply.member
             self._go()
-        elif not self._fault(told.error):
-            self.group.joined(told)
-            self._member, self.generation, self.positions = told.member, told.generation, {}
-            self._leader = told if told.leader == told.member else None
+        elif not self._fault(reply.error):
+            self.group.joined(reply)
+            self._member, self.generation, self.positions = reply.member, reply.generation, {}
+            self._leader = reply if reply.leader == reply.member else None
             self._step = self._sync
             self._go()
 
@@ -260,10 +259,10 @@ class ClassicMember(Client):
         client = self._client()
         self._consult(lambda node, done: node.services.classic.sync(client, GROUP, request, done), self._synced)
 
-    def _synced(self, told: Synced) -> None:
-        if not self._fault(told.error):
-            self.positions = {number: 0 for _, number in partitions_assigned(told.assignment)}
-            self._told = dict(self.positions)
+    def _synced(self, reply: Synced) -> None:
+        if not self._fault(reply.error):
+            self.positions = {number: 0 for _, number in partitions_assigned(reply.assignment)}
+            self._committed_offsets = dict(self.positions)
             self.group.assigned(self)
             self._step = self._look_up
             self._go()
@@ -279,10 +278,10 @@ class ClassicMember(Client):
         if not self._fault(error) and self.positions:
             self.chance.choice((self._read, self._read, self._commit))()
 
-    # ---- checkpoints
+    # ---- committed offsets
 
     def _note(self, number: int, action: str, new: int | None = None) -> int:
-        """Begin an operation on the checkpoint of a partition; its place in the history."""
+        """Record the start of an operation on a partition's committed offset. Return its index in the history."""
         calls = self.context.history.calls
         register = f"checkpoint of {GROUP} in {Partition(TOPIC, number)}"
         calls.append(Call(self.name, register, action, None, new, OPEN, self.world.now, NEVER))
@@ -293,7 +292,7 @@ class ClassicMember(Client):
         calls[place] = calls[place]._replace(old=old, status=status, ended=self.world.now)
 
     def _look_up(self) -> None:
-        """Where the partitions are to be read from."""
+        """Fetch the committed offsets of the assigned partitions."""
         if not self.positions:
             self._step = self._work
             return
@@ -302,9 +301,9 @@ class ClassicMember(Client):
         places = {number: self._note(number, "read") for number in self.positions}
 
         def ask(node: Node, done: Callable[[Any], None]) -> None:
-            node.services.classic_commits.fetch(client, GROUP, units, PATIENCE_S, lambda *told: done(told))
+            node.services.classic_commits.fetch(client, GROUP, units, PATIENCE_S, lambda *reply: done(reply))
 
-        self._consult(ask, lambda told: self._looked_up(places, *told))
+        self._consult(ask, lambda reply: self._looked_up(places, *reply))
 
     def _looked_up(self, places: dict[int, int], error: int, found: dict[tuple[TopicId, int], Found]) -> None:
         if self._fault(error) or any(one.unstable for one in found.values()):
@@ -312,13 +311,13 @@ class ClassicMember(Client):
         for number, place in places.items():
             one = found.get((self.group.topic.id, number))
             self._end(place, OK, one.offset if one is not None else None)
-            self.positions[number] = self._told[number] = one.offset if one is not None else 0
-            self.group.told_checkpoint(self.generation, number)
+            self.positions[number] = self._committed_offsets[number] = one.offset if one is not None else 0
+            self.group.read_checkpoint(self.generation, number)
         self._begun += 1
         self._step = self._work
 
     def _commit(self) -> None:
-        moved = [(number, at) for number, at in sorted(self.positions.items()) if at != self._told[number]]
+        moved = [(number, at) for number, at in sorted(self.positions.items()) if at != self._committed_offsets[number]]
         if not moved:
             return
         entries = [Entry(self.group.topic.id, number, offset, -1, "") for number, offset in moved]
@@ -342,19 +341,19 @@ class ClassicMember(Client):
                 continue
             self.group.count("classic_commits")
             self._end(place, OK)
-            if entry.partition in self._told and generation == self.generation:
-                self._told[entry.partition] = entry.offset
+            if entry.partition in self._committed_offsets and generation == self.generation:
+                self._committed_offsets[entry.partition] = entry.offset
             self.group.committed[entry.partition] = entry.offset
             if generation < latest[entry.partition]:
                 text = f"{self.name} moves the checkpoint of partition {entry.partition} in generation {generation}"
                 self.context.violate("stale-commit", f"{text}, and {latest[entry.partition]} has read it before")
         next(filter(self._fault, found), None)
 
-    # ---- working
+    # ---- consuming
 
     def _work(self) -> None:
-        """It tells that it lives, and goes on with its partitions."""
-        hasty, self._hasty = self._hasty, False
+        """Send a heartbeat and continue consuming, or commit straight after a stall."""
+        hasty, self._stalled = self._stalled, False
         if hasty and self.positions:
             self._commit()
         else:
@@ -364,15 +363,16 @@ class ClassicMember(Client):
         self._fetch(self, dict(sorted(self.positions.items())), len(self.context.nodes))
 
     def _fetch(self, through: Client, asked: dict[int, int], tries: int) -> None:
-        """What does not lie on the node is asked of others, over a second connection, so many times."""
+        """Fetch from the partitions. Retry those that the node does not host on a second connection, ``tries``
+        times."""
         topic, begun = self.group.topic.id, self._begun
 
         def got(reply: WireMessage | None, payload: bytes) -> None:
             self._got(begun, asked, reply, payload)
             if not isinstance(reply, FetchReply) or not tries:
                 return
-            told = zip(asked, reply.partitions, strict=True)
-            absent = {number: asked[number] for number, part in told if part[0] == errors.NOT_LEADER}
+            parts = zip(asked, reply.partitions, strict=True)
+            absent = {number: asked[number] for number, part in parts if part[0] == errors.NOT_LEADER}
             if not absent:
                 return
             if self._elsewhere is None:
@@ -386,7 +386,7 @@ class ClassicMember(Client):
         through.ask(Fetch(0, 0, FETCH_BYTES, entries), b"", got)
 
     def _got(self, begun: int, asked: dict[int, int], reply: WireMessage | None, payload: bytes) -> None:
-        """``asked``: from which position on, by partition."""
+        """Handle a fetch response. ``asked`` has the requested position of each partition."""
         if not isinstance(reply, FetchReply) or begun != self._begun:
             return
         self.context.history.other_operations += 1
@@ -396,15 +396,15 @@ class ClassicMember(Client):
         ):
             found, position = values_of(payload, lengths, at, before)
             at += sum(lengths)
-            if self.positions.get(number) == before:  # else it has been told already
+            if self.positions.get(number) == before:  # otherwise another response has delivered these records
                 self._handle(Partition(TOPIC, number), [offset for offset, _ in found])
                 self.positions[number] = max(position, onward)
-        if self._tired and self.positions != self._told:
-            self._tired, self._hasty = False, True
+        if self._will_stall and self.positions != self._committed_offsets:
+            self._will_stall, self._stalled = False, True
             self._still_until = self.world.now + self.chance.choice((0.3, 2.0, 3.5))
 
     def _handle(self, partition: Partition, offsets: list[int]) -> None:
-        """At once. Whoever begins anew at a checkpoint counts as another process."""
+        """Record the messages as handled. Each restart from the committed offsets counts as a new process."""
         process, now = f"{self.name}.{self._begun}", self.world.now
         handled = [Handling(GROUP, process, partition, "", offset, now, now) for offset in offsets]
         self.context.history.handlings.extend(handled)

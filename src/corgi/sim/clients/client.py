@@ -1,4 +1,4 @@
-"""What every simulated client has: a connection to some node, requests with a time limit, another node on trouble."""
+"""The base of protocol-level clients: one connection, requests with timeouts, and failover to another node."""
 
 from __future__ import annotations
 
@@ -16,14 +16,14 @@ from corgi.wire.messages import ErrorReply, WireMessage
 
 REQUEST_TIMEOUT_S = 2.0
 RECONNECT_S = 0.02
-ID = "id"  # the header of a record without a value
+ID = "id"  # the header that identifies a record without a value
 
-# The same request may succeed later, perhaps at another node: retried, like the retryable ones of the table.
+# Errors after which the same request may succeed, possibly on another node.
 TRANSIENT = frozenset(
     {errors.UNKNOWN_TOPIC, errors.UNKNOWN_PARTITION}
     | {kind.number for kind in errors.BY_NUMBER.values() if kind.retryable}
 )
-# The node tells that the request was not carried out and will not be.
+# Errors that guarantee that the request was not and will not be executed.
 REFUSED = frozenset(
     {errors.UNKNOWN_TOPIC, errors.UNKNOWN_PARTITION, errors.PARTITION_NOT_OPEN, errors.OVERLOADED, errors.RECOVERING}
 )
@@ -32,7 +32,7 @@ Handler = Callable[[WireMessage | None, bytes], None]
 
 
 class Client:
-    """Base of all clients: see the module. Subclasses override ``connected``, ``lost`` and ``idle``."""
+    """A simulated client. Subclasses override ``connected``, ``lost`` and ``idle``."""
 
     def __init__(self, context: RunContext, name: str) -> None:
         self.context = context
@@ -51,16 +51,16 @@ class Client:
     # ---- for subclasses
 
     def connected(self) -> None:
-        """A connection is there."""
+        """Called when a connection is established."""
 
     def lost(self) -> None:
-        """The connection is gone and with it every answer."""
+        """Called when the connection is lost, together with all pending responses."""
 
     def push(self, message: WireMessage, payload: bytes) -> None:
-        """Something came without a question."""
+        """Called with a message that the node pushed."""
 
     def idle(self) -> bool:
-        """Nothing is left to do."""
+        """Return whether the client has no unfinished work."""
         return True
 
     def describe(self) -> str:
@@ -68,7 +68,7 @@ class Client:
         return f"{self.name} at node {node}, {[type(m).__name__ for m, _ in self._pending.values()]} pending"
 
     def ask(self, message: WireMessage, payload: bytes, handler: Handler, timeout: float = REQUEST_TIMEOUT_S) -> bool:
-        """Send a request; ``handler`` gets the answer, or None when there is none. False without a connection."""
+        """Send a request, or return False if not connected. ``handler`` receives the response, or None."""
         session = self.session
         if session is None or not session.open:
             return False
@@ -78,7 +78,7 @@ class Client:
         return True
 
     def change_node(self) -> None:
-        """Hang up and go elsewhere."""
+        """Close the connection and connect to another node."""
         session = self.session
         if session is not None:
             self._avoid = session.node
@@ -118,12 +118,12 @@ class Client:
         self.lost()
         self._reconnect()
 
-    # ---- how it is done
+    # ---- internals
 
     def _expire(self, session: SimSession, number: int, asked_at: float) -> None:
         if session is self.session and number in self._pending:
             if session.neglected(number, asked_at):
-                text = f"{self.name} has no answer of node {session.node} to {self._pending[number][0]}"
+                text = f"{self.name} got no response from node {session.node} to {self._pending[number][0]}"
                 self.context.violate("unanswered", text)
             self.change_node()
 
@@ -148,20 +148,20 @@ class Client:
 
 
 def failure(reply: WireMessage | None) -> int | None:
-    """The error number when a request failed as a whole: -1 without an answer, None when it has its own answer."""
+    """Return the error number of a failed request, -1 if there was no response, or None for a regular response."""
     if reply is None:
         return -1
     return reply.error if isinstance(reply, ErrorReply) else None
 
 
 def identity_of(record: DecodedRecord) -> bytes:
-    """What tells a record from all others: its value, or the header of one that has none."""
+    """Return the identity of a record: its value, or its ID header if it has no value."""
     return record.value if record.value is not None else next((v for k, v in record.headers if k == ID and v), b"")
 
 
 def values_of(payload: bytes, lengths: tuple[int, ...], at: int, position: int) -> tuple[list[tuple[int, bytes]], int]:
-    """(offset, identity) of the batches cut from ``payload``, and the position after them; of the batch that
-    ``position`` lies in, only from there on.
+    """Decode the batches in ``payload``. Return (offset, identity) of the records from ``position`` on, and the next
+    position.
 
     Raises CorgiError "corrupt-batch".
     """

@@ -1,7 +1,7 @@
-"""Consumer groups of the simulator: members run handlers through the SDK, and join, leave, stand still, or are killed.
+"""Consumer groups whose members run handlers through the SDK, and join, leave, stall or are killed.
 
-What a handler does takes time, fails now and then, and is noted the moment it has happened. Each member that ends is
-followed by another one, until nothing is asked of them any more. A handler's results depend on the message alone.
+Handlers take time, sometimes fail, and are recorded as soon as they end. A member that exits is restarted until the
+group is closed. A handler's results depend only on the message.
 """
 
 from __future__ import annotations
@@ -45,15 +45,15 @@ from corgi.wire.messages import WireMessage
 from corgi.wire.transaction_messages import EndTransaction, Transact
 
 UNKNOWN_MEMBER = errors.BY_CODE["unknown-member"].number
-INPUT, RESULTS = "work", "made"  # topics; results lie beside their input or elsewhere
-LOOK_S = 0.2
+INPUT, RESULTS = "work", "made"  # topics; the results may or may not be colocated with the input
+POLL_S = 0.2
 ATTEMPTS = 3
 LATE_COMMITS = 0.03
-POISONED = 97  # of so many values one is never handled well
-SLOW = 0.01  # share of the handlers that take SLOW_S more
+POISONED = 97  # one in this many values always fails
+SLOW = 0.01  # share of the handlers that take SLOW_S longer
 SLOW_S = 1.2
 SEMANTICS: tuple[Semantics, ...] = (AT_LEAST_ONCE, AT_MOST_ONCE, EXACTLY_ONCE)
-# How a consumer may end: another process has its instance's name, or nobody could be asked for too long.
+# Errors with which a consumer may exit: another process took its instance name, or the cluster was unavailable.
 ENDS = frozenset(
     {"consumer-fenced", "unreachable", "timeout", "closed", "unknown-topic", "not-leader", "overloaded", "disk-full"}
 )
@@ -61,7 +61,7 @@ ENDS = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """What a group is like. ``slices`` 1: whole partitions are shared out. Times in seconds."""
+    """The behaviour of a group. With ``slices`` 1, whole partitions are assigned. Times are in seconds."""
 
     group: str
     semantics: Semantics
@@ -73,7 +73,7 @@ class Plan:
     commit_s: float
     work_s: float
     fails: float
-    named: bool  # members are known by a name that outlives their processes
+    named: bool  # members have static instance names
     stalls: bool
     life_s: float
 
@@ -83,9 +83,9 @@ class Plan:
 
 
 def draw(chance: Random, number: int, semantics: Semantics) -> Plan:
-    """A group that the seed asks for."""
+    """Draw the plan of a group."""
     shared = chance.random() < 0.5
-    # Who stood still between checkpoint and handler handles late, where at most once is promised.
+    # At most once, a member that stalls between its commit and its handler would legitimately handle a message late.
     stalls = chance.random() < 0.4 and semantics != AT_MOST_ONCE
     return Plan(
         group=f"g{number}",
@@ -96,7 +96,7 @@ def draw(chance: Random, number: int, semantics: Semantics) -> Plan:
         session_s=chance.choice((1.0, 2.0, 3.5)),
         rebalance_s=chance.choice((1.0, 2.0, 4.0)),
         commit_s=chance.choice((0.005, 0.05, 0.2)),
-        # A process that stood still may go on with what it had begun: its handlers take no time.
+        # A stalled process may continue handlers that it had started, so its handlers take no time.
         work_s=0.0 if stalls else chance.choice((0.0, 0.002, 0.02, 0.1)),
         fails=chance.choice((0.0, 0.02, 0.1)),
         named=chance.random() < 0.25,
@@ -106,14 +106,14 @@ def draw(chance: Random, number: int, semantics: Semantics) -> Plan:
 
 
 def results_of(plan: Plan, value: Value) -> tuple[bytes, ...]:
-    """What is made of a message in exactly once: nothing, one or two records."""
+    """Return the exactly-once results of a message: zero, one or two records."""
     text = value if isinstance(value, bytes) else value.encode()
     return tuple([b"%s<%d<%s" % (plan.group.encode(), n, text) for n in range((1, 1, 1, 0, 2)[zlib.crc32(text) % 5])])
 
 
 @dataclass(slots=True)
 class Work:
-    """One message in a handler."""
+    """A running handler."""
 
     process: str
     partition: Partition
@@ -124,7 +124,7 @@ class Work:
 
 
 class Member:
-    """One consumer, through all its lives."""
+    """One consumer, across all its restarts."""
 
     def __init__(self, group: SimGroup, number: int) -> None:
         self.group = group
@@ -136,16 +136,17 @@ class Member:
         self.machine: Machine | None = None
         self.lives = 0
         self._working: dict[int, Work] = {}
-        self._held: dict[tuple[int, int], tuple[Any, int]] = {}  # by partition and slice: as what, for which time
+        # by partition and slice: the assignment, and its number
+        self._held: dict[tuple[int, int], tuple[Any, int]] = {}
         self._counted = 0
 
-    # ---- lives
+    # ---- process lifecycle
 
     def begin(self) -> None:
         if self.machine is not None or not self.group.open:
             return
         if not self.context.topics[INPUT].id:
-            self.world.after(LOOK_S, self.begin)
+            self.world.after(POLL_S, self.begin)
             return
         self.lives += 1
         self.machine = Machine(self.context, f"{self.name}.{self.lives}", self._consume, self._ended)
@@ -153,20 +154,20 @@ class Member:
         self.machine.asked = partial(self._asks, self.machine)
         self.group.every.append(self.machine)
         self._held.clear()
-        self._befall(self.machine)
+        self._schedule_fault(self.machine)
 
-    def _befall(self, machine: Machine) -> None:
-        """What will become of this life, unless all is healed by then."""
+    def _schedule_fault(self, machine: Machine) -> None:
+        """Schedule the next fault of this process. It is skipped after healing."""
         after = self.chance.expovariate(1 / self.group.plan.life_s)
-        self.world.after(after, self._strike, machine, self.chance.random())
+        self.world.after(after, self._inject_fault, machine, self.chance.random())
 
-    def _strike(self, machine: Machine, fate: float) -> None:
+    def _inject_fault(self, machine: Machine, fate: float) -> None:
         if machine is not self.machine or not machine.alive or self.group.healed:
             return
         if self.group.plan.stalls and fate < 0.4:
             self._count("member_stalls")
             machine.loop.stand_still(self.chance.choice((0.3, 1.5, 4.0, 6.0)))
-            self._befall(machine)
+            self._schedule_fault(machine)
         elif fate < 0.75:
             self._count("member_kills")
             self._cut_short()
@@ -177,7 +178,7 @@ class Member:
             machine.ask_to_stop()
 
     def _asks(self, machine: Machine, message: WireMessage) -> None:
-        """Now and then it stands still with a commit about to leave, until others have what it held."""
+        """Sometimes stall just before sending a commit, until other members have taken over the partitions."""
         may = isinstance(message, Commit) and self.group.plan.stalls and not self.group.healed
         if may and self.chance.random() < LATE_COMMITS:
             self._count("member_stalls")
@@ -189,7 +190,7 @@ class Member:
             self.world.after(self.chance.choice((0.05, 0.5, 3.0)), self.begin)
 
     def _cut_short(self) -> None:
-        """Handlers end with their process."""
+        """Record the running handlers as failed, because their process dies."""
         for work in list(self._working.values()):
             self._note(work, HANDLING_FAILED)
         self._working.clear()
@@ -242,7 +243,7 @@ class Member:
         self._working[number] = work
         outcome = HANDLING_FAILED
         try:
-            pause = self.chance.random() * plan.work_s if self.context.producing else 0.0  # afterwards it has to drain
+            pause = self.chance.random() * plan.work_s if self.context.producing else 0.0  # no delay while draining
             if pause and self.chance.random() < SLOW:
                 pause += SLOW_S
             if pause:
@@ -250,11 +251,12 @@ class Member:
             value = message.value
             poisoned = plan.semantics == AT_LEAST_ONCE and zlib.crc32(value) % POISONED == 0
             fails = plan.semantics != AT_MOST_ONCE and self.chance.random() < plan.fails
-            fails = fails and (plan.semantics != EXACTLY_ONCE or message.attempt < ATTEMPTS)  # every input has results
+            # every input must get results
+            fails = fails and (plan.semantics != EXACTLY_ONCE or message.attempt < ATTEMPTS)
             if poisoned or fails:
                 given_up = plan.semantics == AT_LEAST_ONCE and message.attempt >= ATTEMPTS
                 outcome = HANDLING_GIVEN_UP if given_up else HANDLING_FAILED
-                raise ValueError("now and then")
+                raise ValueError("simulated failure")
             outcome = HANDLING_DONE
         finally:
             if self._working.pop(number, None) is not None:
@@ -264,7 +266,7 @@ class Member:
         return self._make(machine, partition, message)
 
     def _make(self, machine: Machine, partition: Partition, message: Any) -> list[Message[bytes]]:
-        """Results, noted before anybody else can know of them."""
+        """Return the results of a message, recording them before anything else can see them."""
         plan = self.group.plan
         values = results_of(plan, message.value)
         result = Result(plan.group, machine.name, partition, message.offset, values, self.world.now)
@@ -272,7 +274,7 @@ class Member:
         return [Message(RESULTS, partition.number, key=message.key, value=value) for value in values]
 
     def _process(self, machine: Machine, message: Any) -> str:
-        """Who begins a unit again at its checkpoint does again what lies behind it: another process."""
+        """Return a process name that changes with each assignment, since a new one repeats uncommitted messages."""
         unit = (message.partition, message.held.slice)
         held, life = self._held.get(unit, (None, 0))
         if held is not message.held:
@@ -289,7 +291,7 @@ class Member:
         if outcome == HANDLING_GIVEN_UP:
             self._count("given_up")
 
-    # ---- what is counted
+    # ---- coverage
 
     def _count(self, name: str, by: int = 1) -> None:
         self.context.connections.cluster.count(name, by)
@@ -318,7 +320,7 @@ def _commits(message: WireMessage) -> bool:
 
 
 class SimGroup:
-    """A group: its members, and at the end its checkpoints. ``open``: members that end are followed by others."""
+    """A consumer group with its members and final offsets. While ``open`` is true, members that exit are restarted."""
 
     def __init__(self, context: RunContext, plan: Plan) -> None:
         self.context = context
@@ -336,13 +338,13 @@ class SimGroup:
             self.context.world.after(0.5 + chance.random() ** 2 * until, member.begin)
 
     def heal(self) -> None:
-        """No member is killed any more, and all are there."""
+        """Stop killing members, and start those that are not running."""
         self.healed = True
         for member in self.members:
             member.begin()
 
     def close(self) -> None:
-        """Whoever runs leaves in good order, and nobody follows."""
+        """Stop all members gracefully and permanently."""
         self.open = False
         for machine in self.running():
             machine.ask_to_stop()
@@ -351,15 +353,15 @@ class SimGroup:
         return [machine for machine in self.every if machine.alive]
 
     def took(self, member: str, units: Sequence[tuple[TopicId, int, int]]) -> int:
-        """How many of these units another member had before."""
+        """Record an assignment, and return how many of its units another member had before."""
         before = [self._owners.get(unit, member) for unit in units]
         self._owners.update(dict.fromkeys(units, member))
         return sum(owner != member for owner in before)
 
-    # ---- how far it is
+    # ---- progress
 
     def passes(self, partition: Partition, offset: int, value: Value) -> bool:
-        """Whether the cursors, as they were last told, pass this message."""
+        """Return whether the last reported cursors pass this message."""
         number = slice_of(key_of(value).encode(), offset, self.plan.slices)
         for cursor in self.cursors:
             if (cursor.partition, cursor.slice) == (partition.number, number) and cursor.topic == self._topic.id:
@@ -367,7 +369,7 @@ class SimGroup:
         return False
 
     def left(self) -> list[str]:
-        """Acknowledged messages that no checkpoint passes."""
+        """Return the acknowledged messages that no checkpoint passes."""
         return [
             f"{send.partition}@{send.offset + index}"
             for send in self.context.history.sends
@@ -376,8 +378,8 @@ class SimGroup:
             if not self.passes(send.partition, send.offset + index, value)
         ]
 
-    def tell(self) -> None:
-        """Put the checkpoints into the history: those of slices as one for each partition, for the messages there."""
+    def record_results(self) -> None:
+        """Add the checkpoints to the history, merging the slices of a partition into one checkpoint."""
         for number in range(self._topic.open):
             partition = Partition(INPUT, number)
             replicas = self.context.history.final.get(partition)

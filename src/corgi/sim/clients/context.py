@@ -1,4 +1,4 @@
-"""What the clients of a run share: their connections, the topics that exist, the history, and when to stop."""
+"""State that the clients of a run share: connections, known topics, the history, and when to stop."""
 
 from __future__ import annotations
 
@@ -15,9 +15,11 @@ NOT_YET = TopicId(0)
 
 @dataclass(slots=True)
 class Topic:
-    """A topic as the clients of a run know it; ``id`` 0 until somebody was told. ``partitions`` are wanted, ``open``
-    those that somebody was told of. ``keyed``: each record has a key that follows from its value. ``trimmed``: clients
-    have records deleted."""
+    """A topic as the clients know it.
+
+    ``id`` is 0 until a response reports it. ``partitions`` is the requested number and ``open`` the confirmed one.
+    ``keyed`` means that each record's key is derived from its value, and ``trimmed`` that clients delete records.
+    """
 
     name: str
     partitions: int
@@ -31,20 +33,22 @@ class Topic:
 
     @property
     def lasting(self) -> bool:
-        """Its log start never moves."""
+        """Whether the log start never moves."""
         return "retention_bytes" not in self.config and not self.trimmed and not self.dated
 
     @property
     def dated(self) -> bool:
-        """Its messages grow old, by what they say."""
+        """Whether the topic has retention by age."""
         return "retention_ms" in self.config
 
 
 @dataclass(slots=True)
 class RunContext:
-    """What the clients of a run share. ``producing`` and ``reading`` end towards the end of a run; ``violate`` takes
-    the name of a broken promise and what was seen.
-    ``padding`` are the bytes that each record has besides what tells it from others."""
+    """The clients' shared state.
+
+    ``producing`` and ``reading`` become false towards the end of a run. ``violate`` takes the name of a check and a
+    description. ``padding`` is the number of extra bytes in each record.
+    """
 
     world: World
     connections: Connections
@@ -63,10 +67,10 @@ class RunContext:
         return self.topics[partition.topic].keyed
 
     def ready(self) -> list[Topic]:
-        """Topics that can be used, in the order of their making."""
+        """Return the usable topics in creation order."""
         return [topic for topic in self.topics.values() if topic.id]
 
     def partitions(self, *, lasting: bool = False) -> list[tuple[Partition, TopicId]]:
-        """``lasting``: only of topics whose log start never moves."""
+        """Return the usable partitions. With ``lasting``, only those whose log start never moves."""
         topics = [topic for topic in self.ready() if topic.lasting or not lasting]
         return [(Partition(t.name, number), t.id) for t in topics for number in range(t.open)]

@@ -1,6 +1,6 @@
-"""Messages of the topic with queues that are published later, some of them cancelled just when they are due.
+"""Delayed messages of the queue topic, some of which are cancelled just when they are due.
 
-Each has to come once, not before its time, or never if its timer was cancelled: they are judged with all others.
+Each must be delivered once and not early, or never if it was cancelled. They are checked together with all other sends.
 """
 
 from __future__ import annotations
@@ -20,39 +20,42 @@ from corgi.sim.process import Process
 from corgi.sim.world import WALL_AT_ZERO_MS, World
 
 SHARE = 0.2  # of all messages
-DELAY_S = 12.0  # at most: more than clocks may differ, so that one that comes at once is noticed
-CANCELLED = 0.4  # of them
-BY_HEADER = 0.3  # of them, as Kafka's clients do it; these are never cancelled one by one
-CLOSE_S = 0.05  # to the time when it is due
-LATE_MS = 4_000  # what is due later when nothing new comes any more, is so by a clock that is behind
+DELAY_S = 12.0  # the longest delay; above the tolerated clock skew, so that an immediate delivery is noticed
+CANCELLED = 0.4  # of the delayed messages
+BY_HEADER = 0.3  # of them are delayed by a header, as from Kafka clients, and are never cancelled individually
+CLOSE_S = 0.05  # a cancellation is sent within this time of the due time
+LATE_MS = 4_000  # at the end of a run, a timer that is due later than this waits for a slow clock
 SKEW_MS = 1_000  # more than a node's clock is ahead, unless it jumps
 FOR_EVER_MS = 1 << 60
-SOON_MS = 60_000  # a leader whose clock has yet to catch up with years publishes nothing within a run
+SOON_MS = 60_000  # a leader whose clock is years late fires no timer within a run
 
 
 class DelayedMessages:
-    """``due``: when each comes, true time in ms, and in which partition; ``timers``: of each its name; ``cancelled``
-    for certain, or ``doubtful``."""
+    """The delayed messages by value.
+
+    ``due`` has the true due time (ms) and the partition, and ``timers`` the timer id. Messages in ``cancelled`` are
+    certainly cancelled, and those in ``doubtful`` have an unknown outcome.
+    """
 
     def __init__(self, world: World, topic: str) -> None:
         self._world = world
         self._topic = topic
         self._chance: Random = world.stream("delayed messages")
-        self.last_s = 0.0  # what is due later is late behind a slow clock, and holds the end of the run up
+        self.last_s = 0.0  # later due times would prolong the run if a clock is slow
         self.due: dict[bytes, tuple[int, int]] = {}
         self.timers: dict[bytes, bytes] = {}
         self.cancelled: set[bytes] = set()
         self.doubtful: set[bytes] = set()
         self.bursts: list[list[bytes]] = []  # confirmed messages with one key and due time, in publishing order
         self._sent_at: dict[bytes, float] = {}
-        self._nameless_cancelled = False  # some that were delayed by a header
+        self._nameless_cancelled = False  # a timer set by a header was cancelled
 
     def wanted(self) -> bool:
-        """Whether the next message is one of these."""
+        """Draw whether the next message is delayed."""
         return self._chance.random() < SHARE
 
     async def send(self, publisher: Publisher, key: str, partition: int, value: bytes) -> None:
-        """Raises CorgiError when nothing of it may have been stored."""
+        """Publish a delayed message and possibly cancel it. Raises CorgiError if the publish fails."""
         due_ms = self._draw_due_ms()
         timer = await self._schedule(publisher, key, partition, value, due_ms, by_header=self._by_header())
         if timer is None or self._chance.random() >= CANCELLED:
@@ -103,7 +106,7 @@ class DelayedMessages:
         return timer
 
     def waiting(self, processes: list[Process], soon_ms: int = SOON_MS) -> set[bytes]:
-        """Timers that are to publish something so soon, by the clocks of their leaders."""
+        """Return the timers that are due within ``soon_ms`` by the clocks of their leaders."""
         return {
             id_
             for process in processes
@@ -114,13 +117,13 @@ class DelayedMessages:
         }
 
     def late(self, processes: list[Process]) -> bool:
-        """Whether a clock that is behind holds up the end of the run."""
+        """Return whether a slow clock delays the end of the run."""
         return bool(self.waiting(processes) - self.waiting(processes, LATE_MS))
 
     async def cancel_all(self, machine: Machine) -> None:
-        """Nobody waits any longer."""
+        """Cancel all pending timers."""
         values = {id_: value for value, id_ in self.timers.items()}
-        with suppress(CorgiError):  # it is tried again
+        with suppress(CorgiError):  # the caller retries
             for timer in (await Timers(machine.shell).list(self._topic, most=10_000)).next:
                 value = values.get(bytes.fromhex(timer.id.rpartition("/")[2]), b"")
                 self._nameless_cancelled |= not value
@@ -132,7 +135,7 @@ class DelayedMessages:
                         self.doubtful.add(value)
 
     def sends(self, processes: list[Process], *, clocks_right: bool) -> Iterator[Send]:
-        """What became of them, when everything was read back. By a wrong clock a message may be early."""
+        """Yield the final outcome of each message. If a clock was wrong, early delivery is allowed."""
         waiting = self.waiting(processes, FOR_EVER_MS)
         for value, (due_ms, partition) in self.due.items():
             timer = self.timers.get(value)

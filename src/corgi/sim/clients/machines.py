@@ -1,7 +1,7 @@
-"""Processes of users of the whole SDK: one loop, one shell, one coroutine that is their program; and how they end.
+"""Client processes that use the whole SDK, each with one event loop, one shell and one main coroutine.
 
-A machine is killed (its computer hangs up), vanishes (the nodes hear nothing), or stands still for a while. Of what is
-dead nothing reaches a node or the history any more; its coroutines are unwound at once, for themselves.
+A machine can be killed (its connections close), vanish (the nodes notice nothing), or stall. A dead machine no longer
+affects the nodes or the history, and its coroutines are cancelled immediately.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ Program = Callable[["Machine"], Awaitable[None]]
 
 
 class LoopLink(SimLink):
-    """A link whose answers come into the loop, and wait there while it stands still."""
+    """A link that delivers responses through the machine's loop, where they wait during a stall."""
 
     __slots__ = ("machine", "session")
 
@@ -52,14 +52,14 @@ class LoopLink(SimLink):
         machine = self.machine
         machine.asked(message)
 
-        def told(answer: Answer, body: memoryview) -> None:
+        def answered(answer: Answer, body: memoryview) -> None:
             machine.saw(message, answer)
             done(answer, body)
 
-        if machine.loop.still_until > machine.world.now:  # since just now
-            machine.take(partial(SimLink.request, self, message, payload, told))
+        if machine.loop.still_until > machine.world.now:  # the stall began in this iteration
+            machine.take(partial(SimLink.request, self, message, payload, answered))
         else:
-            super().request(message, payload, told)
+            super().request(message, payload, answered)
 
     def answered(self, session: SimSession, correlation: int, reply: WireMessage, payload: bytes) -> None:
         self.machine.take(partial(SimLink.answered, self, session, correlation, reply, payload))
@@ -116,15 +116,15 @@ class SimShell(Shell):
         link = LoopLink(self, partial(self.machine.context.connections.connect, node_at(address.port)))
         if link.up:
             self.links = [*(other for other in self.links if other.up), link]
-        link.tell_dialed(address)
+        link.report_dialed(address)
 
     def fail(self, fault: Exception) -> None:
-        self.machine.failed(f"the SDK met a fault of its own: {fault!r}")
+        self.machine.failed(f"internal error in the SDK: {fault!r}")
         self.core.fail(CorgiError("internal-error", repr(fault)))
 
 
 class Machine:
-    """One life of a process. ``program`` runs with a connected ``shell``; ``ended`` tells that it came to its end."""
+    """One run of a client process. ``program`` gets a connected ``shell``, and ``ended`` is called when it returns."""
 
     def __init__(self, context: RunContext, name: str, program: Program, ended: Callable[[Machine], None]) -> None:
         self.context = context
@@ -132,8 +132,8 @@ class Machine:
         self.name = name
         self.chance = context.world.stream(f"machine/{name}")
         self.alive = True
-        self.asked: Callable[[WireMessage], None] = lambda _: None  # a request leaves
-        self.saw: Callable[[WireMessage, Answer], None] = lambda *_: None  # it was answered
+        self.asked: Callable[[WireMessage], None] = lambda _: None  # called for each request
+        self.saw: Callable[[WireMessage, Answer], None] = lambda *_: None  # called for each response
         self._program = program
         self._ended = ended
         self.loop = SimLoop(self.world, self.failed)
@@ -152,14 +152,14 @@ class Machine:
             self._task = self.loop.create_task(self._live())
         self._task.add_done_callback(self._over)
 
-    # ---- what befalls it
+    # ---- faults and shutdown
 
     def ask_to_stop(self) -> None:
-        """As by SIGTERM."""
+        """Request a graceful shutdown, like SIGTERM."""
         self.loop.call_soon(self.stop.set)
 
     def kill(self, *, silently: bool) -> None:
-        """It is gone in this moment. ``silently``: the whole computer is, and its connections look alive."""
+        """Kill the process. With ``silently`` the whole computer disappears, so its connections still look alive."""
         if not self.alive:
             return
         self.alive = False
@@ -173,15 +173,15 @@ class Machine:
         self.loop.call_soon(self._task.cancel)
 
     def wind_up(self) -> None:
-        """The run is over: bring every coroutine to its end."""
+        """Finish every coroutine after the run."""
         self.kill(silently=True)
         if not self.loop.wind_up(self._task):
-            raise AssertionError(f"{self.name} does not come to an end")
+            raise AssertionError(f"{self.name} does not finish")
 
-    # ---- within
+    # ---- internals
 
     def take(self, call: Callable[[], None]) -> None:
-        """Something came from outside."""
+        """Deliver an external event to the loop."""
         if self.alive:
             self.loop.call_soon(call)
 

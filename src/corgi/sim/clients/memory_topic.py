@@ -1,9 +1,8 @@
-"""A memory topic in a run, and its check: what was acknowledged is lost only with the power of many.
+"""A memory topic and its check: acknowledged records are lost only if a majority loses power.
 
-One writer sends records to one or several of the partitions at once, of different sizes, so that a write of several
-votes can be torn between them; at the end every node is read from start to end. The check knows from the ledger which
-memory groups went on although a majority had forgotten votes, and asks nothing of their partitions; of all others every
-acknowledged record must be there, at its offset, on every node.
+One writer sends records of different sizes to one or several partitions at once, so that a write of several votes can
+be torn between them. At the end every node is read completely. Every acknowledged record must be at its offset on every
+node, except in memory groups that, according to the ledger, continued after a majority lost votes.
 """
 
 from __future__ import annotations
@@ -37,10 +36,10 @@ _QUORUM = 2
 
 
 class MemoryTopicWriter(Client):
-    """Makes the topic and writes to it. ``stored``: what was acknowledged, by partition and offset."""
+    """Creates the topic and writes to it. ``stored`` has the acknowledged values by partition and offset."""
 
     def __init__(self, context: RunContext, given_up: Callable[[GroupId], bool]) -> None:
-        """``given_up`` tells whether a memory group went on with a loss."""
+        """``given_up`` returns whether a memory group continued with a loss."""
         super().__init__(context, "fleeting")
         self.topic = TopicId(0)
         self.groups: tuple[int, ...] = ()
@@ -95,7 +94,7 @@ class MemoryTopicWriter(Client):
                     self.stored.setdefault(partition, {})[offset] = value
 
     def verify(self, node: NodeId, partition: int, found: dict[int, bytes]) -> None:
-        """What a node holds of a partition, against what was acknowledged."""
+        """Compare a node's copy of a partition with the acknowledged records."""
         if self.given_up(GroupId(self.groups[partition])):
             return
         for offset, value in sorted(self.stored.get(partition, {}).items()):
@@ -106,7 +105,7 @@ class MemoryTopicWriter(Client):
 
 
 class MemoryTopicReader(AtOneNode):
-    """Reads all of the topic from one node at the end."""
+    """Reads the whole topic from one node at the end."""
 
     def __init__(self, writer: MemoryTopicWriter, node: NodeId) -> None:
         super().__init__(writer.context, "fleeting", node)
@@ -130,7 +129,7 @@ class MemoryTopicReader(AtOneNode):
         if reply is None:
             return
         if isinstance(reply, FetchReply) and reply.partitions[0][0] == errors.NOT_LEADER:
-            self._partition, self._position, self._found = self._partition + 1, 0, {}  # it lies on other nodes
+            self._partition, self._position, self._found = self._partition + 1, 0, {}  # hosted on other nodes
             self._next()
             return
         if not isinstance(reply, FetchReply) or reply.partitions[0][0]:

@@ -1,6 +1,7 @@
-"""Users who put one question to many Paxos groups at once: where partitions end, and that some of them begin later.
+"""Clients whose requests span many Paxos groups: they list end offsets and delete records.
 
-Each group may be led elsewhere, or stand still: what is told of the others is as good as if they had been asked alone.
+Each group may have another leader or be stalled. The results for the other groups must be as good as if they had been
+requested separately.
 """
 
 from __future__ import annotations
@@ -14,23 +15,23 @@ from corgi.sim.clients.readers import END
 from corgi.wire.messages import DeleteRecords, DeleteRecordsReply, ListOffsets, ListOffsetsReply, WireMessage
 
 TRIMMED = "trimmed"  # the topic whose records are deleted
-PARTITIONS_MAX = 8  # in one question
+PARTITIONS_MAX = 8  # in one request
 TIMEOUT_MS = 1_000
 RETRY_S = 0.1
-TRIM_SHARE = 0.3  # of the questions have records deleted
+TRIM_SHARE = 0.3  # of the queries are followed by a deletion
 
 Place = tuple[Partition, TopicId]
 
 
 class OffsetUser(Client):
-    """Asks one thing at a time; what is to be deleted, until it is."""
+    """Sends one request at a time, and retries a deletion until it is confirmed."""
 
     def __init__(self, context: RunContext, name: str, interval: float) -> None:
         super().__init__(context, name)
         self.interval = interval
         self.topic = Topic(TRIMMED, self.chance.choice((2, 4)), trimmed=True)
-        self._ends: dict[Partition, int] = {}  # as they were told last
-        self._trims: dict[Partition, tuple[TopicId, int]] = {}  # asked for, and not confirmed
+        self._ends: dict[Partition, int] = {}  # as last reported
+        self._trims: dict[Partition, tuple[TopicId, int]] = {}  # requested but not confirmed
         self._busy = False
 
     def start(self) -> None:
@@ -53,7 +54,7 @@ class OffsetUser(Client):
         elif self.context.producing:
             self._survey()
 
-    # ---- where partitions end
+    # ---- end offsets
 
     def _survey(self) -> None:
         places = self.context.partitions()
@@ -62,9 +63,9 @@ class OffsetUser(Client):
         asked = self.chance.sample(places, min(len(places), PARTITIONS_MAX))
         invoked = self.world.now
         message = ListOffsets(tuple((topic, partition.number, END) for partition, topic in asked), TIMEOUT_MS)
-        self._busy = self.ask(message, b"", lambda reply, _: self._told(asked, invoked, reply))
+        self._busy = self.ask(message, b"", lambda reply, _: self._ends_listed(asked, invoked, reply))
 
-    def _told(self, asked: list[Place], invoked: float, reply: WireMessage | None) -> None:
+    def _ends_listed(self, asked: list[Place], invoked: float, reply: WireMessage | None) -> None:
         self._busy = False
         if not isinstance(reply, ListOffsetsReply):
             return
@@ -75,10 +76,10 @@ class OffsetUser(Client):
         if self.chance.random() < TRIM_SHARE:
             self._choose()
 
-    # ---- where they begin
+    # ---- deleting records
 
     def _choose(self) -> None:
-        """Have something deleted, perhaps all that is there."""
+        """Choose records to delete, sometimes all of a partition."""
         for partition, topic in self.context.partitions():
             end = self._ends.get(partition, 0)
             if partition.topic == TRIMMED and end and self.chance.random() < 0.7:
@@ -102,7 +103,7 @@ class OffsetUser(Client):
                 self._check_refusal(error)
                 continue
             if start < wanted:
-                text = f"{partition} was to begin at {wanted}, and {self.name} is told {start}"
+                text = f"{partition} was to begin at {wanted}, but {self.name} got {start}"
                 self.context.violate("log-start", text)
             del self._trims[partition]
 

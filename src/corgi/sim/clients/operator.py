@@ -1,5 +1,7 @@
-"""A simulated operator: has groups lie on three nodes each, lets machines join, drains them, has them back or removes
-them, also those that have died for good. He may make a topic with more replicas, for all clients to use."""
+"""A simulated operator who sets three replicas, and then adds, drains, restores and removes nodes, including dead ones.
+
+The operator may also create a topic with more replicas, which all clients use.
+"""
 
 from __future__ import annotations
 
@@ -17,12 +19,14 @@ REPLICAS = 3
 NODES_MAX = 7
 TIMEOUT_MS = 1_500
 VALID_MS = 3_600_000
-LOOK_S = 0.1
+POLL_S = 0.1
 
 
 class Operator(Client):
-    """Asks for one thing after the other until ``until`` (s). What came of it he sees in the nodes' records, so that an
-    answer which is lost leaves no machine behind."""
+    """Sends membership requests until ``until`` (s).
+
+    It reads the results from the nodes' records, so that a lost response cannot leave a machine in the wrong state.
+    """
 
     def __init__(self, context: RunContext, until: float) -> None:
         super().__init__(context, "operator")
@@ -30,21 +34,21 @@ class Operator(Client):
         self._until = until
         self._pace_s = self.chance.choice((0.3, 1.0, 2.5))
         self._makes_topic = self.chance.random() < 0.4
-        self._word = self._incarnation = b""  # of the machine that joins
+        self._token = self._incarnation = b""  # of the joining machine
 
     def start(self) -> None:
         super().start()
         self.world.after(self.chance.random() * 2.0, self._tick)
-        self._look()
+        self._poll()
 
-    def _look(self) -> None:
-        """Machines are switched on and off as they are recorded."""
-        self.world.after(LOOK_S, self._look)
+    def _poll(self) -> None:
+        """Start and retire machines to match the recorded membership."""
+        self.world.after(POLL_S, self._poll)
         cluster, view = self._cluster, self._cluster.recorded()
         for node, record in view.nodes.items():
             if node not in cluster.computers:
                 cluster.join(node, record.incarnation)
-                self._word = b""
+                self._token = b""
         for node in cluster.members:
             if node <= view.highest and node not in view.nodes:
                 cluster.retire(node)
@@ -65,7 +69,7 @@ class Operator(Client):
         elif self._makes_topic and len(staying) > REPLICAS and chance.random() < 0.7:
             topic = Topic(f"wide{int(self.world.now * 1000)}", 3, config={"replicas": str(min(len(staying), 5))})
             self.ask(CreateTopic(topic.name, 3, topic.config, timeout_ms=TIMEOUT_MS), b"", partial(self._made, topic))
-        elif len(view.nodes) < NODES_MAX and (self._word or len(view.nodes) <= REPLICAS or chance.random() < 0.25):
+        elif len(view.nodes) < NODES_MAX and (self._token or len(view.nodes) <= REPLICAS or chance.random() < 0.25):
             self._join(NodeId(view.highest + 1))
         elif (leaving or dead) and chance.random() < 0.5:
             self._order(RemoveNode(chance.choice(leaving + dead), timeout_ms=TIMEOUT_MS))
@@ -82,17 +86,17 @@ class Operator(Client):
             self._cluster.count("topics_with_own_replicas")
 
     def _join(self, node: NodeId) -> None:
-        if not self._word:
-            self._word, self._incarnation = self.chance.randbytes(8).hex().encode(), self.chance.randbytes(16)
+        if not self._token:
+            self._token, self._incarnation = self.chance.randbytes(8).hex().encode(), self.chance.randbytes(16)
         join = JoinCluster(
-            word=self._word.decode(),
+            word=self._token.decode(),
             incarnation=self._incarnation,
             place=address_of(node),
             advertised=address_of(node),
             label=f"host-{node}",
             timeout_ms=TIMEOUT_MS,
         )
-        invite = InviteNode(hashlib.sha256(self._word).hexdigest(), VALID_MS, timeout_ms=TIMEOUT_MS)
+        invite = InviteNode(hashlib.sha256(self._token).hexdigest(), VALID_MS, timeout_ms=TIMEOUT_MS)
         self.ask(invite, b"", lambda *_: self._order(join))
 
     def _order(self, message: WireMessage) -> None:

@@ -1,8 +1,8 @@
-"""Consumer groups and transactional clients: which of them a run has, their topics, and how they come to rest.
+"""The consumer groups and transactional clients of a run, with their topics and their shutdown.
 
-They are a load of their own, drawn from chance of its own: the other clients of a run draw what they always draw. When
-producers have ended, every group drains what was acknowledged, and every transaction ends; then members leave, and the
-cursors are read a last time.
+They draw from their own random streams, so they do not change the other clients' choices. After the producers stop,
+every group consumes all acknowledged messages and every transaction ends. The members then leave, and the committed
+offsets are read a last time.
 """
 
 from __future__ import annotations
@@ -24,20 +24,20 @@ from corgi.wire.transaction_messages import ListTransactions, ListTransactionsRe
 
 GROUPS_SHARE = 0.25  # of the seeds have consumer groups
 TRANSACTIONS_SHARE = 0.2
-LOOK_S = 0.3
+POLL_S = 0.3
 ASK_MS = 1_500
 
 
 class Inspector(Client):
-    """Asks for the cursors of groups, and for what transactions are open, until it is told."""
+    """Queries committed offsets and open transactions, retrying until it gets a response."""
 
     def __init__(self, context: RunContext, name: str) -> None:
         super().__init__(context, name)
         self._todo: list[tuple[WireMessage, Callable[[WireMessage], None]]] = []
         self._asked = False
 
-    def inquire(self, message: WireMessage, told: Callable[[WireMessage], None]) -> None:
-        self._todo.append((message, told))
+    def inquire(self, message: WireMessage, callback: Callable[[WireMessage], None]) -> None:
+        self._todo.append((message, callback))
         self._next()
 
     def connected(self) -> None:
@@ -48,24 +48,24 @@ class Inspector(Client):
 
     def _next(self) -> None:
         if self._todo and not self._asked and self.session is not None:
-            message, told = self._todo[0]
-            self._asked = self.ask(message, b"", lambda reply, _: self._answered(told, reply))
+            message, callback = self._todo[0]
+            self._asked = self.ask(message, b"", lambda reply, _: self._answered(callback, reply))
 
-    def _answered(self, told: Callable[[WireMessage], None], reply: WireMessage | None) -> None:
+    def _answered(self, callback: Callable[[WireMessage], None], reply: WireMessage | None) -> None:
         self._asked = False
         if isinstance(reply, CursorsReply | ListTransactionsReply) and not reply.error:
             self._todo.pop(0)
-            told(reply)
+            callback(reply)
             self._next()
         elif reply is not None:
-            self.world.after(LOOK_S, self._next)
+            self.world.after(POLL_S, self._next)
 
 
 class Population:
-    """All groups and transactional clients of a run; often nobody."""
+    """All consumer groups and transactional clients of a run. Many runs have none."""
 
     def __init__(self, context: RunContext, *, groups: bool | None = None, transactions: bool | None = None) -> None:
-        """Whether there are any; None leaves it to the seed."""
+        """``groups`` and ``transactions`` enable each kind. With None the seed decides."""
         chance = context.world.stream("groups")
         some = chance.random() < GROUPS_SHARE
         transacts = chance.random() < TRANSACTIONS_SHARE
@@ -76,14 +76,14 @@ class Population:
         self.groups: list[SimGroup] = []
         self.transactional: list[TransactionalClient] = []
         self.inspector = Inspector(context, "inspector")
-        self.topics: list[Topic] = []  # to be made at the beginning
+        self.topics: list[Topic] = []  # created at the start
         self._phase = "working"
-        self._waiting = 0  # questions without an answer
+        self._waiting = 0  # pending queries
         self._undone: list[str] = []
         self._transformed: tuple[CursorInfo, ...] = ()
         if some:
             work = self._topic(INPUT, chance.choice((1, 2, 3, 4)), keyed=True)
-            beside = INPUT if chance.random() < 0.7 else ""  # otherwise results take two phases
+            beside = INPUT if chance.random() < 0.7 else ""  # otherwise results need a two-phase commit
             self._topic(RESULTS, work.partitions, beside=beside, sparse=True)
             for number, semantics in enumerate(chance.sample(SEMANTICS, chance.choice((1, 1, 2)))):
                 self.groups.append(SimGroup(context, draw(chance, number, semantics)))
@@ -95,7 +95,7 @@ class Population:
     def _topic(
         self, name: str, partitions: int, *, beside: str = "", keyed: bool = False, sparse: bool = False
     ) -> Topic:
-        """``sparse``: transactions end in it, and their marks take offsets."""
+        """Add a topic. ``sparse`` means that transaction markers take up some of its offsets."""
         topic = self.context.topics[name] = Topic(name, partitions, colocate_with=beside, keyed=keyed)
         self.topics.append(topic)
         if sparse:
@@ -116,15 +116,15 @@ class Population:
         for one in self.transactional:
             one.heal()
 
-    # ---- coming to rest
+    # ---- the end of the run
 
     def idle(self) -> bool:
-        """Asked again and again when nothing new is produced: goes from one phase to the next."""
+        """Advance through the final phases, and return whether they are over. Polled after producing has stopped."""
         if not self.groups and not self.transactional:
             return True
         if self._phase == "working":
             self._phase = "draining"
-            self._look()
+            self._poll()
         elif self._phase == "draining" and not self._waiting and not self._undone:
             self._phase = "leaving"
             for group in self.groups:
@@ -142,14 +142,14 @@ class Population:
         if self.idle():
             return []
         waits = [machine.name for group in self.groups for machine in group.running()]
-        return [f"groups are {self._phase}: {self._undone[:10]}, running {waits}, {self._waiting} questions open"]
+        return [f"groups are {self._phase}: {self._undone[:10]}, running {waits}, {self._waiting} queries pending"]
 
-    def tell(self) -> None:
-        """Everything is over and drained: what groups and transactional clients know, into the history."""
+    def record_results(self) -> None:
+        """Add the groups' checkpoints and the transactions to the history, at the end of the run."""
         for group in self.groups:
-            group.tell()
+            group.record_results()
         for one in self.transactional:
-            self.context.history.transactions.extend(transaction.told() for transaction in one.transactions)
+            self.context.history.transactions.extend(transaction.entry() for transaction in one.transactions)
         self.context.history.checkpoints.extend(
             transform_checkpoints(self.context, self._transformed) if self._transformed else ()
         )
@@ -160,30 +160,30 @@ class Population:
         for machine in machines:
             machine.wind_up()
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if self._phase != "draining":
             return
         self._undone = [one.name for one in self.transactional if not one.idle()]
         self._ask_cursors()
         self._inquire(ListTransactions(ASK_MS), self._listed)
-        self.world.after(LOOK_S, self._look_again)
+        self.world.after(POLL_S, self._poll_again)
 
-    def _look_again(self) -> None:
+    def _poll_again(self) -> None:
         if self._waiting:
-            self.world.after(LOOK_S, self._look_again)
+            self.world.after(POLL_S, self._poll_again)
         elif self._undone:
-            self._look()
+            self._poll()
 
     def _ask_cursors(self) -> None:
         for group in self.groups:
             self._inquire(Cursors(group.plan.group, None, ASK_MS), partial(self._placed, group))
 
-    def _inquire(self, message: WireMessage, told: Callable[[WireMessage], None]) -> None:
+    def _inquire(self, message: WireMessage, callback: Callable[[WireMessage], None]) -> None:
         self._waiting += 1
 
         def answered(reply: WireMessage) -> None:
             self._waiting -= 1
-            told(reply)
+            callback(reply)
 
         self.inspector.inquire(message, answered)
 

@@ -1,4 +1,4 @@
-"""Simulated producers, speaking the protocol themselves: one with the idempotent rules, one without any retry."""
+"""Protocol-level producers: one that follows the idempotent rules, and one that never retries."""
 
 from __future__ import annotations
 
@@ -14,35 +14,35 @@ from corgi.wire.messages import InitProducer, InitProducerReply, Produce, Produc
 
 ACKS_NONE, ACKS_LEADER, ACKS_QUORUM = 0, 1, 2
 RETRY_S = 0.03
-RETRY_MAX_S = 0.5  # between tries that keep failing
+RETRY_MAX_S = 0.5  # between repeated failures
 BURST_GAP_S = 0.000_3
 
 
 class Lane:
-    """One partition of an idempotent producer: batches without an acknowledgement, in order."""
+    """One partition of an idempotent producer, with its unacknowledged batches in order."""
 
-    __slots__ = ("asked", "behind", "made", "partition", "sequence", "topic", "unsettled")
+    __slots__ = ("asked", "made", "must_resend", "partition", "sequence", "topic", "unsettled")
 
     def __init__(self, partition: Partition, topic: TopicId) -> None:
         self.partition = partition
         self.topic = topic
         self.sequence = 0
         self.made = 0  # batches
-        self.unsettled: list[tuple[Send, bytes, int]] = []  # with its number among those made
-        self.asked = 0  # requests with a batch of this lane that have no answer yet
-        self.behind = False  # something failed: send everything again, when no request is under way
+        self.unsettled: list[tuple[Send, bytes, int]] = []  # with the batch's number
+        self.asked = 0  # pending requests that carry a batch of this lane
+        self.must_resend = False  # a batch failed: resend everything once no request is pending
 
     @property
     def full(self) -> bool:
-        """Another batch would push the first unsettled one out of what the state machine remembers."""
+        """Whether another batch would push the oldest unacknowledged one out of the broker's deduplication window."""
         return bool(self.unsettled) and self.made - self.unsettled[0][2] >= PRODUCER_WINDOW
 
 
 class IdempotentProducer(Client):
-    """Keeps up to five batches per partition in flight; sends them again, in order, wherever it gets a connection."""
+    """Keeps up to five batches per partition in flight, and resends them in order on any connection."""
 
     def __init__(self, context: RunContext, name: str, interval: float, lanes_max: int, burst: int) -> None:
-        """``interval`` (s) between bursts of ``burst`` requests, over ``lanes_max`` partitions at most."""
+        """Send a ``burst`` of requests every ``interval`` seconds, to at most ``lanes_max`` partitions."""
         super().__init__(context, name)
         self.interval = interval
         self.burst = burst
@@ -82,7 +82,7 @@ class IdempotentProducer(Client):
             if not lane.full:
                 send, batch = self._make(lane)
                 fresh.append((lane, send, batch))
-        self._send([entry for entry in fresh if not entry[0].behind])
+        self._send([entry for entry in fresh if not entry[0].must_resend])
 
     def _choose_lanes(self) -> None:
         if len(self.lanes) < self.lanes_max:
@@ -131,7 +131,7 @@ class IdempotentProducer(Client):
                 lane.asked += 1
         else:
             for lane, _ in sent:
-                lane.behind = True
+                lane.must_resend = True
 
     def _outcome(self, sent: list[tuple[Lane, Send]], reply: WireMessage | None) -> None:
         whole = failure(reply)
@@ -155,7 +155,7 @@ class IdempotentProducer(Client):
         lane.unsettled = [entry for entry in lane.unsettled if entry[0] is not send]
 
     def _trouble(self, lane: Lane, send: Send, error: int) -> None:
-        lane.behind = True
+        lane.must_resend = True
         first = lane.unsettled[0][0] is send
         if error == errors.OUT_OF_ORDER_SEQUENCE and not first:
             return
@@ -164,7 +164,7 @@ class IdempotentProducer(Client):
             self.context.violate("unjustified-refusal", text)
 
     def _catch_up(self) -> None:
-        if any(lane.behind and not lane.asked for lane in self.lanes.values()):
+        if any(lane.must_resend and not lane.asked for lane in self.lanes.values()):
             self.world.after(self._retry_s * (0.5 + self.chance.random()), self._resend)
 
     def _resend(self) -> None:
@@ -172,8 +172,8 @@ class IdempotentProducer(Client):
             return
         self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
         for lane in self.lanes.values():
-            if lane.behind and not lane.asked:
-                lane.behind = False
+            if lane.must_resend and not lane.asked:
+                lane.must_resend = False
                 for send, batch, _ in list(lane.unsettled):
                     self._send([(lane, send, batch)])
 
@@ -198,8 +198,7 @@ class IdempotentProducer(Client):
 
 
 class PlainProducer(Client):
-    """Sends each batch once, at any acknowledgement level, and takes what comes for an answer. ``topic``: the only one
-    that it writes to."""
+    """Sends each batch once with a random acknowledgement level. If ``topic`` is set, it writes only to that topic."""
 
     def __init__(self, context: RunContext, name: str, interval: float, topic: str = "") -> None:
         super().__init__(context, name)

@@ -1,8 +1,7 @@
-"""Clients of a topic with queues: processes that run a handler over all queues, and such that read one at a time.
+"""The consumers of the queue topic: workers that run a handler over all queues, and readers of single queues.
 
-Each life ends some day: its process is killed, its computer is gone without a word, it stands still for a while, or
-leaves in good order; another one follows. Handlers take time, fail now and then, always fail with some messages, and
-some messages kill whoever handles them.
+Each process is eventually killed, vanishes, stalls or stops gracefully, and is then restarted. Handlers take time and
+sometimes fail. Some messages always fail, and some kill the worker that handles them.
 """
 
 from __future__ import annotations
@@ -27,12 +26,12 @@ from corgi.sim.clients.queue_features import RECREATE
 from corgi.wire.messages import WireMessage
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply
 
-POISONED = 67  # of so many messages one is never handled well
-DEADLY = b"deadly"  # values that end who handles them
-SLOW = 0.05  # share of the handlers that take SLOW_S more: longer than a session, perhaps
+POISONED = 67  # one in this many messages always fails
+DEADLY = b"deadly"  # the prefix of values that kill their worker
+SLOW = 0.05  # share of the handlers that take SLOW_S longer, possibly beyond the session timeout
 SLOW_S = (0.5, 1.5, 4.0)
 SEMANTICS: tuple[Semantics, ...] = (AT_LEAST_ONCE, AT_LEAST_ONCE, EXACTLY_ONCE, AT_MOST_ONCE)
-# How consuming may end: a newer reader has the queue, or nobody could be asked for too long.
+# Errors with which a consumer may exit: a newer reader took its queue, or the cluster was unavailable.
 ENDS = frozenset(
     {"consumer-fenced", "unreachable", "timeout", "closed", "not-leader", "overloaded", "disk-full", "no-quorum"}
 )
@@ -40,7 +39,7 @@ ENDS = frozenset(
 
 @dataclass(frozen=True, slots=True)
 class WorkPlan:
-    """What a consumer group of queues is like. ``readers`` read single queues. Times in seconds."""
+    """The behaviour of a consumer group. ``readers`` read single queues. Times are in seconds."""
 
     group: str
     semantics: Semantics
@@ -55,9 +54,9 @@ class WorkPlan:
 
 
 def draw(chance: Random, number: int) -> WorkPlan:
-    """A group that the seed asks for."""
+    """Draw the plan of a group."""
     semantics = chance.choice(SEMANTICS)
-    # Who stood still between settling and handling handles late, where at most once is promised.
+    # At most once, a worker that stalls between settling and handling would legitimately handle a message late.
     stalls = chance.random() < 0.5 and semantics != AT_MOST_ONCE
     return WorkPlan(
         group=f"w{number}",
@@ -74,7 +73,7 @@ def draw(chance: Random, number: int) -> WorkPlan:
 
 
 class QueueWorker:
-    """One client, through all its lives. ``reads``: one queue after the other, instead of all at once."""
+    """One consumer, across all its restarts. With ``reads`` it reads one queue at a time."""
 
     def __init__(self, topic: QueueContext, plan: WorkPlan, number: int, *, reads: bool) -> None:
         self.topic = topic
@@ -89,7 +88,7 @@ class QueueWorker:
         self._working: dict[int, Handled] = {}
         self._counted = 0
 
-    # ---- lives
+    # ---- process lifecycle
 
     def begin(self) -> None:
         if self.machine is not None or not self.topic.open:
@@ -98,22 +97,24 @@ class QueueWorker:
         self.machine = Machine(self.context, f"{self.name}.{self._lives}", self._work, self._ended)
         self.machine.saw = self._saw
         self.topic.machines.append(self.machine)
-        if self.plan.semantics != AT_MOST_ONCE:  # there the next message may begin as soon as one is given out
+        if self.plan.semantics != AT_MOST_ONCE:  # at most once, the next message may start as soon as one is delivered
             self.topic.hands.watch(self.machine)
-        self._befall(self.machine)
+        self._schedule_fault(self.machine)
 
-    def _befall(self, machine: Machine) -> None:
-        """What will become of this life, unless all is healed by then."""
-        self.world.after(self.chance.expovariate(1 / self.plan.life_s), self._strike, machine, self.chance.random())
+    def _schedule_fault(self, machine: Machine) -> None:
+        """Schedule the next fault of this process. It is skipped after healing."""
+        self.world.after(
+            self.chance.expovariate(1 / self.plan.life_s), self._inject_fault, machine, self.chance.random()
+        )
 
-    def _strike(self, machine: Machine, fate: float) -> None:
+    def _inject_fault(self, machine: Machine, fate: float) -> None:
         if machine is not self.machine or not machine.alive or self.topic.healed:
             return
         if self.plan.stalls and fate < 0.4:
             self._count("queue_worker_stalls")
             self.topic.interrupted(machine)
             machine.loop.stand_still(self.chance.choice((0.3, 1.5, 4.0)))
-            self._befall(machine)
+            self._schedule_fault(machine)
         elif fate < 0.75:
             self._count("queue_worker_kills")
             self._die(machine, silently=fate < 0.5)
@@ -176,7 +177,7 @@ class QueueWorker:
         )
 
     async def _read(self, machine: Machine) -> None:
-        """Take over one queue after the other, and leave each after a while."""
+        """Take over one queue after another, leaving each after a while."""
         while machine.alive and not machine.stop.is_set():
             reader: QueueReader[bytes] = read_queue(
                 machine.shell,
@@ -228,7 +229,7 @@ class QueueWorker:
                 self._count("deadly_messages")
                 self.world.after(0.0, self._fall, machine)
                 await asyncio.sleep(60.0)
-            pause = self.chance.random() * plan.work_s if self.context.producing else 0.0  # afterwards it has to drain
+            pause = self.chance.random() * plan.work_s if self.context.producing else 0.0  # no delay while draining
             if pause and self.chance.random() < SLOW:
                 pause += self.chance.choice(SLOW_S)
             if pause:
@@ -251,7 +252,7 @@ class QueueWorker:
         self._die(machine, silently=False)
 
     def _note(self, number: int, outcome: str) -> bool:
-        """The try is over; whether it was not before."""
+        """Record the end of an attempt. Return False if it was already recorded."""
         work = self._working.pop(number, None)
         if work is None:
             return False
@@ -259,7 +260,7 @@ class QueueWorker:
         return True
 
     def _saw(self, message: WireMessage, answer: Answer) -> None:
-        """Who is told that messages are done counts on it."""
+        """Record when the cluster confirms acknowledgements."""
         if isinstance(message, SettleMessages) and isinstance(answer, SettleMessagesReply) and not answer.error:
             for offset in message.done:
                 place = Place(message.group, message.partition, offset)

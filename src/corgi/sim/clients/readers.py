@@ -1,4 +1,4 @@
-"""Simulated readers: one polls, one is pushed to, one asks for ends, one drains a node when all is over."""
+"""Protocol-level readers: long polling, push subscriptions, end offset queries, and the final drain of a node."""
 
 from __future__ import annotations
 
@@ -24,11 +24,11 @@ from corgi.wire.messages import (
 RETRY_S = 0.05
 FETCH_BYTES = 64 * 1024
 CREDIT_BYTES = 1024
-END, START = -1, -2  # instead of a time, to ListOffsets
+END, START = -1, -2  # special timestamps of ListOffsets
 
 
 class Reader(Client):
-    """Keeps a position in some partitions and records whatever it is given from there on."""
+    """Keeps a position in some partitions and records everything that it receives."""
 
     def __init__(self, context: RunContext, name: str, partitions_max: int) -> None:
         super().__init__(context, name)
@@ -37,7 +37,7 @@ class Reader(Client):
         self.topics: dict[Partition, TopicId] = {}
 
     def choose(self) -> None:
-        """Take up another partition, if there is one."""
+        """Start reading another partition, if there is one."""
         if len(self.positions) < self.partitions_max:
             free = [entry for entry in self.context.partitions() if entry[0] not in self.positions]
             if free:
@@ -45,8 +45,8 @@ class Reader(Client):
                 self.positions[partition] = 0
                 self.topics[partition] = topic
 
-    def sent_on(self, partition: Partition, start: int) -> None:
-        """What was asked for is no longer stored: go on where the partition begins."""
+    def skip_to(self, partition: Partition, start: int) -> None:
+        """Continue at the log start, because the requested offset has been deleted."""
         if start < self.positions[partition]:
             self.context.violate(
                 "poll-skip", f"{self.name} at {partition}@{self.positions[partition]} was sent to {start}"
@@ -54,7 +54,7 @@ class Reader(Client):
         self.positions[partition] = max(start, self.positions[partition])
 
     def take(self, partition: Partition, records: list[tuple[int, bytes]], position: int) -> None:
-        """``position`` comes after what was given: compaction may have left out the last of it."""
+        """Record received records. ``position`` may be beyond the last one if compaction removed the end of a batch."""
         before = self.positions[partition]
         if records:
             self.context.history.reads.append(Read(self.name, partition, before, tuple(records), self.world.now))
@@ -62,7 +62,7 @@ class Reader(Client):
 
 
 class Poller(Reader):
-    """Long polls, one after another, over several partitions at once."""
+    """Sends one long poll after another, each for several partitions."""
 
     def start(self) -> None:
         super().start()
@@ -100,7 +100,7 @@ class Poller(Reader):
                 self.take(partition, found, max(position, onward))
                 at += sum(lengths)
                 if error == errors.OFFSET_OUT_OF_RANGE and start > self.positions[partition]:
-                    self.sent_on(partition, start)
+                    self.skip_to(partition, start)
                 elif error:
                     pause = RETRY_S
                     if self.chance.random() < 0.3:
@@ -112,13 +112,13 @@ class Poller(Reader):
 
 
 class Subscriber(Reader):
-    """Is pushed to, with little credit, and takes its subscriptions up again after a break."""
+    """Subscribes with little credit, and subscribes again after a reconnect."""
 
     def start(self) -> None:
         super().start()
         self._subscriptions: dict[int, Partition] = {}
         self._next = 0
-        self._used: dict[int, int] = {}  # bytes pushed since credit was last given
+        self._used: dict[int, int] = {}  # bytes received since credit was last granted
         self.world.after(0.2, self._look)
 
     def connected(self) -> None:
@@ -139,7 +139,7 @@ class Subscriber(Reader):
             self.change_node()
 
     def _give_credit(self, number: int, used: int) -> None:
-        """Give back what was used, half the credit at a time."""
+        """Grant the used credit again, half of the total at a time."""
         self._used[number] = self._used.get(number, 0) + used
         if self._used[number] > CREDIT_BYTES // 2 and self.session is not None:
             self.session.request(Credit(((number, self._used.pop(number)),)))
@@ -163,7 +163,7 @@ class Subscriber(Reader):
             if isinstance(reply, SubscribeReply) and reply.error == errors.OFFSET_OUT_OF_RANGE:
                 partition = self._subscriptions[number]
                 if reply.start > self.positions[partition]:
-                    self.sent_on(partition, reply.start)
+                    self.skip_to(partition, reply.start)
             self._again(number)
 
     def _again(self, number: int) -> None:
@@ -188,8 +188,10 @@ class Subscriber(Reader):
 
 
 class EndAsker(Client):
-    """Asks for confirmed ends: what was acknowledged before the question must lie below the answer. Now and then for
-    the start, or for a time, whose offsets lie within the partition."""
+    """Requests confirmed end offsets, which must be above everything acknowledged before the request.
+
+    It sometimes also requests the log start or the offset of a time, which must be within the partition.
+    """
 
     def __init__(self, context: RunContext, name: str, interval: float) -> None:
         super().__init__(context, name)
@@ -210,9 +212,9 @@ class EndAsker(Client):
             past = WALL_AT_ZERO_MS + int(self.world.now * 1000 * self.chance.random())
             asked = self.chance.choice((END, END, END, START, past))
             message = ListOffsets(((topic, partition.number, asked), (topic, partition.number, END)), 1_500)
-            self.ask(message, b"", lambda reply, _: self._told(partition, invoked, asked, reply))
+            self.ask(message, b"", lambda reply, _: self._offsets_listed(partition, invoked, asked, reply))
 
-    def _told(self, partition: Partition, invoked: float, asked: int, reply: WireMessage | None) -> None:
+    def _offsets_listed(self, partition: Partition, invoked: float, asked: int, reply: WireMessage | None) -> None:
         if not isinstance(reply, ListOffsetsReply):
             return
         (error, offset, _), (end_error, end, _) = reply.partitions
@@ -224,7 +226,7 @@ class EndAsker(Client):
 
 
 class AtOneNode(Client):
-    """A client that asks one node and no other."""
+    """A client that connects to one specific node."""
 
     def __init__(self, context: RunContext, name: str, node: NodeId) -> None:
         super().__init__(context, f"{name} {node}")
@@ -240,13 +242,13 @@ class AtOneNode(Client):
 
 
 class Drainer(AtOneNode):
-    """Reads every partition of one node from the start to the end, when everything else is over."""
+    """Reads every partition of one node completely at the end of a run."""
 
     def __init__(self, context: RunContext, node: NodeId) -> None:
         super().__init__(context, "drain", node)
         self._todo = [(partition, topic) for partition, topic in context.partitions()]
         self._found: list[tuple[int, bytes]] = []
-        self._start = 0  # where the partition begins
+        self._start = 0  # the log start
         self._position = 0
         self.trouble = 0
 
@@ -274,7 +276,7 @@ class Drainer(AtOneNode):
             return
         if isinstance(reply, FetchReply) and reply.partitions[0][0] == errors.NOT_LEADER:
             self._found, self._start, self._position = [], 0, 0
-            self._todo.pop(0)  # it lies on other nodes
+            self._todo.pop(0)  # hosted on other nodes
             self._next()
             return
         if not isinstance(reply, FetchReply) or reply.partitions[0][0]:

@@ -1,4 +1,4 @@
-"""The records that simulated producers make: each has an identity of its own, some a key, some of these no value."""
+"""The records of simulated producers. Each has a unique identity, some have a key, and some of those are tombstones."""
 
 from __future__ import annotations
 
@@ -14,14 +14,14 @@ from corgi.sim.clients.context import RunContext
 from corgi.sim.world import WALL_AT_ZERO_MS
 
 KEYS = 12
-TOMBSTONES = 0.2  # share of the records with a key
+TOMBSTONES = 0.2  # share of the records in compacted topics
 PADDING = "padding"
 WEEK_MS = 7 * 86_400_000
-DATES_MS = (*[0] * 8, -2 * WEEK_MS, 52 * WEEK_MS)  # in a topic with retention by age: how far off what a record says is
+DATES_MS = (*[0] * 8, -2 * WEEK_MS, 52 * WEEK_MS)  # timestamp offsets in a topic with retention by age
 
 
 class Made(NamedTuple):
-    """One record, with ``padding`` bytes more. ``deletes``: it has no value, and a header tells it from all others."""
+    """A record with ``padding`` extra bytes. If it ``deletes`` its key, a header carries its identity."""
 
     identity: bytes
     key: str = ""
@@ -29,20 +29,20 @@ class Made(NamedTuple):
     padding: int = 0
 
     def fields(self) -> tuple[bytes | None, bytes | None, list[Header]]:
-        """Key, value and headers."""
+        """Return the key, value and headers."""
         key = self.key.encode() if self.key else None
         headers: list[Header] = [(PADDING, bytes(self.padding))] if self.padding else []
         return (key, None, [(ID, self.identity), *headers]) if self.deletes else (key, self.identity, headers)
 
 
 def key_of(identity: Value) -> str:
-    """The key of a record in a topic whose records have keys for their order."""
+    """Return the key of a record in a topic that is ordered by key."""
     text = identity if isinstance(identity, bytes) else identity.encode()
     return f"k{zlib.crc32(text) % KEYS}"
 
 
 def make(context: RunContext, partition: Partition, identity: bytes, chance: Random) -> Made:
-    """A record for that partition: if it is compacted, or shared by key, with one."""
+    """Return a record for the partition, with a key if the topic is compacted or ordered by key."""
     if context.keyed(partition):
         return Made(identity, key_of(identity), padding=context.padding)
     if not context.compacted(partition):
@@ -51,7 +51,7 @@ def make(context: RunContext, partition: Partition, identity: bytes, chance: Ran
 
 
 def date(context: RunContext, partition: Partition, chance: Random) -> tuple[int, bool]:
-    """When a record for that partition says that it was made (ms), and whether retention by age has to leave it."""
+    """Return a timestamp (ms) for a record, and whether retention by age must keep that record."""
     now_ms = WALL_AT_ZERO_MS + int(context.world.now * 1000)
     if not context.topics[partition.topic].dated:
         return now_ms, False
@@ -60,6 +60,6 @@ def date(context: RunContext, partition: Partition, chance: Random) -> tuple[int
 
 
 def note_keys(send: Send, made: Sequence[Made]) -> None:
-    """Tell in the history which keys the values of a send have, and which of them delete theirs."""
+    """Record the keys and tombstones of a send in the history."""
     send.keys = tuple([one.key for one in made])
     send.tombstones = frozenset([one.identity for one in made if one.deletes])

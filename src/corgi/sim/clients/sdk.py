@@ -1,7 +1,7 @@
-"""The client library's own core in the simulator: its shell here is this module, where the product has sockets.
+"""A simulated shell around the SDK's I/O-free core, in place of the product's sockets.
 
-One ``SdkClient`` publishes and consumes through ``corgi.client.core.Client``; what it promises its users is recorded as
-the history of every other simulated client is. It keeps links to all nodes, hedges, retries and attaches by itself.
+An ``SdkClient`` publishes and consumes through ``corgi.client.core.Client``, which connects to all nodes, hedges,
+retries and resubscribes. Its results are recorded in the history like those of every other client.
 """
 
 from __future__ import annotations
@@ -34,12 +34,12 @@ PUBLISH_TIMEOUT_S = 6.0
 REQUEST_TIMEOUT_S = 3.0
 PREFETCH_BYTES = 2048
 BATCH_BYTES = 2048
-REQUEST_BYTES = 8192  # a value that is full but for a byte and takes all of it fits the smallest segment
-MAYBE_STORED = "may be stored"  # how an error tells that some attempt has left the client; without it none is stored
+REQUEST_BYTES = 8192  # an almost full value plus one such request still fits the smallest segment
+MAYBE_STORED = "may be stored"  # the phrase by which an error reports that an attempt was sent
 
 
 class LinkShell(Protocol):
-    """Who has links: what it does with what comes over them."""
+    """The owner of simulated links."""
 
     @property
     def name(self) -> str: ...
@@ -53,7 +53,7 @@ class LinkShell(Protocol):
     def now(self) -> float: ...
 
     def soon(self, call: Callable[..., None], *arguments: object) -> None:
-        """In the next turn."""
+        """Schedule a call for the next iteration."""
         ...
 
     def wake(self) -> None: ...
@@ -75,13 +75,13 @@ class SimLink:
     def up(self) -> bool:
         return self._session is not None
 
-    def tell_dialed(self, address: Address) -> None:
-        """Tell the client what came of dialling."""
+    def report_dialed(self, address: Address) -> None:
+        """Report the result of dialling to the client."""
         if self.up:
             hello = HelloReply(1, CLUSTER.hex(), node_at(address.port), FRAME_BYTES_MAX)
             self._shell.client.link_up(self, hello, address)
         else:
-            self._shell.client.dial_failed(address, CorgiError("unreachable", f"nobody listens at {address}"))
+            self._shell.client.dial_failed(address, CorgiError("unreachable", f"connection to {address} refused"))
         self._shell.wake()
 
     # ---- Link
@@ -140,7 +140,7 @@ class SimLink:
 
 
 class SdkClient:
-    """A user of the library: publishes to chosen partitions, and subscribes to whole topics from the earliest on."""
+    """Publishes to random partitions, and subscribes to whole topics from the earliest offset."""
 
     def __init__(self, context: RunContext, name: str, interval: float) -> None:
         self.context = context
@@ -171,7 +171,7 @@ class SdkClient:
         self.world.after(self.interval, self._tick)
 
     def idle(self) -> bool:
-        """Everything published has landed, what was given up included."""
+        """Return whether every publish has a final outcome, including those that timed out."""
         return self.client.producer.buffered == 0
 
     def describe(self) -> str:
@@ -188,10 +188,10 @@ class SdkClient:
 
     def _dialed(self, address: Address) -> None:
         link = SimLink(self, partial(self.context.connections.connect, node_at(address.port)))
-        link.tell_dialed(address)
+        link.report_dialed(address)
 
     def soon(self, call: Callable[..., None], *arguments: object) -> None:
-        """In the next turn."""
+        """Schedule a call for the next iteration."""
         self.world.after(0.0, self._then_wake, call, arguments)
 
     def _then_wake(self, call: Callable[..., None], arguments: tuple[object, ...]) -> None:
@@ -222,7 +222,7 @@ class SdkClient:
             self._deadline = float("inf")
             self.wake()
 
-    # ---- the user
+    # ---- the application
 
     def _tick(self) -> None:
         if self.context.producing:
@@ -254,7 +254,7 @@ class SdkClient:
         except CorgiError as error:
             if error.code not in ("unknown-partition", "overloaded"):
                 self.context.violate("unjustified-refusal", f"{send}: {error}")
-            self.client.need_topic(partition.topic)  # it has grown, and this client has yet to hear of it
+            self.client.need_topic(partition.topic)  # the topic has grown, and this client's metadata is stale
             self._sequences[partition] = sequence
             return
         self.context.history.sends.append(send)

@@ -1,4 +1,4 @@
-"""Connections between simulated clients and nodes: requests and answers as objects, in order, until they break."""
+"""Connections between simulated clients and nodes. They carry requests and responses as objects, in order."""
 
 from __future__ import annotations
 
@@ -20,12 +20,12 @@ if TYPE_CHECKING:
 
 CLIENT_DELAY_MIN = 0.000_1
 CLIENT_DELAY_MEAN = 0.000_2
-GRACE_S = 0.4  # for an answer that leaves when the time of its request is over
-DRAINED_BELOW = 256 * 1024  # when a full buffer has fallen to this, the node is told
+GRACE_S = 0.4  # for a response that is sent exactly at its request's timeout
+DRAINED_BELOW = 256 * 1024  # the node is notified when a full buffer falls below this
 
 
 class Listener(Protocol):
-    """What a client does with what comes to it."""
+    """The client's callbacks for a connection."""
 
     name: str
 
@@ -37,7 +37,7 @@ class Listener(Protocol):
 
 
 class SimSession:
-    """One connection; ``ClientSession`` to the node, ``request`` and ``close`` to the client."""
+    """One connection. It is a ``ClientSession`` for the node, and has ``request`` and ``close`` for the client."""
 
     __slots__ = (
         "_arrival", "_buffered", "_cluster", "_correlation", "_full", "_open", "_process", "_requests", "_sent",
@@ -64,11 +64,11 @@ class SimSession:
 
     @property
     def open(self) -> bool:
-        """The client believes that it is connected."""
+        """Whether the client considers itself connected."""
         return self._open
 
     def request(self, message: WireMessage, payload: Buffer = b"") -> int:
-        """Send a request; its correlation number."""
+        """Send a request and return its correlation number."""
         self._correlation += 1
         number = self._correlation
         self._requests[number] = message
@@ -76,36 +76,35 @@ class SimSession:
         self._world.at(self._sent, self._deliver, number, message, payload)
         return number
 
-    def consult(self, ask: Callable[[Node, Callable[[Any], None]], None], told: Callable[[Any], None]) -> None:
-        """Ask a part of the node directly, as its listeners of other protocols do: ``ask`` gets the node, and
-        what takes the answer."""
+    def consult(self, ask: Callable[[Node, Callable[[Any], None]], None], callback: Callable[[Any], None]) -> None:
+        """Call a service of the node directly, as the Kafka listener does. ``ask`` gets the node and a callback."""
         self._sent = max(self._world.now + self._delay(), self._sent)
-        self._world.at(self._sent, self._consult, ask, told)
+        self._world.at(self._sent, self._consult, ask, callback)
 
     def neglected(self, number: int, asked_at: float) -> bool:
-        """The node has not answered in the time that the request names, though it has run without a pause."""
+        """Return whether the node has exceeded the request's timeout although it ran without a pause."""
         process, limit_ms = self._process, getattr(self._requests.get(number), "timeout_ms", None)
         if limit_ms is None or self.closed or not process.alive or process.paused:
             return False
         return process.runs_since <= asked_at and self._world.now - asked_at > limit_ms / 1000 + GRACE_S
 
     def close(self) -> None:
-        """The client hangs up; the node hears of it a little later."""
+        """Close the connection from the client's side. The node notices slightly later."""
         if self._open:
             self._open = False
             self._world.after(self._delay(), self._hung_up)
 
     def vanish(self) -> None:
-        """The client's computer is gone: nobody tells the node."""
+        """Make the client disappear without notifying the node."""
         self._open = False
 
     def broken(self, delay: float) -> None:
-        """The node's side is gone: the client hears of it after ``delay``, behind what is on its way."""
+        """Close the node's side. The client notices after ``delay``, and after the responses in transit."""
         self.closed = True
         self._world.at(max(self._world.now + delay, self._arrival), self._lost)
 
     def cut(self) -> None:
-        """The connection breaks for both."""
+        """Break the connection on both sides."""
         if not self.closed:
             self._process.fact("client_closed", self)
             self.broken(self._delay())
@@ -130,7 +129,7 @@ class SimSession:
         self.closed = True
         self.broken(self._delay())
 
-    # ---- how it is done
+    # ---- internals
 
     def _delay(self) -> float:
         return CLIENT_DELAY_MIN + self.chance.expovariate(1.0) * CLIENT_DELAY_MEAN
@@ -139,18 +138,18 @@ class SimSession:
         if not self.closed and self._process.alive:
             self._process.fact("client_request", self, number, message, memoryview(payload))
 
-    def _consult(self, ask: Callable[[Node, Callable[[Any], None]], None], told: Callable[[Any], None]) -> None:
+    def _consult(self, ask: Callable[[Node, Callable[[Any], None]], None], callback: Callable[[Any], None]) -> None:
         def answer(what: object) -> None:
             if not self.closed:
                 self._arrival = max(self._world.now + self._delay(), self._arrival)
-                self._world.at(self._arrival, self._hear, told, what)
+                self._world.at(self._arrival, self._hear, callback, what)
 
         if not self.closed and self._process.alive:
             self._process.call(ask, self._process.node, answer)
 
-    def _hear(self, told: Callable[[Any], None], what: object) -> None:
+    def _hear(self, callback: Callable[[Any], None], what: object) -> None:
         if self._open:
-            told(what)
+            callback(what)
 
     def _carry(self, correlation: int, message: WireMessage, payload: bytes) -> None:
         if self.closed:
@@ -184,7 +183,7 @@ class SimSession:
 
 
 class Connections:
-    """Where clients connect. Knows every open connection, so that a death breaks them all."""
+    """All client connections, so that the death of a node can break its own."""
 
     def __init__(self, cluster: Cluster) -> None:
         self.cluster = cluster
@@ -194,8 +193,8 @@ class Connections:
         cluster.on_exit.append(self._exited)
 
     def connect(self, node: NodeId, listener: Listener) -> SimSession | None:
-        """A connection to a node that listens; None when nobody does."""
-        process = self.cluster.process_of(node) if node in self.cluster.computers else None  # it may just join
+        """Connect to a node. Return None if it is down or unreachable."""
+        process = self.cluster.process_of(node) if node in self.cluster.computers else None  # it may be joining
         if process is None or node in self.unreachable:
             return None
         session = SimSession(self.cluster, self.chance, process, listener)

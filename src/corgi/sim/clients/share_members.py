@@ -1,8 +1,8 @@
-"""Members of a share group, as Kafka's clients have them: they fetch messages of queues, and answer for each.
+"""Members of a share group that behave like Kafka clients: they fetch messages of queues and acknowledge each.
 
-Members come and go: some leave, some vanish without a word, some stand still for longer than their locks last. By the
-world's true time and what members were told, a check looks whether a queue is in two hands while a lock lasts, whether
-messages come in the order of their queue, and whether one comes again that is done.
+Members leave, vanish, and stall for longer than their locks last. Using true time and the members' responses, the
+checks verify that two members never hold messages of one queue under valid locks, that messages arrive in queue order,
+and that an accepted message is not redelivered.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ from corgi.sim.clients.queue_context import SHARE_GROUP, QueueContext
 
 LOCK_S = 3.0
 TRIES = 4
-SKEW_S = 1.7  # by which the clocks of two nodes may differ, and so a lock that a new leader knows of
-CUT_OFF_S = 2.5  # for which a member keeps for certain what it had when its connection broke
+SKEW_S = 1.7  # the largest difference between two nodes' clocks, by which a new leader may shorten a lock
+CUT_OFF_S = 2.5  # a member keeps its locks at least this long after its connection breaks
 ANSWER_S = 4.0
 WAIT_S = 0.3
 LIFE_S = 3.0
@@ -41,7 +41,7 @@ Queue = tuple[int, bytes]  # partition, key
 
 
 class Held(NamedTuple):
-    """``until``: as long as the lock lasts for sure; ``ballot``: of the leader that gave the message."""
+    """A lock that is certainly valid ``until`` (s), granted by the leader with ``ballot``."""
 
     member: str
     offset: int
@@ -50,7 +50,7 @@ class Held(NamedTuple):
 
 
 class ShareGroup:
-    """The group as its members see it, and what the check remembers of them."""
+    """The share group's members, and the state of its checks."""
 
     def __init__(self, topic: QueueContext, partitions: int) -> None:
         self.topic = topic
@@ -65,69 +65,68 @@ class ShareGroup:
         self.configured = False
         self.open = True
         self._held: dict[Queue, Held] = {}
-        self.answered: set[tuple[int, int]] = set()  # what some member has accepted, by partition and offset
-        self._done: dict[Queue, int] = {}  # the newest message of which it is certain that it is done
+        self.answered: set[tuple[int, int]] = set()  # (partition, offset) that a member accepted
+        self._done: dict[Queue, int] = {}  # the newest offset whose acceptance was confirmed
 
     def start(self) -> None:
         for member in self.members:
             member.start()
 
     def given(self, member: ShareMember, key: bytes, offset: int, asked_at: float) -> None:
-        """A member was told that a message is its own now."""
+        """Check and record that a member acquired a message."""
         queue, now = (member.partition, key), self.world.now
         ballot = self.topic.term(member.partition).ballot
         held = self._held.get(queue)
         where = f"partition {queue[0]} queue {key.decode()}"
         if held is not None and held.member != member.identity:
             until = held.until if held.ballot == ballot else held.until - SKEW_S
-            if now < until and not self.topic.is_done(
-                SHARE_GROUP, member.partition, held.offset
-            ):  # else it was too old
+            if now < until and not self.topic.is_done(SHARE_GROUP, member.partition, held.offset):  # unless it expired
                 text = f"{where}: {member.identity} has {offset} while {held.member} has {held.offset}"
                 self.topic.unless_clocks_are_wrong("share-in-two-hands", text)
         if offset <= self._done.get(queue, -1):
-            self.context.violate("share-again", f"{where}: {offset} comes when {self._done[queue]} is done")
+            self.context.violate(
+                "share-again", f"{where}: {offset} was delivered after {self._done[queue]} was accepted"
+            )
         self._held[queue] = Held(member.identity, offset, asked_at + LOCK_S, ballot)
         self.context.connections.cluster.count("share_messages_taken")
 
     def verify(self, history: QueueHistory) -> list[Violation]:
-        """At the end every message is settled: somebody has accepted it, or it lies in the dead letters."""
+        """Check that every message was accepted, dead-lettered or legitimately dropped."""
         for partition, messages in history.stored.items():
             for offset, value in messages:
                 dropped = history.dead[SHARE_GROUP][value] or history.may_be_dropped(
                     Place(SHARE_GROUP, partition, offset), value
                 )
                 if (partition, offset) not in self.answered and not dropped:
-                    text = f"partition {partition}: nobody has accepted {offset}, and it is no dead letter"
+                    text = f"partition {partition}: {offset} was neither accepted nor dead-lettered"
                     return [Violation("share-lost", text, self.world.now)]
         return []
 
     def answers(self, member: ShareMember, key: bytes) -> None:
-        """It does not work on this queue any more."""
+        """Record that the member no longer works on this queue."""
         held = self._held.get((member.partition, key))
         if held is not None and held.member == member.identity:
             del self._held[member.partition, key]
 
     def left(self, member: ShareMember) -> None:
-        """It says that it leaves: others may have all that it was ever given, also what it had before a connection
-        broke."""
+        """Release all locks of a member that leaves, including those from earlier connections."""
         self._held = {queue: held for queue, held in self._held.items() if held.member != member.identity}
 
     def cut_off(self, member: ShareMember) -> None:
-        """Its connection broke: others get what it has after a while, though its lock lasts."""
+        """Shorten the locks of a member whose connection broke."""
         until = self.world.now + CUT_OFF_S
         for queue, held in self._held.items():
             if held.member == member.identity:
                 self._held[queue] = held._replace(until=min(held.until, until))
 
     def done(self, partition: int, key: bytes, offset: int) -> None:
-        """The cluster has said that this message is done."""
+        """Record that the cluster confirmed the acceptance of a message."""
         queue = partition, key
         self._done[queue] = max(self._done.get(queue, -1), offset)
 
 
 class ShareMember(Client):
-    """One member at one partition, and whoever takes its place. It asks one thing at a time."""
+    """A member that reads one partition, and its successors. It sends one request at a time."""
 
     def __init__(self, group: ShareGroup, name: str, partition: int) -> None:
         super().__init__(group.context, name)
@@ -151,7 +150,7 @@ class ShareMember(Client):
         self.world.after(PAUSE_S * self.chance.random(), self._tick)
 
     def lost(self) -> None:
-        """Its locks last, but whom to answer it does not know any more."""
+        """Forget the held messages. Their locks remain, but the share session is gone."""
         self.group.cut_off(self)
         self._asking = False
         self._epoch = 0
@@ -170,7 +169,7 @@ class ShareMember(Client):
                 self._configure()
 
     def _change(self) -> None:
-        """It leaves, vanishes, or stands still."""
+        """Leave, vanish or stall."""
         self._changes_at = self.world.now + self.chance.expovariate(1 / LIFE_S)
         what = self.chance.choice(("leave", "vanish", "still"))
         self.context.connections.cluster.count(f"share_members_{what}")
@@ -191,14 +190,14 @@ class ShareMember(Client):
         self._question += 1
         self._lives += 1
 
-    # ---- asking
+    # ---- requests
 
     def _configure(self) -> None:
         settings = {LOCK: str(int(LOCK_S * 1000)), ATTEMPTS: str(TRIES), START: "earliest"}
         session = self.session
         assert session is not None, "it is connected"
 
-        def told(error: int) -> None:
+        def reply(error: int) -> None:
             self._asking = False
             if error:
                 self.change_node()
@@ -210,11 +209,11 @@ class ShareMember(Client):
             lambda node, done: node.services.group_configs.configure(
                 SHARE_GROUP, settings, lambda error, _text: done(error)
             ),
-            self._only(told),
+            self._only(reply),
         )
 
     def _ask(self) -> None:
-        """Answer for what it has, and take more."""
+        """Acknowledge most of the held messages and fetch more."""
         kinds: dict[int, int] = {}
         for offset, key in list(self._has.items()):
             if self.chance.random() < 0.9:
@@ -245,16 +244,16 @@ class ShareMember(Client):
             session.consult(ask, lambda _: None)
             return
         self._epoch += 1
-        session.consult(ask, self._only(lambda told: self._told(told, kinds, keys, asked_at)))
+        session.consult(ask, self._only(lambda reply: self._answered(reply, kinds, keys, asked_at)))
 
-    def _only(self, told: Any) -> Any:
-        """Hear an answer if it is that to the last question, and go elsewhere if there is none for long."""
+    def _only(self, reply: Any) -> Any:
+        """Wrap a callback so that it gets only the latest request's response. Change nodes if none arrives in time."""
         self._question += 1
         number, session = self._question, self.session
 
         def answered(what: Any) -> None:
             if number == self._question and session is self.session and self._asking:
-                told(what)
+                reply(what)
 
         def expired() -> None:
             if number == self._question and session is self.session and self._asking:
@@ -263,14 +262,14 @@ class ShareMember(Client):
         self.world.after(ANSWER_S, expired)
         return answered
 
-    def _told(
-        self, told: CorgiError | Sequence[SharePart], kinds: dict[int, int], keys: dict[int, bytes], asked_at: float
+    def _answered(
+        self, reply: CorgiError | Sequence[SharePart], kinds: dict[int, int], keys: dict[int, bytes], asked_at: float
     ) -> None:
         self._asking = False
-        if isinstance(told, CorgiError):
+        if isinstance(reply, CorgiError):
             self.lost()
             return
-        for part in told:
+        for part in reply:
             if part.error or part.ack_error:
                 self.world.note(self.name, [errors.BY_NUMBER[one].code for one in (part.error, part.ack_error) if one])
                 self.change_node()

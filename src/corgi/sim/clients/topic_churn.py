@@ -1,8 +1,8 @@
-"""Simulated users who make, use and delete the same topics against each other: small registers that must linearize.
+"""Clients that race to create, use and delete the same topics, whose existence must be linearizable.
 
-A topic's existence is a register: to create is to swap None for "there", to delete the other way round, to alter is to
-find it there. Each request is an operation of its own, never repeated, and one whose answer does not come is in doubt.
-What lies in a topic belongs to its id: made again under its old name it holds nothing of what lay in it before.
+A topic's existence is a register. Creating swaps None for "there", deleting swaps back, and altering requires "there".
+Each request is one operation and is never retried; without a response its outcome is unknown. Records belong to the
+topic id, so a recreated topic must not contain the records of its predecessor.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ FETCH_BYTES = 64 * 1024
 
 
 class TopicUser(Client):
-    """One of those who quarrel over topics; asks one thing at a time, of whatever node it is connected to."""
+    """One of the racing clients. It sends one request at a time to its current node."""
 
     def __init__(self, context: RunContext, name: str, interval: float) -> None:
         super().__init__(context, name)
@@ -72,7 +72,7 @@ class TopicUser(Client):
         self._swap(name, DeleteTopic(name, TIMEOUT_MS), THERE, None, errors.UNKNOWN_TOPIC)
 
     def _alter(self, name: str) -> None:
-        """Succeeds if it is there, and then changes nothing that the register knows of."""
+        """Alter the topic, which succeeds only if it exists and does not change the register."""
         self._swap(name, AlterTopic(name, 0, {}, TIMEOUT_MS), THERE, THERE, errors.UNKNOWN_TOPIC)
 
     def _swap(self, name: str, message: WireMessage, old: str | None, new: str | None, refused: int) -> None:
@@ -82,7 +82,7 @@ class TopicUser(Client):
         place = len(calls)
         calls.append(Call(self.name, f"topic {name}", "swap", old, new, OPEN, invoked, NEVER))
 
-        def told(reply: WireMessage | None, _: bytes) -> None:
+        def answered(reply: WireMessage | None, _: bytes) -> None:
             self._busy = False
             error = reply.error if isinstance(reply, TopicReply) else failure(reply)
             status = UNKNOWN
@@ -94,9 +94,9 @@ class TopicUser(Client):
             if isinstance(reply, TopicReply) and reply.topic is not None and not error:
                 self._ids[name] = reply.topic.topic
 
-        self.ask(message, b"", told)
+        self.ask(message, b"", answered)
 
-    # ---- what lies in the topic
+    # ---- records
 
     def _partition(self, name: str) -> Partition:
         return Partition(f"{name}#{self._ids[name]}", 0)
@@ -111,7 +111,7 @@ class TopicUser(Client):
         self.context.history.sends.append(send)
         self._busy = True
 
-        def told(reply: WireMessage | None, _: bytes) -> None:
+        def answered(reply: WireMessage | None, _: bytes) -> None:
             self._busy = False
             send.status, send.ended = UNKNOWN, self.world.now
             if isinstance(reply, ProduceReply):
@@ -121,7 +121,7 @@ class TopicUser(Client):
                 elif error in (errors.UNKNOWN_TOPIC, errors.UNKNOWN_PARTITION):
                     send.status = FAILED
 
-        self.ask(Produce(ACKS_QUORUM, TIMEOUT_MS, ((self._ids[name], 0, len(batch)),)), batch, told)
+        self.ask(Produce(ACKS_QUORUM, TIMEOUT_MS, ((self._ids[name], 0, len(batch)),)), batch, answered)
 
     def _read(self, name: str) -> None:
         if name not in self._ids:
@@ -130,7 +130,7 @@ class TopicUser(Client):
         position = self._positions.get(partition, 0)
         self._busy = True
 
-        def told(reply: WireMessage | None, payload: bytes) -> None:
+        def answered(reply: WireMessage | None, payload: bytes) -> None:
             self._busy = False
             if not isinstance(reply, FetchReply) or reply.partitions[0][0]:
                 return
@@ -141,4 +141,4 @@ class TopicUser(Client):
                 self.context.history.reads.append(read)
                 self._positions[partition] = records[-1][0] + 1
 
-        self.ask(Fetch(0, 0, FETCH_BYTES, ((self._ids[name], 0, Offset(position), FETCH_BYTES),)), b"", told)
+        self.ask(Fetch(0, 0, FETCH_BYTES, ((self._ids[name], 0, Offset(position), FETCH_BYTES),)), b"", answered)

@@ -1,8 +1,8 @@
-"""Transactional clients of the simulator: blocks of the SDK, and producers that abort, stand still, or never come back.
+"""Transactional clients that commit, abort, stall and disappear.
 
-A client does one thing after another: an atomic block (one command, or two phases), a transaction in single steps that
-it commits, aborts, or leaves to its time-out, a prepared message, or a transform: results and the checkpoint of their
-causes in one block. Some share a transactional name, so that each fences the others.
+A client performs one operation after another: an atomic block (one command or two phases); a step-by-step transaction
+that it commits, aborts or lets time out; a prepared message; or a transform, which stores results and the checkpoint of
+their inputs in one block. Some clients share a transactional name and so fence each other.
 """
 
 from __future__ import annotations
@@ -32,11 +32,11 @@ from corgi.wire.messages import Produce, ProduceReply, WireMessage
 
 TOPIC = "acts"
 TRANSFORMED = "ferry"
-NOBODY = "nobody"  # a group whose checkpoint never moves
+NOBODY = "nobody"  # a consumer group whose checkpoint never moves
 PATIENCE_MS = 2_500
 LIFE_MS = (400, 1_200, 3_000)
 BETWEEN_S = 0.3
-LATE_S = 1.5  # behind the end of its life a transaction is surely over
+LATE_S = 1.5  # after its timeout plus this, a transaction has certainly ended
 QUORUM = 2
 
 Place = tuple[Partition, TopicId]
@@ -44,7 +44,7 @@ Place = tuple[Partition, TopicId]
 
 @dataclass(frozen=True, slots=True)
 class TransactionPlan:
-    """``name``: transactional, perhaps shared; ``life_s``: the mean time until something befalls a life."""
+    """``name`` is the transactional name, possibly shared. ``life_s`` is the mean time between faults of the client."""
 
     number: int
     name: str
@@ -54,7 +54,7 @@ class TransactionPlan:
 
 @dataclass(slots=True)
 class Transaction:
-    """Messages that belong together, and what is known of them."""
+    """The messages of a transaction, and its known outcome."""
 
     process: str
     messages: tuple[tuple[Partition, bytes], ...]
@@ -63,8 +63,8 @@ class Transaction:
     status: str = OPEN
     ended: float = NEVER
 
-    def told(self) -> TransactionLine:
-        """As the history has it: what nobody asked to commit is not committed, ever."""
+    def entry(self) -> TransactionLine:
+        """Return the history entry. A transaction whose commit was never requested counts as failed."""
         status = self.status
         if status == OPEN:
             status = UNKNOWN if self.decided != NEVER else FAILED
@@ -73,7 +73,7 @@ class Transaction:
 
 
 def draw(chance: Random, count: int, *, transforms: bool) -> list[TransactionPlan]:
-    """Those that the seed asks for."""
+    """Draw the plans of the clients."""
     shared = chance.random() < 0.4
     return [
         TransactionPlan(n, "shared" if shared else f"tx{n}", chance.choice((2.0, 5.0, 15.0)), transforms)
@@ -81,12 +81,12 @@ def draw(chance: Random, count: int, *, transforms: bool) -> list[TransactionPla
     ]
 
 
-class _ChangedItsMindError(Exception):
-    """The block ends with an exception of the user."""
+class _ApplicationError(Exception):
+    """An application error that aborts an atomic block."""
 
 
 class TransactionalClient:
-    """One transactional client, through all its lives."""
+    """One transactional client, across all its restarts."""
 
     def __init__(self, context: RunContext, plan: TransactionPlan) -> None:
         self.context = context
@@ -112,7 +112,7 @@ class TransactionalClient:
     def idle(self) -> bool:
         return self.machine is None
 
-    # ---- lives
+    # ---- process lifecycle
 
     def begin(self) -> None:
         if self.machine is not None or not self.context.producing:
@@ -125,15 +125,15 @@ class TransactionalClient:
         self.machines.append(self.machine)
         self.machine.asked = self._asked
         self.machine.saw = self._saw
-        self.world.after(self.chance.expovariate(1 / self.plan.life_s), self._strike, self.machine)
+        self.world.after(self.chance.expovariate(1 / self.plan.life_s), self._inject_fault, self.machine)
 
-    def _strike(self, machine: Machine) -> None:
+    def _inject_fault(self, machine: Machine) -> None:
         if machine is not self.machine or not machine.alive or self.healed:
             return
         fate = self.chance.random()
         if fate < 0.5:
             machine.loop.stand_still(self.chance.choice((0.3, 1.5, 5.0)))
-            self.world.after(self.chance.expovariate(1 / self.plan.life_s), self._strike, machine)
+            self.world.after(self.chance.expovariate(1 / self.plan.life_s), self._inject_fault, machine)
         else:
             self._count("transactor_kills")
             self._current = None
@@ -152,7 +152,7 @@ class TransactionalClient:
         choices: list[Callable[[Machine, AtomicBlocks], Awaitable[None]]] = [
             self._atomic,
             self._atomic,
-            self._by_hand,
+            self._step_by_step,
             self._prepare,
         ]
         if self.plan.transforms:
@@ -171,11 +171,11 @@ class TransactionalClient:
                 elif not error.retryable and error.code not in _EXPECTED and machine.alive:
                     self.context.violate("unjustified-refusal", f"{machine.name}: {error}")
             finally:
-                if self.machine is machine:  # not while a later life is at work
+                if self.machine is machine:  # unless a later process has taken over
                     self._current = None
 
     async def _atomic(self, machine: Machine, blocks: AtomicBlocks) -> None:
-        """A block of the SDK: sometimes its own exception ends it, and then nothing has left."""
+        """Run an atomic block. Sometimes an exception aborts it before anything is sent."""
         transaction = self._new(machine, self._places())
         try:
             name = self.plan.name if self.chance.random() < 0.7 else ""
@@ -183,12 +183,12 @@ class TransactionalClient:
                 for partition, value in transaction.messages:
                     block.publish(partition.topic, value, partition=partition.number)
                 if self.chance.random() < 0.1:
-                    raise _ChangedItsMindError
-                if self.chance.random() < 0.1:  # one of its groups refuses it, and so it happens nowhere
+                    raise _ApplicationError
+                if self.chance.random() < 0.1:  # one Paxos group refuses it, so none may apply it
                     partition = transaction.messages[0][0]
                     block.checkpoint(NOBODY, partition.topic, partition.number, 0, version=1)
                     self._count("acts_refused_in_one_place")
-        except _ChangedItsMindError:
+        except _ApplicationError:
             self._settle(transaction, FAILED)
             return
         except CorgiError as error:
@@ -198,7 +198,7 @@ class TransactionalClient:
         self._settle(transaction, OK)
 
     async def _transform(self, machine: Machine, blocks: AtomicBlocks) -> None:
-        """What is made of some offsets of a topic, and the checkpoint behind them: without any membership."""
+        """Store the results of a few offsets together with the checkpoint after them, without joining a group."""
         places = [place for place in self.context.partitions() if place[0].topic == INPUT]
         if not places:
             return
@@ -221,8 +221,8 @@ class TransactionalClient:
                              owner_epoch=cursor.owner_epoch, member=cursor.member)  # fmt: skip
         self._count("ferries_in_two_phases" if block.receipt.two_phase else "ferries_in_one")
 
-    async def _by_hand(self, machine: Machine, blocks: AtomicBlocks) -> None:
-        """A transaction in single steps: committed, aborted, or left open until it is over."""
+    async def _step_by_step(self, machine: Machine, blocks: AtomicBlocks) -> None:
+        """Run a transaction step by step, and commit it, abort it or let it time out."""
         shell, name = machine.shell, self.plan.name
         places = self._places()
         begun = await ask_for(shell, t.InitTransactions(name, PATIENCE_MS), t.InitTransactionsReply)
@@ -261,7 +261,7 @@ class TransactionalClient:
             await ask_for(machine.shell, message, ProduceReply, payload=[batch])
 
     async def _prepare(self, machine: Machine, blocks: AtomicBlocks) -> None:
-        """A message that is kept unseen until it is settled; nobody is asked back in time."""
+        """Prepare a message and then commit or roll it back, before any check-back is due."""
         partition, topic = self._places()[0]
         transaction = self._new(machine, [(partition, topic)], most=1)
         batch = encode_batch([(None, transaction.messages[0][1], (), WALL_AT_ZERO_MS + int(self.world.now * 1000))])
@@ -278,10 +278,10 @@ class TransactionalClient:
         self._count("prepared_committed" if commit else "prepared_rolled_back")
         self._settle(transaction, OK if commit else FAILED)
 
-    # ---- what is noted
+    # ---- recording
 
     def _places(self) -> list[Place]:
-        """Some partitions, often of several Paxos groups."""
+        """Draw some partitions, often of several Paxos groups."""
         places = [place for place in self.context.partitions() if place[0].topic == TOPIC]
         return self.chance.sample(places, min(len(places), self.chance.choice((1, 2, 2, 3))))
 
@@ -296,7 +296,7 @@ class TransactionalClient:
         return transaction
 
     def _asked(self, message: WireMessage) -> None:
-        """From when the commit is asked for, it may be seen."""
+        """Record when the commit is requested. From then on the messages may be visible."""
         transaction = self._current
         if transaction is None or transaction.decided != NEVER:
             return
@@ -333,14 +333,14 @@ class TransactionalClient:
         self.context.connections.cluster.count(name)
 
 
-# What may befall who shares a name or a cursor with others, or was too late.
+# Errors that a client may get if it shares a name or a cursor, or is too late.
 _EXPECTED = frozenset({
     "outcome-unknown", "transaction-aborted", "transaction-ended", "checkpoint-moved", "closed", "unknown-transaction",
 })  # fmt: skip
 
 
 def transform_checkpoints(context: RunContext, cursors: Sequence[CursorInfo]) -> list[Checkpoint]:
-    """Where the transforms are at the end."""
+    """Return the final checkpoints of the transforms."""
     topic = context.topics[INPUT]
     return [
         Checkpoint(TRANSFORMED, Partition(INPUT, cursor.partition), max(0, cursor.offset), cursor.ranges, EXACTLY_ONCE)

@@ -1,4 +1,4 @@
-"""What the clients of a run do: topics made at the start and during the run, producers and readers of every kind."""
+"""The workload of a run: topics created at the start and later, and all kinds of producers and readers."""
 
 from __future__ import annotations
 
@@ -33,25 +33,25 @@ from corgi.wire.messages import (
 
 RETRY_S = 0.1
 TIMEOUT_MS = 1_500
-PADDINGS = (0, 0, 300, 1_000)  # bytes of a record: logs of long and of short records
-REQUEST_RECORDS = 100  # more than a request has, by far: it is one record of the log
+PADDINGS = (0, 0, 300, 1_000)  # extra bytes in each record, for logs of short and of long records
+REQUEST_RECORDS = 100  # far more than a request has; a request is one record of the log
 OFFSET_USERS = (0, 0, 1)
 
 
 class Administrator(Client):
-    """Makes, grows and deletes topics, each until somebody confirms it, and looks at nodes now and then."""
+    """Creates, grows and deletes topics, retrying until confirmed, and periodically requests status or metadata."""
 
     def __init__(self, context: RunContext, name: str) -> None:
         super().__init__(context, name)
         self.todo: list[tuple[str, Topic]] = []
-        self._doubtful = False  # an earlier attempt of the first thing to do may have succeeded
+        self._doubtful = False  # an earlier attempt of the current task may have succeeded
 
     def start(self) -> None:
         super().start()
         self.world.after(0.5, self._look)
 
     def order(self, what: str, topic: Topic) -> None:
-        """``what`` is create, grow (to ``topic.partitions``) or delete."""
+        """Queue a task: ``what`` is "create", "grow" (to ``topic.partitions``) or "delete"."""
         self.todo.append((what, topic))
         if len(self.todo) == 1:
             self._next()
@@ -73,9 +73,9 @@ class Administrator(Client):
             message = AlterTopic(topic.name, topic.partitions, {}, TIMEOUT_MS)
         else:
             message = DeleteTopic(topic.name, TIMEOUT_MS)
-        self.ask(message, b"", lambda reply, _: self._told(what, topic, reply))
+        self.ask(message, b"", lambda reply, _: self._answered(what, topic, reply))
 
-    def _told(self, what: str, topic: Topic, reply: WireMessage | None) -> None:
+    def _answered(self, what: str, topic: Topic, reply: WireMessage | None) -> None:
         error = failure(reply)
         if isinstance(reply, TopicReply):
             error = reply.error
@@ -93,7 +93,7 @@ class Administrator(Client):
             self.world.after(RETRY_S, self._next)
 
     def _was_done(self, what: str, error: int) -> bool:
-        """Somebody was faster, or an earlier attempt whose answer was lost."""
+        """Return whether the error means that a rival, or an attempt whose response was lost, already did the task."""
         if what == "create":
             return error == errors.TOPIC_EXISTS
         return what == "delete" and error == errors.UNKNOWN_TOPIC and self._doubtful
@@ -118,7 +118,7 @@ class Administrator(Client):
         self._next()
 
     def _compare(self, what: str, topic: Topic, info: TopicInfo) -> None:
-        """All who make or grow a topic are told the same."""
+        """Check that all clients that create or grow a topic get the same description."""
         if topic.id and topic.id != info.topic:
             self.context.violate("wrong-topic", f"{topic.name} has the id {topic.id} for some, {info.topic} for others")
         if len(info.groups) < (topic.partitions if what == "grow" else topic.open):
@@ -153,14 +153,17 @@ class Workload:
         background: bool = True,
         available: AvailableTopic | None = None,
     ) -> None:
-        """``busy`` asks for bursts of requests, so that several slots are in flight; None leaves it to the seed.
-        ``groups``, ``transactions`` and ``classic``: whether there are any, None as above; so with ``queues``."""
+        """``busy`` sends bursts of requests, so that several slots are in flight.
+
+        ``groups``, ``transactions``, ``classic`` and ``queues`` enable those workloads. With None the seed decides.
+        """
         self.context = context
         self.world = context.world
         self.chance = chance = context.world.stream("workload")
-        most = context.connections.cluster.options.segment_bytes // REQUEST_RECORDS  # else it may not fit a segment
+        # otherwise a request may not fit in a segment
+        most = context.connections.cluster.options.segment_bytes // REQUEST_RECORDS
         context.padding = min(context.world.stream("padding").choice(PADDINGS), most)
-        self._grows = chance.random() < 0.5  # t1 does, and then no topic is put beside it
+        self._grows = chance.random() < 0.5  # whether t1 grows; then no topic is colocated with it
         self.administrators = [Administrator(context, "admin"), Administrator(context, "rival")]
         interval, burst = chance.choice(((0.15, 1), (0.3, 1), (0.4, 4)))
         if busy:
@@ -203,7 +206,8 @@ class Workload:
         return [*self.administrators, *(others if self._background else ())]
 
     def start(self, until: float, also: Topic | None = None) -> None:
-        """Topics now and at some later times before ``until`` (s); ``also`` is one of them."""
+        """Start the clients and create topics, some at random times before ``until`` (s). ``also`` is an extra
+        topic."""
         for client in self.clients:
             client.start()
         if self._background:
@@ -243,21 +247,21 @@ class Workload:
         self._make_compacted()
 
     def heal(self) -> None:
-        """All that was wrong is over."""
+        """Stop injecting client faults."""
         self.population.heal()
         if self.classic is not None:
             self.classic.heal()
         if self.queues is not None:
             self.queues.heal()
 
-    def tell(self) -> None:
-        """Everything is over and drained: what groups and transactional clients know, into the history."""
-        self.population.tell()
+    def record_results(self) -> None:
+        """Add the final state of groups and transactional clients to the history."""
+        self.population.record_results()
         if self.classic is not None:
-            self.classic.tell()
+            self.classic.record_results()
 
     def _make_compacted(self) -> None:
-        """A topic that is compacted by key, in most runs; by chance of its own, so that the rest is drawn as ever."""
+        """Create a compacted topic in most runs, drawing from a separate stream."""
         chance = self.world.stream("compaction")
         if chance.random() < 0.7:
             config = {
@@ -278,7 +282,7 @@ class Workload:
         self.context.topics[topic.name] = topic
         self.administrators[0].order("create", topic)
         if self.chance.random() < 0.5:
-            self.administrators[1].order("create", topic)  # who is second meets a guard
+            self.administrators[1].order("create", topic)  # the second request hits a guard
 
     def _grow(self) -> None:
         topic = self.context.topics["t1"]
@@ -292,7 +296,7 @@ class Workload:
         self.administrators[1].order("delete", topic)
 
     def idle(self) -> bool:
-        """Every write has its outcome."""
+        """Return whether every write has an outcome."""
         if not all(client.idle() for client in self.writers):
             return False
         loads = (self.population, self.classic, self.queues, self.available)
@@ -306,7 +310,7 @@ class Workload:
         return [*waiting, *self.population.unfinished(), *classic, *queues]
 
     def wind_up(self) -> None:
-        """The run is over: processes of users come to their end."""
+        """Finish the client processes after the run."""
         self.population.wind_up()
         if self.queues is not None:
             self.queues.wind_up()

@@ -1,4 +1,4 @@
-"""Ways to break a cluster, each against one rule, that the simulator must notice within so many seeds."""
+"""Mutants: deliberate bugs, each against one rule, that the simulator must detect within a given number of seeds."""
 
 from corgi.sim.mutants.classic import CLASSIC_MUTANTS
 from corgi.sim.mutants.cleanup import CLEANUP_MUTANTS

@@ -1,4 +1,4 @@
-"""Mutants of consumer groups that speak Kafka's classic protocol."""
+"""Mutants of consumer groups that use Kafka's classic protocol."""
 
 from __future__ import annotations
 
@@ -35,7 +35,7 @@ def own_in_any_generation() -> tuple[object, str, Callable[..., Any]]:
     return classic_commits, "owns", unfenced
 
 
-def tell_a_generation_twice() -> tuple[object, str, Callable[..., Any]]:
+def reuse_a_generation() -> tuple[object, str, Callable[..., Any]]:
     begin = ClassicGroup.__init__
 
     def forgetful(self: ClassicGroup, stored: StoredClassic | None, *args: Any, **options: Any) -> None:
@@ -50,15 +50,15 @@ CLASSIC = replace(PLAIN, classic=True, short=True)
 
 CLASSIC_MUTANTS: dict[str, Mutant] = {
     "no-generation-fence": Mutant(
-        "who is of an earlier generation moves no checkpoint",
+        "a member of an earlier generation cannot commit",
         (commit_in_any_generation, claim_in_any_generation, own_in_any_generation),
         ("stale-commit",),
         rate=0.4,
         options=CLASSIC,
     ),
     "generation-told-twice": Mutant(
-        "a new coordinator goes on with the generation of the one before",
-        (tell_a_generation_twice,),
+        "a new coordinator never reuses a generation",
+        (reuse_a_generation,),
         ("split-generation",),
         rate=0.4,
         options=replace(CLASSIC, faults=("kill",)),

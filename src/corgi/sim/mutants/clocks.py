@@ -1,4 +1,4 @@
-"""Ways to believe a wrong clock, or a message that says it is from another time."""
+"""Mutants that trust a node's own clock."""
 
 from __future__ import annotations
 
@@ -29,6 +29,6 @@ TIME_MUTANTS: dict[str, Mutant] = {
         "no value is stamped far from the median clock", (stamp_by_the_own_clock,), ("log-time-ahead",), options=YEARS
     ),
     "forget-by-own-clock": Mutant(
-        "what is deleted by age is old by the median clock", (forget_by_the_own_clock,), ("lost-write",), options=YEARS
+        "retention measures age by the median clock", (forget_by_the_own_clock,), ("lost-write",), options=YEARS
     ),
 }

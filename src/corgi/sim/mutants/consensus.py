@@ -1,4 +1,4 @@
-"""Mutants of agreement: votes, promises, ballots, who leads, and what is applied once."""
+"""Mutants of consensus: votes, promises, ballots, leadership and deduplication."""
 
 from __future__ import annotations
 
@@ -195,7 +195,7 @@ CONSENSUS_MUTANTS: dict[str, Mutant] = {
     "skip-noops": Mutant("gaps are filled", (skip_noops,), ("stuck",), rate=0.1, options=GAPS),
     "no-command-deduplication": Mutant(
         "a command is applied once",
-        (forget_outcomes, take_every_copy),  # leaders drop most copies before
+        (forget_outcomes, take_every_copy),  # leaders drop most duplicates earlier
         ("duplicate", *SAFETY),
         rate=0.2,
         options=replace(ROUGH, short=True),
@@ -213,7 +213,7 @@ CONSENSUS_MUTANTS: dict[str, Mutant] = {
         options=LAGGARDS,
     ),
     "half-a-promise": Mutant(
-        "a promise counts when all of it is there",
+        "a promise counts only when all its parts have arrived",
         (count_half_a_promise,),
         SAFETY,
         rate=0.1,
@@ -227,8 +227,8 @@ CONSENSUS_MUTANTS: dict[str, Mutant] = {
         "a commit index counts for votes of its own ballot", (commit_in_any_ballot,), SAFETY, rate=0.73, options=ROUGH
     ),
     "commit-what-was-learned": Mutant(
-        "a leader that learns another value than it proposed leads no more",
-        (commit_what_was_learned, deaf_to_higher_ballots),  # heartbeats mostly tell sooner
+        "a leader that learns another value than it proposed steps down",
+        (commit_what_was_learned, deaf_to_higher_ballots),  # heartbeats usually reveal the higher ballot first
         ("false-commit", "linearizability", "stuck", *SAFETY),
         rate=0.21,
         options=SPLITS,

@@ -1,4 +1,4 @@
-"""Ways to publish a message too early, or twice."""
+"""Mutants of delayed messages: published early, twice or out of order."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ DELAY_MUTANTS: dict[str, Mutant] = {
         QUEUES,
     ),
     "delayed-batch-twice": Mutant(
-        "a batch of which something comes later is stored once, however often its producer sends it",
+        "a batch with delayed records is stored once, however often its producer sends it",
         (take_each_divided_batch_for_new,),
         ("duplicate",),
         0.4,

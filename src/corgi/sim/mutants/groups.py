@@ -1,4 +1,4 @@
-"""Mutants of consumer groups and transactions: each lets go of one rule of ADR 8 or 9."""
+"""Mutants of consumer groups and transactions. Each breaks one rule of ADR 8 or 9."""
 
 from __future__ import annotations
 
@@ -68,7 +68,7 @@ def results_whatever_the_guard_says() -> tuple[object, str, Callable[..., Any]]:
 
 
 def checkpoint_whatever_it_says() -> tuple[object, str, Callable[..., Any]]:
-    """So that results are not taken back with it."""
+    """Accept any checkpoint, so that the results are not rolled back with it."""
     move = Cursors.move
 
     def quiet(self: Cursors, key: CursorKey, *args: Any, **options: Any) -> Cursor:
@@ -166,21 +166,21 @@ TRANSACTIONS = replace(PLAIN, transactions=True, faults=("isolate", "client-cut"
 
 GROUP_MUTANTS: dict[str, Mutant] = {
     "checkpoint-before-processing": Mutant(
-        "a checkpoint covers what is done only",
+        "a checkpoint covers only finished messages",
         (checkpoint_before_processing,),
         ("unhandled", "exactly-once"),
         rate=0.2,
         options=GROUPS,
     ),
     "no-owner-fence": Mutant(
-        "a checkpoint is its owner's, and names what it replaces",
+        "only the owner commits, and it names the version that it replaces",
         (checkpoint_of_anybody, results_of_anybody),
         ("exactly-once", "duplicate", "handled-twice", "unhandled"),
         rate=0.02,
         options=replace(GROUPS, short=True),
     ),
     "results-without-checkpoint": Mutant(
-        "results happen with their checkpoint, or not at all",
+        "results are stored with their checkpoint or not at all",
         (results_whatever_the_guard_says, checkpoint_whatever_it_says),
         ("exactly-once", "duplicate", "handled-twice"),
         rate=0.12,
@@ -201,14 +201,14 @@ GROUP_MUTANTS: dict[str, Mutant] = {
         options=TRANSACTIONS,
     ),
     "read-past-stable": Mutant(
-        "readers of committed data stop before what is open",
+        "readers of committed data stop before open transactions",
         (read_past_the_last_stable_offset,),
         ("precommitted-read", "aborted-read", "lost-write"),
         rate=0.97,
         options=TRANSACTIONS,
     ),
     "no-producer-fence": Mutant(
-        "who began last under a transactional name fences all before",
+        "the newest producer of a transactional name fences all earlier ones",
         (decide_for_zombies, open_for_zombies, append_for_zombies),
         ("unjustified-refusal", "precommitted-read", "aborted-read", "torn-transaction"),
         rate=0.23,
@@ -222,7 +222,7 @@ GROUP_MUTANTS: dict[str, Mutant] = {
         options=GROUPS,
     ),
     "hand-out-too-early": Mutant(
-        "a unit is given away when its owner has let go",
+        "a partition is reassigned only after its owner has released it",
         (do_not_wait_for_the_owner,),
         ("key-order",),
         rate=0.05,

@@ -1,7 +1,7 @@
-"""What a mutant is: the code broken on purpose against one rule, while it is in force.
+"""The definition of a mutant: patches that break one rule while they are in force.
 
-A mutant replaces methods of the real code. ``names`` are the checks that may report it; a mutant that nothing reports
-any more means that the simulator has gone blind, or that the code has a second guard.
+``names`` are the checks that may report the mutant. If none does any more, either the simulator has lost coverage or
+the code has gained a second guard.
 """
 
 from __future__ import annotations
@@ -25,13 +25,14 @@ PLAIN = Options(
     shrink=False,
     queue_features=(),
 )
-SAFETY = ("agreement", "chosen-without-quorum", "diverged", "learned-unchosen")  # checks that any of them may wake
-MISS = 1e-6  # chance that a mutant goes unnoticed
+# checks that any consensus mutant may trigger
+SAFETY = ("agreement", "chosen-without-quorum", "diverged", "learned-unchosen")
+MISS = 1e-6  # the accepted probability of missing a mutant
 
 
 @dataclass(frozen=True, slots=True)
 class Mutant:
-    """What is broken, by which changes, how to run it, which checks report it, and in which share of the seeds."""
+    """A broken rule, its patches, the checks that report it, the share of seeds that do, and the run options."""
 
     rule: str
     changes: tuple[Change, ...]
@@ -41,12 +42,12 @@ class Mutant:
 
     @property
     def seeds(self) -> int:
-        """So many that one of them reports it, but for a chance of one in a million, even at half the rate."""
+        """The number of seeds that detects the mutant with probability 1 - MISS, even at half its measured rate."""
         return ceil(log(MISS) / log(1 - self.rate / 2))
 
     @contextmanager
     def in_force(self) -> Iterator[None]:
-        """The code is broken inside, and whole again afterwards."""
+        """Apply the patches inside the block."""
         with ExitStack() as stack:
             for change in self.changes:
                 owner, name, replacement = change()

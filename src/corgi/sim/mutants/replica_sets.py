@@ -1,4 +1,4 @@
-"""Mutants of who votes: replica sets that change under a group."""
+"""Mutants of replica set changes."""
 
 from __future__ import annotations
 
@@ -83,9 +83,7 @@ REPLICA_SET_MUTANTS: dict[str, Mutant] = {
         SETS,
     ),
     "two-changes-open": Mutant("one change of a set at a time", (change_twice,), OUT_OF_TURN, 0.3, SETS),
-    "observer-votes": Mutant(
-        "who only follows a group chooses nothing in it", (count_observers,), SAFETY, options=SETS
-    ),
+    "observer-votes": Mutant("an observer's vote does not count", (count_observers,), SAFETY, options=SETS),
     "old-set-leads-on": Mutant("a ballot has one replica set", (lead_on_with_the_old_set,), OUT_OF_TURN, options=SETS),
     "old-set-prepares": Mutant(
         "a ballot is prepared by the last set", (forget_who_votes,), ("node-failed", *SAFETY), options=SETS

@@ -1,4 +1,4 @@
-"""Mutants of what clients ask: where partitions begin and end, of several groups at once."""
+"""Mutants of log starts and end offset queries, including queries that span Paxos groups."""
 
 from __future__ import annotations
 
@@ -61,21 +61,21 @@ REQUEST_MUTANTS: dict[str, Mutant] = {
         "a confirmed end is current", (answer_without_a_barrier,), ("stale-end", "unjustified-refusal")
     ),
     "keep-too-little": Mutant(
-        "retention takes what is too much, and nothing else",
+        "retention deletes only the excess",
         (keep_one_batch_less,),
         ("log-start",),
         rate=0.6,
         options=BRIEFLY,
     ),
     "confirm-one-group": Mutant(
-        "a question about several groups is confirmed by each",
+        "a query about several groups is confirmed by each",
         (confirm_the_first_group,),
         ("stale-end",),
-        rate=0.1,  # a third of the seeds ask such questions
+        rate=0.1,  # a third of the seeds have such queries
         options=BRIEFLY,
     ),
     "wait-for-ever": Mutant(
-        "a group that stands still holds up no answer about others",
+        "a stalled group does not block the results for other groups",
         (wait_for_every_group,),
         ("unanswered",),
         rate=0.5,

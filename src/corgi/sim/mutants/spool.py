@@ -1,4 +1,4 @@
-"""Ways to lose what was spooled, to store it twice, or in another order."""
+"""Mutants that lose, duplicate or reorder spooled messages."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Mutants of what disks keep: restarts, lost and damaged disks, snapshots, compaction."""
+"""Mutants of storage: restarts, lost and damaged disks, snapshots and compaction."""
 
 from __future__ import annotations
 
@@ -82,7 +82,7 @@ def take_damage_for_the_end() -> tuple[object, str, Callable[..., Any]]:
     return Scan, "_later_batch", nothing_later
 
 
-def tell_no_faulty_votes() -> tuple[object, str, Callable[..., Any]]:
+def hide_faulty_votes() -> tuple[object, str, Callable[..., Any]]:
     told = Vote.told
 
     def readable(self: Vote) -> Iterator[tuple[Ballot, Buffer | None]]:
@@ -190,7 +190,7 @@ STORAGE_MUTANTS: dict[str, Mutant] = {
         options=KILLS,
     ),
     "free-before-durable": Mutant(
-        "the log is cut only behind a durable snapshot",
+        "the log is truncated only after its snapshot is durable",
         (free_before_the_snapshot_is_durable,),
         ("synced-record-lost", "node-failed"),
         rate=0.43,
@@ -204,34 +204,34 @@ STORAGE_MUTANTS: dict[str, Mutant] = {
         options=RESTARTS,
     ),
     "vote-after-wipe": Mutant(
-        "a lost disk is no vote", (vote_after_a_wiped_disk,), ("amnesiac-vote", *SAFETY), options=DISKS
+        "a node that lost its disk does not vote", (vote_after_a_wiped_disk,), ("amnesiac-vote", *SAFETY), options=DISKS
     ),
     "vote-after-power-loss": Mutant(
-        "what was only written is lost with the power",
+        "unsynced votes are lost with the power",
         (vote_after_a_power_loss,),
         ("amnesiac-vote", *SAFETY),
         rate=0.5,
         options=POWER,
     ),
     "forget-marks": Mutant(
-        "what is known of others' disks outlasts a restart",
+        "the log positions of peers survive a restart",
         (forget_marks,),
         ("amnesiac-vote", *SAFETY),
         rate=0.3,
         options=OLD_DISKS,
     ),
     "cut-synced-tail": Mutant(
-        "what was synced is found again", (cut_a_synced_tail,), ("synced-record-lost", *SAFETY), options=RESTARTS
+        "synced records survive a restart", (cut_a_synced_tail,), ("synced-record-lost", *SAFETY), options=RESTARTS
     ),
     "damage-is-the-end": Mutant(
-        "bad bytes are the end only if nothing lies behind them",
+        "bad bytes end the log only if nothing follows them",
         (take_damage_for_the_end,),
         ("synced-record-lost",),
         options=FLIPS,
     ),
     "damaged-vote-is-absent": Mutant(
         "a damaged vote is not an absent one",
-        (tell_no_faulty_votes,),
+        (hide_faulty_votes,),
         SAFETY,
         rate=0.3,
         options=FLIPPED_VOTES,
@@ -244,8 +244,8 @@ STORAGE_MUTANTS: dict[str, Mutant] = {
         options=OUTVOTED,
     ),
     "repair-by-any-vote": Mutant(
-        "a damaged value is not made good by a vote for another one",
-        (repair_by_any_vote, repair_by_any_length),  # mostly the length tells as well
+        "a damaged value is not repaired from a vote for another one",
+        (repair_by_any_vote, repair_by_any_length),  # the length usually differs too
         SAFETY,
         rate=0.5,
         options=OUTVOTED,
@@ -254,7 +254,7 @@ STORAGE_MUTANTS: dict[str, Mutant] = {
         "a damaged record is not an absent one", (skip_damaged_records,), ("node-failed", *SAFETY), options=FLIPS
     ),
     "trust-a-failed-sync": Mutant(
-        "what can be read need not be durable",
+        "readable data need not be durable",
         (trust_what_can_be_read,),
         ("synced-record-lost", "hole-without-damage", "lost-write", "lost-key", "stuck", *SAFETY),
         rate=0.5,
