@@ -158,7 +158,7 @@ def test_the_command_repeats_a_failure_and_traces_it(capsys: pytest.CaptureFixtu
     [
         (["--jobs", "0"], "--jobs 0"),
         (["--mutant", "no-such"], "quorum-minus-one"),
-        (["--faults", "no-such"], "there are kill"),
+        (["--faults", "no-such"], "use one of kill"),
         (["--journal", "/nonexistent/file"], "--journal"),
     ],
 )

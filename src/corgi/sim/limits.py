@@ -65,10 +65,15 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
         "TIMERS_BYTES_MIN": (200, 2_000),
         "TIMERS_CHANGED_MAX": (2, 8),
     },
+    "broker.topics.reclaim_pass": {"WASTE_BYTES_MIN": (1, 200), "CHANGES_MAX": (1, 3), "CHUNK_BYTES": (100, 1_000)},
+    "broker.queues.share_acquisition": {"MEMBER_LOCKS_DEFAULT": (1, 3)},
+    "broker.trace.index": {"SEGMENT_POSTINGS": (4, 32), "POSTINGS_MAX": (50, 500), "FOLLOW_POSTINGS_MAX": (1, 10)},
+    "broker.trace.jobs": {"READ_BATCHES_MAX": (1, 3), "RECORDS_PER_STEP": (1, 5)},
     "state.settled": {"TRIES_MAX": (2, 8), "SHORT": (1, 4), "PIECE_BITS": (3, 5)},
     "state.snapshot": {"PIECE": (1, 4), "SETTLED_PIECES": (1, 2)},
     "state.timer_table": {"FILLED": (1, 4), "LOOSE_MAX": (1, 5), "PIECE": (1, 4)},
-    "client.consume.queue_consumer": {"SETTLED_MAX": (1, 3)},
+    "client.consume.queue_partition": {"ENTRIES_MAX": (1, 3)},
+    "client.consume.queue_source": {"READER_CREDIT": (1, 3)},
 }
 
 Chosen = Mapping[tuple[str, str], int]  # (module, constant) -> value
