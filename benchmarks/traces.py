@@ -1,17 +1,13 @@
-"""What traces cost, and how fast a message is found by its key.
+"""The throughput cost of client names and trace headers. For the latency of traces, run ``corgi bench traces``.
 
-    python benchmarks/traces.py cost
-    python benchmarks/traces.py search --messages 1000000
+Clients take turns on one cluster in random order, so that other load affects all alike. Each publishes messages to a
+topic with queues, and then handles them. Apart from the names, the records that traces use are written anyway.
 
-``cost``: clients take turns at one cluster, in an order by chance, so that what else the machine does meets all alike.
-In each turn messages are published, and then handled one by one in a topic with queues. What traces are made of is
-written anyway, but for names.
+- off: clients have no name
+- as shipped: producers and consumers have a name
+- full detail: each message also has a `traceparent`
 
-- off: nobody has a name
-- as shipped: publishers and consumers have one
-- full detail: each message has a `traceparent`, too
-
-Ratios are medians over the rounds, and in brackets what half of the rounds lie between.
+Ratios are medians over the rounds, with the interquartile range in brackets.
 """
 
 from __future__ import annotations
@@ -35,11 +31,10 @@ KEYS = 10_000
 PARTITIONS = 8
 PARENT = ("traceparent", b"00-4bf92f3577b34da6a3ce929d0e0e4736-00f067aa0ba902b7-01")
 LIMIT_S = 300.0
-CHUNK = 100_000  # messages that exist at once
 
 
 class Detail(NamedTuple):
-    """How much traces are to tell."""
+    """One variant of the benchmark."""
 
     name: str
     named: bool = True
@@ -50,7 +45,7 @@ DETAILS = (Detail("off", named=False), Detail("as shipped"), Detail("full detail
 
 
 class Figures(NamedTuple):
-    """Messages in a second, and µs of the processors for each, nodes and client together."""
+    """Messages per second, and CPU microseconds per message for the nodes and the client together."""
 
     published_per_s: float
     handled_per_s: float
@@ -59,13 +54,13 @@ class Figures(NamedTuple):
 
 
 def processor_us(processes: list[int]) -> float:
-    """What all their threads have taken: short turns want more than hundredths of a second."""
+    """Return the CPU time of all threads, at a finer resolution than clock ticks."""
     threads = [thread for process in processes for thread in Path(f"/proc/{process}/task").iterdir()]
     return sum([int((thread / "schedstat").read_text(encoding="ascii").split()[0]) for thread in threads]) / 1000
 
 
 async def turn(cluster: LocalCluster, detail: Detail, messages: int) -> Figures:
-    """A new client publishes and handles so many messages."""
+    """Publish and handle ``messages`` with a new client."""
     processes = [os.getpid(), *[node.pid for node in cluster.nodes]]
     async with corgi.connect(cluster.native) as mq:
         if not detail.named:
@@ -73,7 +68,7 @@ async def turn(cluster: LocalCluster, detail: Detail, messages: int) -> Figures:
             shell.process_name = shell.core.name = ""
         topic = f"traced-{time.time_ns()}"
         await mq.topics.create(topic, partitions=PARTITIONS, queues=True)
-        await mq.publish(topic, b"", key="first")  # the producer begins, and its name is written down
+        await mq.publish(topic, b"", key="first")  # initialises the producer and stores its name
         values = make_values(messages, SIZE)
         items = [
             corgi.Message(key=b"%d" % (number % KEYS), value=value, headers=detail.headers)
@@ -103,7 +98,7 @@ async def turn(cluster: LocalCluster, detail: Detail, messages: int) -> Figures:
 
 
 def cost(options: argparse.Namespace) -> None:
-    """The first round is not counted, for compilers and caches."""
+    """Run the rounds and print the ratios. The first round warms up and is not counted."""
     rounds = []
     with (
         tempfile.TemporaryDirectory(prefix="corgi-traces-") as folder,
@@ -122,43 +117,13 @@ def cost(options: argparse.Namespace) -> None:
             print(f"{detail.name:12} {what:16} {median(figures):10,.0f}  {ratio}")
 
 
-def search(options: argparse.Namespace) -> None:
-    """The message of one key is looked for among those of all others in its partition."""
-    with (
-        tempfile.TemporaryDirectory(prefix="corgi-traces-") as folder,
-        LocalCluster(LocalOptions(Path(folder))) as cluster,
-    ):
-        took_s = median(asyncio.run(searches(cluster.native, options)))
-    rate = options.messages / took_s
-    print(f"a key among {options.messages:,} messages of {options.size} B: {took_s:.2f} s, {rate:,.0f} messages/s")
-
-
-async def searches(servers: str, options: argparse.Namespace) -> list[float]:
-    """The seconds that each took."""
-    async with corgi.connect(servers) as mq:
-        await mq.topics.create("orders", partitions=1)
-        for first in range(0, options.messages, CHUNK):
-            values = make_values(min(CHUNK, options.messages - first), options.size, seed=first)
-            items = [(b"table-%d" % number, value) for number, value in enumerate(values, first)]
-            (await mq.publish_many("orders", items)).raise_first()
-        seconds = []
-        for number in range(options.rounds):
-            key = b"table-%d" % (number * options.messages // options.rounds)
-            began = time.perf_counter()
-            [found] = await mq.trace("orders", key=key)
-            seconds.append(time.perf_counter() - began)
-            assert found.message.key == key
-        return seconds
-
-
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("what", choices=("cost", "search"))
-    parser.add_argument("--rounds", type=int, default=60, help="many short ones tell more than a few long ones")
-    parser.add_argument("--messages", type=int, default=5_000, help="in each turn, or to search")
-    parser.add_argument("--size", type=int, default=100, help="bytes of a message to search")
-    options = parser.parse_args()
-    {"cost": cost, "search": search}[options.what](options)
+    parser.add_argument(
+        "--rounds", type=int, default=60, help="many short rounds give steadier ratios than a few long ones"
+    )
+    parser.add_argument("--messages", type=int, default=5_000, help="per client and round")
+    cost(parser.parse_args())
 
 
 if __name__ == "__main__":

@@ -21,6 +21,7 @@ from corgi.cli.bench.comparisons import semantics, strategies, volume
 from corgi.cli.bench.consumers import backlog, rebalance
 from corgi.cli.bench.queues import delays, queues
 from corgi.cli.bench.scaling import growth
+from corgi.cli.bench.traces import traces
 from corgi.cli.connection import run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
@@ -47,7 +48,7 @@ corgi bench gaps --faults stop,isolate,chain --repeat 5""",
     help_format="plaintext",
 )
 
-for measurement in (volume, semantics, strategies, backlog, rebalance, queues, delays, growth):
+for measurement in (volume, semantics, strategies, backlog, rebalance, queues, delays, traces, growth):
     app.command(measurement, help_epilogue="")
 
 
