@@ -26,6 +26,7 @@ from corgi.bench.requests import RequestsOptions, requests
 from corgi.bench.slow import SlowOptions, slow_beside_fast
 from corgi.bench.target import Target, TargetOptions, file_system, median_of, target
 from corgi.bench.throughput import ThroughputOptions, Via, throughput
+from corgi.bench.traces import TracesOptions, traces
 from corgi.bench.values import SIZE_MIN, Stamps, make_values, read_stamp
 from corgi.cli.main import main
 
@@ -166,6 +167,13 @@ def test_members_that_come_and_go(cluster: Target) -> None:
     assert (told["lost"], told["duplicated"], told["reordered"]) == (0, 0, 0)
 
 
+def test_traces_are_measured_before_and_after_a_failover(cluster: Target) -> None:
+    found = asyncio.run(traces(cluster, TracesOptions(messages=500, settlements=100, traces=3)))
+    for figures in (found, found["without_history"], found["after_failover"]):
+        assert figures["by_offset"]["samples"] == figures["by_key"]["samples"] == 3
+    assert not found["history_full"]
+
+
 def test_messages_that_are_published_later(cluster: Target) -> None:
     told = asyncio.run(delays(cluster, DelaysOptions(timers=300, rate=300, ahead_s=2, partitions=2)))
     assert told["late"]["samples"] == 300
@@ -191,7 +199,7 @@ def test_queues_that_all_nodes_die_with(cluster: Target) -> None:
         ("failover", "--rate", "0"), ("failover", "--before", "-1"), ("publish", "--repeat", "0"),
         ("backlog", "--records", "0"), ("backlog", "--blocked", "-1"), ("backlog", "--pairs", "0"),
         ("rebalance", "--members", "1"), ("rebalance", "--step", "51"), ("rebalance", "--processes", "0"),
-        ("queues", "--queues", "0"), ("delays", "--rate", "0"),
+        ("queues", "--queues", "0"), ("delays", "--rate", "0"), ("traces", "--settlements", "0"),
     ],
 )  # fmt: skip
 def test_numbers_out_of_range_are_refused_before_anything_starts(

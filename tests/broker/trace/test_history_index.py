@@ -9,9 +9,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 from trace_world import TraceWorld
 
-from corgi.base import offset_ranges
+from corgi.base import errors, offset_ranges
 from corgi.base.ids import Offset
-from corgi.broker.trace import index, search
+from corgi.broker.trace import index, search, service
 from corgi.broker.trace.index import Builder
 from corgi.state.cursors import CheckpointKey
 from corgi.state.settled import Settlement, ranges_of
@@ -110,3 +110,17 @@ def test_a_long_search_continues_in_further_requests(monkeypatch: pytest.MonkeyP
         before, requests = reply.resume, requests + 1
     assert found == [*range(309, 10, -2), 3]
     assert requests == 3
+
+
+def test_requests_wait_for_their_turn_up_to_a_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "RUNNING_MAX", 2)
+    monkeypatch.setattr(service, "WAITING_MAX", 3)
+    world = TraceWorld()
+    world.restart()
+    client = world.node.client()
+    asked = [client.ask(TraceMessages(world.topic, 0, (Offset(offset),))) for offset in range(6)]
+    world.node.turns()
+    assert len(world.node.reads) == 2
+    while world.node.reads:
+        world.node.thaw()
+    assert [client.answer(correlation).error for correlation in asked] == [0] * 5 + [errors.OVERLOADED]

@@ -160,21 +160,21 @@ class HistoryIndex:
     before the node started, or arrived in a snapshot, is a gap until a trace has read it.
     """
 
-    __slots__ = ("_last_slot", "live", "log", "postings", "segments")
+    __slots__ = ("_last", "live", "log", "postings", "segments")
 
     def __init__(self, log: PartitionLog) -> None:
         self.log = log
         self.segments: list[Segment] = []
         self.postings = 0  # in ``segments``
         self.live = Builder(log.end)
-        self._last_slot = log.entry(log.count - 1).slot if log.count else Slot(0)
+        self._last = _fingerprint(log, log.end - 1)
 
     def describes(self, log: PartitionLog) -> bool:
         """Return False if the log was replaced: it left this node, or a Paxos group in memory lost its data."""
         last = Offset(self.live.segment.end - 1)
         if log is not self.log or last >= log.end:
             return False
-        return last < log.start or log.entry(log.find(last)).slot == self._last_slot
+        return last < log.start or _fingerprint(log, last) == self._last
 
     def follow(self, group: GroupId, in_memory: InMemory) -> None:
         """Index what was appended since the last call, and forget what retention deleted."""
@@ -197,7 +197,7 @@ class HistoryIndex:
         if self.live.segment.end < log.end:
             self.insert(self.live.seal())
             self.live = Builder(log.end)
-        self._last_slot = log.entry(log.count - 1).slot if log.count else Slot(0)
+        self._last = _fingerprint(log, log.end - 1)
 
     def at(self, offset: int) -> Segment | int:
         """Return the segment that holds the history record at ``offset``, or the end of the gap that it is in."""
@@ -215,6 +215,14 @@ class HistoryIndex:
     def evict(self) -> None:
         """Drop the oldest segment."""
         self.postings -= _weight(self.segments.pop(0))
+
+
+def _fingerprint(log: PartitionLog, offset: int) -> tuple[int, ...]:
+    """Identify a record without reading it. Its slot is left out, because reclaiming space moves records."""
+    if offset < log.start:
+        return ()
+    entry = log.entry(log.find(Offset(offset)))
+    return entry.epoch, entry.max_timestamp, entry.length
 
 
 def _end(segment: Segment) -> int:

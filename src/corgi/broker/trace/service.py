@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Mapping
 from functools import partial
 from typing import TypeVar
@@ -32,6 +33,7 @@ from corgi.state.trace_notes import TraceNote, encode_note
 from corgi.wire import trace_messages as t
 
 RUNNING_MAX = 16  # requests that one node works on at a time; each holds a few MiB
+WAITING_MAX = 4_096
 
 T = TypeVar("T")
 
@@ -57,6 +59,7 @@ class Traces(Service):
         self._in_flight = in_flight
         self.indexes = HistoryIndexes(in_memory)
         self._running = 0
+        self._waiting: deque[Callable[[], None]] = deque()
 
     def handlers(self) -> Mapping[type, Handler]:
         return {
@@ -135,18 +138,27 @@ class Traces(Service):
 
         def finished(result: T | CorgiError) -> None:
             self._running -= 1
+            if self._waiting:
+                self._host.later(self._start_waiting)
             done(result)
 
         def confirmed(errors: dict[GroupId, int]) -> None:
             if errors or not log.open:
                 done(CorgiError(BY_NUMBER[errors.get(number) or log.why_ended[0]].code))
-            elif self._running >= RUNNING_MAX:
-                done(CorgiError("overloaded", f"a node works on at most {RUNNING_MAX} traces at a time"))
+            elif len(self._waiting) >= WAITING_MAX:
+                done(CorgiError("overloaded", f"{WAITING_MAX} trace requests are already waiting on this node"))
             else:
-                self._running += 1
-                Runner(self._host.steps, self._read, group, job(group, log), check, finished).start()
+                self._waiting.append(
+                    Runner(self._host.steps, self._read, group, job(group, log), check, finished).start
+                )
+                self._start_waiting()
 
         self._barriers.confirm(client, [number], patience_s, confirmed)
+
+    def _start_waiting(self) -> None:
+        while self._waiting and self._running < RUNNING_MAX:
+            self._running += 1
+            self._waiting.popleft()()
 
     def _reply_with_names(self, client: ClientSession, correlation: int, traces: list[Assembled]) -> None:
         """Look up the names of the producers, which Paxos group 0 keeps, and send the reply."""
