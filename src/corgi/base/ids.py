@@ -5,10 +5,7 @@ All are plain ``int`` at run time.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NewType
-
-if TYPE_CHECKING:
-    from corgi.base.ports import Random
+from typing import NewType, Protocol
 
 BOOT_LEAP_BITS = 20  # the boot counter is in ms, so a random leap is up to about a quarter of an hour
 
@@ -63,7 +60,13 @@ def make_origin(node: NodeId, boot: int) -> Origin:
     return Origin(node << 48 | boot)
 
 
-def next_boot(previous: int, wall_ms: int, chance: Random) -> int:
+class RandomBits(Protocol):
+    """The part of ``ports.Random`` that ``next_boot`` needs."""
+
+    def getrandbits(self, bits: int, /) -> int: ...
+
+
+def next_boot(previous: int, wall_ms: int, chance: RandomBits) -> int:
     """Return a boot counter above ``previous`` (0 if unknown) and above any that a lost disk used.
 
     If the counter restarted on a replaced or restored disk, new commands would reuse the ids of applied commands and

@@ -8,19 +8,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import TYPE_CHECKING, cast
+from typing import Protocol, cast
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.limits import KIB, MIB
+from corgi.client.core.client import Client
 from corgi.client.core.links import Address, Done
+from corgi.client.core.options import ClientOptions
 from corgi.client.faults import guarded
 from corgi.wire.client_session import CallerSession
 from corgi.wire.messages import ErrorReply, HelloReply, WireMessage
 from corgi.wire.receiver import Scratch
-
-if TYPE_CHECKING:
-    from corgi.client.shell import Shell
 
 WRITE_NOW_BYTES = 256 * KIB
 WRITE_HIGH = 1 * MIB
@@ -30,10 +29,29 @@ NO_HANDSHAKE = "closed before the handshake; by default, port 7450 is Corgi's na
 _NOTHING = memoryview(b"")
 
 
+class Owner(Protocol):
+    """The ``shell.Shell`` that a connection reports to."""
+
+    loop: asyncio.AbstractEventLoop
+    options: ClientOptions
+    core: Client
+    dirty: dict[Connection, None]
+
+    def opened(self, connection: Connection) -> None: ...
+
+    def greeted(self) -> None: ...
+
+    def lost(self, connection: Connection) -> None: ...
+
+    def fail(self, fault: Exception) -> None: ...
+
+    def wake(self) -> None: ...
+
+
 class Connection(asyncio.BufferedProtocol):
     """Serves as a ``Link`` for the client core once the handshake is complete."""
 
-    def __init__(self, shell: Shell, address: Address, scratch: Scratch) -> None:
+    def __init__(self, shell: Owner, address: Address, scratch: Scratch) -> None:
         self._shell = shell
         self._address = address
         self._session = CallerSession(scratch)

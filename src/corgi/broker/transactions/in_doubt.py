@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterable
 from functools import partial
-from typing import TYPE_CHECKING
+from typing import Protocol
 
 import msgspec
 
@@ -31,13 +31,10 @@ from corgi.broker.service.questions import Questions, Told
 from corgi.broker.service.recent import Recent
 from corgi.broker.transactions.decided import Decided, Phase
 from corgi.broker.transactions.questions import FENCE, NAMES, FenceInfo, Named
-from corgi.broker.transactions.records import CACHE_S, Then
+from corgi.broker.transactions.records import CACHE_S, Records, Then
 from corgi.state.outcomes import Outcome
 from corgi.state.transaction_rules import EPOCH_MAX, encode_marker
 from corgi.state.transactions import Fence
-
-if TYPE_CHECKING:
-    from corgi.broker.transactions.decisions import Decisions
 
 STRAY_S = 3.0  # a part without a record is investigated after this time
 SUBMIT_TIMEOUT_S = 5.0
@@ -46,10 +43,26 @@ _replace = msgspec.structs.replace
 _At = tuple[int, int]  # epoch and number of a transaction
 
 
+class DecisionLog(Protocol):
+    """The part of ``decisions.Decisions`` that records and carries out what ``InDoubt`` concludes."""
+
+    records: Records
+
+    def get(self, name: str) -> Decided | None: ...
+
+    def write(self, name: str, before: Decided | None, after: Decided, remaining_s: float, then: Then) -> None: ...
+
+    def mark(
+        self, groups: tuple[GroupId, ...], found: Decided, commit: bool, remaining_s: float, then: Then
+    ) -> None: ...
+
+    def finish(self, name: str, remaining_s: float, then: Then) -> None: ...
+
+
 class InDoubt:
     """Resolves staged transactions, and cleans up parts whose record was never written."""
 
-    def __init__(self, host: ServiceHost, questions: Questions, decisions: Decisions) -> None:
+    def __init__(self, host: ServiceHost, questions: Questions, decisions: DecisionLog) -> None:
         self._host = host
         self._questions = questions
         self._decisions = decisions
