@@ -144,8 +144,9 @@ class FakeNode(Witness):
         self.calls.append("flush")
         self.on_flush()
 
-    def stop(self) -> None:
+    def stop(self, timeout_s: float) -> None:
         self.calls.append("stop")
+        self.stop_timeout_s = timeout_s
         self.on_stop()
 
 

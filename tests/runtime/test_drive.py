@@ -317,9 +317,11 @@ async def test_a_graceful_stop_waits_until_the_node_has_stopped(tmp_path: Path) 
 async def test_a_graceful_stop_has_an_end(tmp_path: Path) -> None:
     driver = driver_of(tmp_path)
     await driver.start()
-    fake(driver).on_stop = lambda: None
+    node = fake(driver)
+    node.on_stop = lambda: None
     await driver.stop(timeout_s=0.01)
     await driver.wait()
+    assert node.stop_timeout_s == 0.01
 
 
 async def test_a_second_stop_does_not_wait(tmp_path: Path) -> None:

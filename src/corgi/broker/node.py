@@ -39,7 +39,7 @@ from corgi.broker.context import META_GROUP, NodeContext
 from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.election.gossip import GossipDriver
 from corgi.broker.election.heartbeats import Heartbeats
-from corgi.broker.election.leadership import Leadership
+from corgi.broker.election.leadership import STOP_PATIENCE_S, Leadership
 from corgi.broker.election.log_time import LogTimeCorrector
 from corgi.broker.election.timekeeper import Timekeeper
 from corgi.broker.membership.announcements import Announcements
@@ -560,10 +560,10 @@ class Node(NodeContext):
         """Return (node, connected, seconds of silence, clock offset in ms) for each peer."""
         return self.detector.status()
 
-    def stop(self) -> None:
-        """Start a graceful shutdown. ``stopped`` becomes True once all groups are handed over, or after 3 s."""
+    def stop(self, timeout_s: float = STOP_PATIENCE_S) -> None:
+        """Start a graceful shutdown. ``stopped`` becomes True once all groups are handed over, or on timeout."""
         self.stopping = True
-        self.leadership.stop()
+        self.leadership.stop(timeout_s)
         self.requests.stopping()
         self.heartbeat_soon()
 

@@ -220,7 +220,7 @@ class Driver:
             self._stopped = asyncio.Event()
             self.listener.stop_listening()
             self.kafka.stop_listening()
-            self._deliver(self.node.stop)
+            self._deliver(self.node.stop, timeout_s)
             try:
                 await asyncio.wait_for(self._stopped.wait(), timeout_s)
             except TimeoutError:

@@ -160,3 +160,18 @@ def test_a_disk_too_full_to_hear_of_topics_leads_nothing() -> None:
     assert THREE not in led_by(cluster)
     cluster.run(10.0)
     assert THREE not in led_by(cluster)
+
+
+def test_a_stopping_node_waits_for_pending_writes_until_its_own_timeout() -> None:
+    cluster = Cluster(groups=1)
+    cluster.run(0.3)
+    leader = cluster.leader()
+    for wal in cluster.wals.values():
+        wal.held = True
+    cluster.submit(leader, encode_batch([(b"key", b"value", (), 1)]))
+    node = cluster.nodes[leader]
+    node.stop(timeout_s=5.0)
+    cluster.run(4.5)
+    assert not node.stopped
+    cluster.run(1.0)
+    assert node.stopped

@@ -22,7 +22,7 @@ from corgi.broker.replication.group import Group
 from corgi.broker.storage.disk_space import DiskSpace
 
 SKEW_PATIENCE_S = 1.0
-STOP_PATIENCE_S = 3.0
+STOP_PATIENCE_S = 3.0  # default time limit of a graceful shutdown; a server passes its stop_timeout_ms
 LACK_PATIENCE_S = 1.0  # how long a node with a full disk may lag in the group that hosts topic metadata
 CATCH_UP_S = 2.0
 RETURN_AFTER_S = 5.0
@@ -98,9 +98,9 @@ class Leadership:
     def _is_memory(self, group: GroupId) -> bool:
         return self._ctx.options.is_memory(group)
 
-    def stop(self) -> None:
-        """Start handing over all groups, and wait at most STOP_PATIENCE_S for successors."""
-        self._stop_until = self._ctx.clock.now() + STOP_PATIENCE_S
+    def stop(self, timeout_s: float) -> None:
+        """Start handing over all groups, and wait at most ``timeout_s`` for successors."""
+        self._stop_until = self._ctx.clock.now() + timeout_s
 
     def check(self, now: float) -> None:
         """Hand groups over if the node is stopping or has a full disk or a wrong clock; else return them if due."""
