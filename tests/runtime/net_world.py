@@ -93,7 +93,8 @@ class FakeNode(Witness):
         self.levels = SimpleNamespace(note=None)
         self.roster = SimpleNamespace(met=None, gone=None, note_founders=None)
         self.detector = SimpleNamespace(peers={})
-        self.services = SimpleNamespace(spools=SimpleNamespace(open=lambda *_: None))
+        opens = SimpleNamespace(open=lambda *_: None)
+        self.services = SimpleNamespace(spools=opens, key_indexes=opens)
         self.counters: dict[str, float] = {}
         self.stopped = False
         self.unflushed = False
