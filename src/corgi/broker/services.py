@@ -172,6 +172,7 @@ class Services:
         self.traces = Traces(
             node, self.router, self.barriers, self.producer_names, node.values.read, node.values.in_memory,
             self._holders,
+            self.key_indexes.search,
         )  # fmt: skip
         self.registered: tuple[Service, ...] = (
             self.metadata,

@@ -115,7 +115,7 @@ class Corgi(ConsumerApi, TransactionApi):
 
         Args:
             topic: Only events of this topic. By default, events of all topics.
-            kinds: Any of "given", "failed", "done", "dead", "reopened", "purged" and "expired". Topics without queues
+            kinds: Any of "given", "failed", "done", "dead", "reopened" and "purged". Topics without queues
                 have only "failed" and "dead", except in share groups.
             start: "latest", "earliest" or a time.
             follow: If False, stop at the last event that existed at the start.

@@ -124,3 +124,27 @@ def test_requests_wait_for_their_turn_up_to_a_limit(monkeypatch: pytest.MonkeyPa
     while world.node.reads:
         world.node.thaw()
     assert [client.answer(correlation).error for correlation in asked] == [0] * 5 + [errors.OVERLOADED]
+
+
+def test_a_key_of_a_queue_topic_is_found_without_a_scan() -> None:
+    world = TraceWorld(queues=True)
+    for number in range(100):
+        world.publish(b"other", b"key-3" if number == 50 else b"another")
+    world.node.turns()
+    world.node.chill()
+    reply = world.call(FindMessages(world.topic, 0, 20, key=b"key-3"))
+    assert ([offset for offset, _ in reply.found], reply.resume) == ([111, 3], -1)
+    assert world.disk_reads == 2
+
+
+def test_a_search_continues_when_the_filter_rejects_what_the_key_index_found(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(service, "FOUND_MAX", 2)
+    world = TraceWorld(0, queues=True)
+    world.publish(b"key", b"key")
+    world.node.wait(1)
+    until_ms = world.now
+    world.publish(b"key")
+    first = world.call(FindMessages(world.topic, 0, 5, key=b"key", until_ms=until_ms))
+    rest = world.call(FindMessages(world.topic, 0, 5, key=b"key", until_ms=until_ms, before=first.resume))
+    assert [[offset for offset, _ in reply.found] for reply in (first, rest)] == [[1], [0]]
+    assert rest.resume == -1

@@ -193,3 +193,12 @@ def test_a_node_without_the_partition_refers_to_the_leader(world: TraceWorld) ->
     world.group.machine.leave()
     world.node.thaw()
     assert client.answer(correlation).error == errors.NOT_LEADER
+
+
+def test_a_reset_of_a_queue_group_skips_or_reopens(world: TraceWorld) -> None:
+    world.settle(done=((0, 1), (5, 6)), by="worker")
+    world.settle(by=settled_by.RESET, reset=3)
+    assert [world.kinds(offset) for offset in (0, 2, 5, 6)] == [["done"], ["skipped"], ["done", "reopened"], []]
+    world.settle(by=settled_by.RESET, reset=1_000)
+    world.publish(b"later")
+    assert (world.kinds(6), world.kinds(10)) == (["skipped"], [])

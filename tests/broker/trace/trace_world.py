@@ -18,14 +18,15 @@ from one_node import OneNode
 
 
 class TraceWorld:
-    def __init__(self, messages: int = 10, level: levels.Level = levels.NEWEST) -> None:
+    def __init__(self, messages: int = 10, level: levels.Level = levels.NEWEST, *, queues: bool = False) -> None:
         self.node = OneNode()
         for group in self.node.groups:
             self.node.apply(group, [self.node.command(CommandKind.FEATURE_LEVEL, encode_feature_level(level))])
-        self.topic = self.node.create("orders")
+        self.topic = self.node.create("orders", config={"queues": "true"} if queues else {})
         self.group = self.node.groups[self.node.group_of(self.topic, 0)]
         self.history = self.group.machine.partitions[CHECKPOINTS, int(self.group.id)]
-        self.publish(*[b"key-%d" % number for number in range(messages)])
+        if messages:
+            self.publish(*[b"key-%d" % number for number in range(messages)])
 
     def apply(self, kind: CommandKind, body: bytes) -> None:
         [outcome] = self.node.apply(self.group, [self.node.command(kind, body)])

@@ -253,7 +253,8 @@ class Assembly:
             outcomes = yield from outcomes_of(self._group, self._host.meta.topics, batch, record, records)
         for offset, timeline in self._timelines.items():
             if isinstance(body, Settlement):
-                timeline.settlement(record, body, outcomes.get(offset))
+                if self._messages[offset].slot <= batch.entry.slot:  # a reset may name an offset that did not exist yet
+                    timeline.settlement(record, body, outcomes.get(offset))
             elif isinstance(body, DetailedCheckpoint):
                 timeline.checkpoint(record, body, outcomes.get(offset), self._slices.get(name, 0), first=first)
             elif isinstance(body, TraceNote):

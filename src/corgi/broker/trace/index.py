@@ -147,6 +147,8 @@ class Builder:
 
 
 def _settlement_ranges(settlement: Settlement) -> Iterable[Range] | None:
+    if settlement.reset >= 0:
+        return None
     if not (settlement.tries or settlement.given or settlement.reopened):
         return settlement.done
     offsets = [*[attempt[0] for attempt in (*settlement.tries, *settlement.given)], *settlement.reopened]

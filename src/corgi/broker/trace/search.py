@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import bisect_left
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTES_AT
 from corgi.base.compiled_codec import DecodedRecord
@@ -12,7 +13,7 @@ from corgi.base.ids import Offset
 from corgi.base.limits import MIB
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.trace.filters import in_time, matches, may_match
-from corgi.broker.trace.jobs import READ_BATCHES_MAX, RECORDS_PER_STEP, Job, StoredBatch, read_some
+from corgi.broker.trace.jobs import READ_BATCHES_MAX, RECORDS_PER_STEP, Job, StoredBatch, entry_of, pick, read_some
 from corgi.state.index import Entry, PartitionLog
 from corgi.wire.trace_messages import FindMessages, FindMessagesReply
 
@@ -29,6 +30,7 @@ class Scan:
     def __init__(self, group: PaxosGroup, log: PartitionLog, request: FindMessages) -> None:
         self._group = group
         self._log = log
+        self._request_before = request.before
         self.cost = 0
         self.start: int = _base_offset(log, log.find_time(request.since_ms) if request.since_ms else 0)
         self.before: int = log.end if request.before < 0 else min(request.before, log.end)
@@ -63,8 +65,9 @@ class Scan:
         """Return the last ``limit`` records of ``batch`` that are wanted, last first."""
         found: deque[Found] = deque(maxlen=limit)
         self.cost += batch.entry.records * RECORD_COST
+        end = self._request_before if self._request_before >= 0 else self._log.end  # it may be inside the batch
         for count, (offset, record) in enumerate(batch.records(), 1):
-            if offset >= self._log.start and wanted(record):
+            if self._log.start <= offset < end and wanted(record):
                 found.append((offset, record))
             if not count % RECORDS_PER_STEP:
                 yield None
@@ -96,6 +99,35 @@ def find_messages(group: PaxosGroup, log: PartitionLog, request: FindMessages) -
             found += [(Offset(offset), record.timestamp) for offset, record in records]
             if len(found) == request.limit:
                 return FindMessagesReply(OK, found=tuple(found))
+    return FindMessagesReply(OK, found=tuple(found), resume=scan.resume)
+
+
+def find_among(
+    group: PaxosGroup, log: PartitionLog, request: FindMessages, candidates: Sequence[Offset], *, exhaustive: bool
+) -> Job[FindMessagesReply]:
+    """Check the ascending offsets that the key index returned, last first. The index compares only hashes.
+
+    Unless they are ``exhaustive``, the search continues before the first of them.
+    """
+    scan = Scan(group, log, request)
+    remaining = [offset for offset in candidates if scan.start <= offset < scan.before]
+    found: list[tuple[Offset, int]] = []
+    while remaining and len(found) < request.limit:
+        last = remaining[-READ_BATCHES_MAX:]
+        entries = list(dict.fromkeys(filter(None, [entry_of(log, offset) for offset in reversed(last)])))
+        if not entries:
+            del remaining[-READ_BATCHES_MAX:]
+            continue
+        for entry, batch in zip(entries, (yield from read_some(group, log, entries)), strict=False):
+            first = bisect_left(remaining, entry.base_offset)
+            offsets, remaining[first:] = remaining[first:], []
+            records = {} if batch is None or batch.value is None else (yield from pick(batch, offsets))
+            for offset, record in reversed(records.items()):
+                if matches(request, record) and in_time(request, record.timestamp):
+                    found.append((Offset(offset), record.timestamp))
+    if exhaustive or len(found) >= request.limit:
+        return FindMessagesReply(OK, found=tuple(found[: request.limit]))
+    scan.before = min(scan.before, candidates[0])
     return FindMessagesReply(OK, found=tuple(found), resume=scan.resume)
 
 

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from corgi.base import levels
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.errors import BY_NUMBER, OK, CorgiError
-from corgi.base.ids import CHECKPOINTS, GroupId
+from corgi.base.ids import CHECKPOINTS, GroupId, Offset
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
@@ -23,19 +23,23 @@ from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.trace.assembly import Assembled, Assembly, InFlight, Producer
 from corgi.broker.trace.index import HistoryIndexes, InMemory
 from corgi.broker.trace.jobs import Job, Runner
-from corgi.broker.trace.search import find_messages
+from corgi.broker.trace.search import find_among, find_messages
 from corgi.broker.trace.timers import find_timers
 from corgi.delivery.ports import ReadValue
 from corgi.state.cursors import CursorKey
 from corgi.state.index import PartitionLog
 from corgi.state.outcomes import Outcome
+from corgi.state.settings import has_queues
 from corgi.state.trace_notes import TraceNote, encode_note
 from corgi.wire import trace_messages as t
+from corgi.wire.trace_bounds import FOUND_MAX
 
 RUNNING_MAX = 16  # requests that one node works on at a time; each holds a few MiB
 WAITING_MAX = 4_096
 
 T = TypeVar("T")
+# Passes the newest offsets of a key, at most so many, to the callback in ascending order.
+SearchKey = Callable[[GroupId, PartitionLog, bytes, int, Callable[[list[Offset]], None]], None]
 
 
 class Traces(Service):
@@ -50,6 +54,7 @@ class Traces(Service):
         read: ReadValue,
         in_memory: InMemory,
         in_flight: InFlight,
+        search_key: SearchKey,
     ) -> None:
         self._host = host
         self._router = router
@@ -57,6 +62,7 @@ class Traces(Service):
         self._names = names
         self._read = read
         self._in_flight = in_flight
+        self._search_key = search_key
         self.indexes = HistoryIndexes(in_memory)
         self._running = 0
         self._waiting: deque[Callable[[], None]] = deque()
@@ -80,21 +86,29 @@ class Traces(Service):
             self.indexes.drop(group.id)
 
     def find(self, client: ClientSession, correlation: int, request: t.FindMessages) -> None:
-        def job(group: PaxosGroup, log: PartitionLog) -> Job[t.FindMessagesReply]:
+        def plan(group: PaxosGroup, log: PartitionLog, run: Callable[[Job[t.FindMessagesReply]], None]) -> None:
+            limit = request.limit if request.header is None and request.until_ms < 0 else FOUND_MAX
+
+            def searched(offsets: list[Offset]) -> None:
+                run(find_among(group, log, request, offsets, exhaustive=len(offsets) < limit))
+
             if request.timers or request.timer is not None:
-                return find_timers(group, request)
-            return find_messages(group, log, request)
+                run(find_timers(group, request))
+            elif request.key is not None and request.before < 0 and has_queues(log.config):
+                self._search_key(group.id, log, request.key, limit, searched)
+            else:
+                run(find_messages(group, log, request))
 
         def done(result: t.FindMessagesReply | CorgiError) -> None:
             if isinstance(result, CorgiError):
                 result = t.FindMessagesReply(result.kind.number, result.message)
             _reply(client, correlation, result)
 
-        self._start(client, request, job, done)
+        self._start(client, request, plan, done)
 
     def trace(self, client: ClientSession, correlation: int, request: t.TraceMessages) -> None:
-        def job(group: PaxosGroup, log: PartitionLog) -> Job[list[Assembled]]:
-            return Assembly(self._host, self.indexes, self._in_flight, group, log).run(request.offsets)
+        def plan(group: PaxosGroup, log: PartitionLog, run: Callable[[Job[list[Assembled]]], None]) -> None:
+            run(Assembly(self._host, self.indexes, self._in_flight, group, log).run(request.offsets))
 
         def done(result: list[Assembled] | CorgiError) -> None:
             if isinstance(result, CorgiError):
@@ -102,7 +116,7 @@ class Traces(Service):
             else:
                 self._reply_with_names(client, correlation, result)
 
-        self._start(client, request, job, done)
+        self._start(client, request, plan, done)
 
     def record(self, client: ClientSession, correlation: int, request: t.RecordTrace) -> None:
         group = self._router.to_write(request.topic, request.partition).group
@@ -122,10 +136,10 @@ class Traces(Service):
         self,
         client: ClientSession,
         request: t.FindMessages | t.TraceMessages,
-        job: Callable[[PaxosGroup, PartitionLog], Job[T]],
+        plan: Callable[[PaxosGroup, PartitionLog, Callable[[Job[T]], None]], None],
         done: Callable[[T | CorgiError], None],
     ) -> None:
-        """Run a job once this replica has applied everything that was acknowledged before the request."""
+        """Run the job that ``plan`` chooses, once this replica has applied all earlier writes."""
         number, log = self._router.to_read(request.topic, request.partition)
         group, patience_s = self._host.groups[number], timeout_s(request.timeout_ms)
         deadline = self._host.clock.now() + patience_s
@@ -142,16 +156,18 @@ class Traces(Service):
                 self._host.later(self._start_waiting)
             done(result)
 
+        def run(job: Job[T]) -> None:
+            if len(self._waiting) >= WAITING_MAX:
+                done(CorgiError("overloaded", f"{WAITING_MAX} trace requests are already waiting on this node"))
+            else:
+                self._waiting.append(Runner(self._host.steps, self._read, group, job, check, finished).start)
+                self._start_waiting()
+
         def confirmed(errors: dict[GroupId, int]) -> None:
             if errors or not log.open:
                 done(CorgiError(BY_NUMBER[errors.get(number) or log.why_ended[0]].code))
-            elif len(self._waiting) >= WAITING_MAX:
-                done(CorgiError("overloaded", f"{WAITING_MAX} trace requests are already waiting on this node"))
             else:
-                self._waiting.append(
-                    Runner(self._host.steps, self._read, group, job(group, log), check, finished).start
-                )
-                self._start_waiting()
+                plan(group, log, run)
 
         self._barriers.confirm(client, [number], patience_s, confirmed)
 

@@ -75,8 +75,12 @@ class Timeline:
     def settlement(self, record: HistoryRecord, body: Settlement, outcome: Outcome | None) -> None:
         name, time, offset = record.key.group, record.timestamp, self.offset
         why = next((text for at, text in body.why if at == offset), None)
-        if contains(body.done, offset):
+        if offset < body.reset or contains(body.done, offset):
             self._settled(record, body, why, outcome or _NO_OUTCOME)
+        elif body.reset >= 0:
+            if self._group(name).settled:
+                self._add(EventInfo(time, "reopened", name, body.by))
+            self._groups[name] = _Group(settled=False)
         if offset in body.reopened:
             self._open(EventInfo(time, "reopened", name, body.by))
         for at, not_before_ms, attempt in body.tries:
@@ -98,7 +102,7 @@ class Timeline:
         if group.settled:  # only a consumer that still had the message when the broker settled it adds anything
             if event.kind in ("done", "dead") and group.last is not None and group.last.kind not in ("done", "dead"):
                 self._settle(event)
-        elif group.settled is None and not self.complete and event.kind in ("expired", "skipped") and not body.once:
+        elif group.settled is None and not self.complete and event.kind in ("expired", "skipped"):
             text = f"unknown: {event.kind} at this time, unless it was settled before the history starts"
             self._settle(EventInfo(time, "unknown", name, body.by, text=text))
         else:

@@ -21,7 +21,7 @@ from corgi.client.trace.model import Kind, TraceEvent, TracePlace
 from corgi.state.settled import Settlement
 from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history
 
-EventKind = Literal["given", "failed", "done", "dead", "reopened", "purged", "expired"]
+EventKind = Literal["given", "failed", "done", "dead", "reopened", "purged"]
 EventStart = Literal["earliest", "latest"] | datetime
 _RECORDS = "__checkpoints"
 _NOTES_REMEMBERED = 10_000  # to recognise a note that was stored twice
@@ -130,8 +130,7 @@ def _settlement_events(
 ) -> Iterator[tuple[int, TraceEvent]]:
     time, group, reasons = record.timestamp, record.key.group, dict(body.why)
     kind, by = cast("Kind", settled_by.kind_of(body.by)), settled_by.name_of(body.by)
-    # The broker's ranges may span messages that were settled earlier, unless ``once`` rules that out.
-    exact = kind in ("done", "purged") or body.once
+    exact = kind in ("done", "purged")  # the broker's own ranges may span messages that were settled earlier
     for first, end in body.done if reasons or (exact and kind in kinds) else ():
         for offset in range(first, end):
             if offset in reasons:
