@@ -57,7 +57,7 @@ async def test_a_queue_is_read_in_order_and_then_live(mq: corgi.Corgi, name: str
 async def test_a_reader_that_is_closed_between_two_attachments_leaves_its_queue(mq: corgi.Corgi, name: str) -> None:
     await inbox(mq, name)
     async with mq.queue(name, "user-1", group="app", session_timeout="60s") as reader:
-        reader._shell.core.works.renew((await anext(reader)).held.work)
+        reader._shell.core.queue_workers.renew((await anext(reader)).held.work)
     async with mq.queue(name, "user-1", group="app") as again:
         assert await values(again, 1) == [b"0"]
 

@@ -257,7 +257,7 @@ class Connecting:
         shell = Shell(self._options, self._seeds, process_name=self._name)
         try:
             await shell.start()
-            await shell.live_with_loop()
+            await shell.close_with_loop()
         except BaseException:
             await shell.close()
             raise

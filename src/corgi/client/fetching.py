@@ -13,8 +13,8 @@ from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
 from corgi.base.limits import MIB
 from corgi.base.records import iter_batch
-from corgi.client.core.asks import Ask
 from corgi.client.core.links import Answer
+from corgi.client.core.requests import PendingRequest
 from corgi.client.messages import Message
 from corgi.client.shell import Shell
 from corgi.wire.messages import Fetch, FetchReply, WireMessage
@@ -40,19 +40,25 @@ class Piece(NamedTuple):
 
 
 async def fetch(
-    shell: Shell, place: Place, offset: int, *, committed: bool, bytes_max: int = PIECE_BYTES, wait_ms: int = WAIT_MS
+    shell: Shell,
+    target: Place,
+    offset: int,
+    *,
+    committed: bool,
+    bytes_max: int = PIECE_BYTES,
+    wait_ms: int = WAIT_MS,
 ) -> Piece:
     """Fetch at least one batch from ``offset`` on. Raises CorgiError, such as "offset-out-of-range"."""
     shell.check_loop()
     future: asyncio.Future[tuple[Answer, bytes]] = shell.loop.create_future()
 
-    def done(_: Ask, answer: Answer, payload: memoryview) -> None:
+    def done(_: PendingRequest, answer: Answer, payload: memoryview) -> None:
         if not future.done():
             future.set_result((answer, bytes(payload)))
 
-    entry = (place.topic, place.partition, Offset(offset), bytes_max)
+    entry = (target.topic, target.partition, Offset(offset), bytes_max)
     message = Fetch(wait_ms, 1, bytes_max, (entry,), committed)
-    shell.core.ask(message, done, group=place.group, judge=_retryable)
+    shell.core.ask(message, done, group=target.group, judge=_retryable)
     answer, payload = await future
     if isinstance(answer, CorgiError):
         raise answer
@@ -61,8 +67,8 @@ async def fetch(
     number = answer.partitions[0][0]
     if number:
         error = error_from_number(number)
-        raise CorgiError(error.code, f"{place.name}/{place.partition} at offset {offset}: {error.message}")
-    return Piece(_messages(place, offset, payload, answer.partitions[0][3]), int(answer.onward[0]))
+        raise CorgiError(error.code, f"{target.name}/{target.partition} at offset {offset}: {error.message}")
+    return Piece(_messages(target, offset, payload, answer.partitions[0][3]), int(answer.onward[0]))
 
 
 def _retryable(answer: WireMessage) -> CorgiError | None:
@@ -71,7 +77,7 @@ def _retryable(answer: WireMessage) -> CorgiError | None:
     return error if error is not None and error.retryable else None
 
 
-def _messages(place: Place, offset: int, payload: bytes, lengths: tuple[int, ...]) -> list[Message[bytes]]:
+def _messages(target: Place, offset: int, payload: bytes, lengths: tuple[int, ...]) -> list[Message[bytes]]:
     """Decode the batches, skipping messages before ``offset``."""
     found: list[Message[bytes]] = []
     at = 0
@@ -81,6 +87,6 @@ def _messages(place: Place, offset: int, payload: bytes, lengths: tuple[int, ...
         for one in iter_batch(batch):
             if one.offset >= offset:
                 headers = tuple(one.headers) if one.headers else ()
-                message = Message(place.name, place.partition, one.offset, one.timestamp, one.key, one.value, headers)
+                message = Message(target.name, target.partition, one.offset, one.timestamp, one.key, one.value, headers)
                 found.append(message)
     return found

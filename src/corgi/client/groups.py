@@ -268,7 +268,7 @@ class Groups:
             DeleteGroupReply,
             group=self._shell.core.routing.home(name),
             timeout_s=timeout_s,
-            gone_is_done="unknown-group",
+            ok_if_repeated="unknown-group",
         )
 
     async def _hidden(self, units: Sequence[GroupUnit], topics: Mapping[str, TopicInfo]) -> set[GroupUnit]:

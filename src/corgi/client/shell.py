@@ -43,7 +43,7 @@ class LoopClock:
 class Shell:
     """Runs one client in one event loop. Not thread-safe.
 
-    ``parting`` holds the callbacks to await during a graceful close.
+    ``on_close`` holds the callbacks to await during a graceful close.
     """
 
     def __init__(
@@ -77,7 +77,7 @@ class Shell:
         self._ending: list[Callable[[], None]] = []
         self._closed = asyncio.Event()
         self._started = False
-        self.parting: dict[Callable[[], Awaitable[None]], None] = {}
+        self.on_close: dict[Callable[[], Awaitable[None]], None] = {}
         self.waiting: set[str] = set()  # consumer groups whose idle member has been explained in the log
         self.last_try = asyncio.Lock()  # held while handling a message that may crash this process
         self._unobserved = UnobservedFailures(self.loop)
@@ -115,7 +115,7 @@ class Shell:
             raise self.core.disagreement
         self._started = True
 
-    async def live_with_loop(self) -> None:
+    async def close_with_loop(self) -> None:
         """Close gracefully when the event loop shuts down, and log publish failures that are never observed."""
         self.core.producer.unobserved = self._unobserved.add
         self._life = self._live()
@@ -129,7 +129,7 @@ class Shell:
 
     async def finish(self) -> None:
         """Wait for in-flight work: group consumers commit, and published messages get their results."""
-        await asyncio.gather(*[part() for part in list(self.parting)])
+        await asyncio.gather(*[part() for part in list(self.on_close)])
         for outcome in self.core.producer.unfinished():
             if outcome.awaited:
                 await self.until(outcome.when_done)

@@ -11,8 +11,8 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import RESERVED_NAMES, TopicId
 from corgi.client.arguments import Duration, Time, group_name, moment, seconds, topic_name
-from corgi.client.core.asks import Ask, Judge
 from corgi.client.core.links import Answer
+from corgi.client.core.requests import ErrorExtractor, PendingRequest
 from corgi.client.core.routing import TopicRoute
 from corgi.client.fetching import Place, fetch
 from corgi.client.messages import NodeDescription, PartitionDescription, TopicDescription
@@ -40,12 +40,12 @@ from corgi.wire.messages import (
 R = TypeVar("R", bound=WireMessage)
 END, START, COMPACTED = -1, -2, -3
 OFFSETS_AT_ONCE = 500  # partitions per ListOffsets request
-LOOKS_AT_ONCE = 50  # concurrent fetches when resolving a timestamp
+FETCHES_AT_ONCE = 50  # concurrent fetches when resolving a timestamp
 EACH_NODE_S = 2.0  # timeout of a request sent to every node
 _REQUESTS = Codec(REQUESTS)
-Told = tuple[int, int]  # offset, and a timestamp or a ratio in thousandths
+OffsetResult = tuple[int, int]  # offset, and a timestamp or a ratio in thousandths
 Numbers = list[int]  # an alias, because ``Topics.list`` shadows the builtin
-Places = list[tuple[TopicId, int, int]]
+TrimEntries = list[tuple[TopicId, int, int]]
 
 
 async def ask(
@@ -53,12 +53,12 @@ async def ask(
     message: WireMessage,
     *,
     group: int = 0,
-    judge: Judge = lambda _: None,
+    judge: ErrorExtractor = lambda _: None,
     timeout_s: float = 0.0,
     payload: Sequence[Buffer] = (),
     beside: Sequence[int] = (),
-) -> tuple[WireMessage, Ask]:
-    """Send a request with retries and await the response. See ``client.core.asks`` for ``beside``.
+) -> tuple[WireMessage, PendingRequest]:
+    """Send a request with retries and await the response. See ``client.core.requests`` for ``beside``.
 
     Raises the final error, or "invalid-argument" if the request cannot be encoded.
     """
@@ -70,9 +70,9 @@ async def ask(
         raise CorgiError("invalid-argument", f"the request cannot be encoded: {error}") from None
     except CorgiError as error:  # a node would close the connection, failing all other requests on it
         raise CorgiError("invalid-argument", f"invalid {type(message).__name__} request: {error.message}") from None
-    future: asyncio.Future[tuple[Answer, Ask]] = shell.loop.create_future()
+    future: asyncio.Future[tuple[Answer, PendingRequest]] = shell.loop.create_future()
 
-    def done(asked: Ask, answer: Answer, _: memoryview) -> None:
+    def done(asked: PendingRequest, answer: Answer, _: memoryview) -> None:
         if not future.done():
             future.set_result((answer, asked))
 
@@ -92,11 +92,11 @@ async def ask_for(
     timeout_s: float = 0.0,
     payload: Sequence[Buffer] = (),
     beside: Sequence[int] = (),
-    gone_is_done: str = "",
+    ok_if_repeated: str = "",
 ) -> R:
     """Like ``ask``, but expect a response of type ``kind`` and raise the error that it contains.
 
-    ``gone_is_done`` is an error code that counts as success if an earlier attempt's response was lost.
+    ``ok_if_repeated`` is an error code that counts as success if an earlier attempt's response was lost.
     """
 
     def judge(answer: WireMessage) -> CorgiError | None:
@@ -109,7 +109,7 @@ async def ask_for(
     if not isinstance(answer, kind):
         raise CorgiError("malformed-frame", f"unexpected response of type {type(answer).__name__}")
     error = error_in(answer)
-    if error is not None and not (asked.repeated and error.code == gone_is_done):
+    if error is not None and not (asked.repeated and error.code == ok_if_repeated):
         raise error
     return answer
 
@@ -170,7 +170,26 @@ async def info_of(shell: Shell, topic: str) -> TopicInfo:
 
 
 class TopicSettings(TypedDict, total=False):
-    """Topic settings. Numbers may also be given as text, and None selects the default."""
+    """Topic settings. Numbers may also be given as text, and None selects the default.
+
+    Attributes:
+        replicas: The replication factor, if it differs from the cluster's. Fixed at creation.
+        max_batch_bytes: The maximum size of a record batch.
+        retention_ms: The age at which messages are deleted. The default, -1, is no limit.
+        retention_bytes: The maximum size of a partition. The default, -1, is no limit.
+        cleanup: "delete", "compact", "compact,delete", or "settled" to delete queue messages once they are settled.
+        cleanup_groups: With "settled", the consumer groups that must settle a message before it is deleted.
+        queues: Whether each key is a queue; see ``mq.queue``. Fixed at creation.
+        delays: Whether headers can delay a message, for Kafka clients.
+        queue_messages_max: The maximum length of each queue, or -1 for no limit.
+        queue_age_ms: How long a message may wait in a queue, or -1 for no limit.
+        queue_dead_letters: Whether messages that exceed those limits go to the dead-letter topic.
+        availability: "consistent", or "available" to accept messages without a quorum.
+        durability: "fsync" or "memory". Fixed at creation.
+        delete_retention_ms: How long compaction keeps a tombstone.
+        min_compaction_lag_ms: The minimum age of a record before it is compacted.
+        min_cleanable_dirty_ratio: The share of uncompacted bytes, from 0 to 1, that triggers compaction.
+    """
 
     replicas: int | None
     max_batch_bytes: int | str | None
@@ -206,18 +225,22 @@ class Topics:
         timeout: Duration = "10s",
         **config: Unpack[TopicSettings],
     ) -> TopicDescription:
-        """Make a topic; it can be written to when this returns.
+        """Create a topic. It accepts writes as soon as this returns.
 
-        ``colocate_with``: a topic of as many partitions, whose partitions share Paxos groups with these.
-        ``exist_ok``: a topic of this name that is there is returned as it is, whatever its settings. ``config``:
-        max_batch_bytes; retention_ms and retention_bytes (-1, the default, is no limit); cleanup ("delete", "compact",
-        "compact,delete"), and for compaction by key delete_retention_ms, min_compaction_lag_ms and
-        min_cleanable_dirty_ratio (0 to 1); delays (True: headers may delay a message, for Kafka's clients);
-        queue_messages_max and queue_age_ms, the limits of each queue (-1: none), and queue_dead_letters (True: what is
-        beyond them goes there); availability ("consistent", or "available": messages are taken without a majority);
-        durability ("fsync", "memory"), and queues (True: each key is a queue, see ``mq.queue``), which never change.
-        Nor does replicas: on so many nodes each partition lies, if not as the cluster has it.
-        Raises "topic-exists", "invalid-topic-name", "invalid-argument".
+        Args:
+            name: The topic's name.
+            partitions: The number of partitions.
+            colocate_with: A topic with the same partition count. Partitions with the same number then share a Paxos
+                group.
+            exist_ok: If the topic exists, return it as it is, whatever its settings.
+            timeout: How long to wait for the cluster.
+            **config: The topic's settings; see ``TopicSettings``.
+
+        Returns:
+            The topic.
+
+        Raises:
+            CorgiError: "topic-exists", "invalid-topic-name" or "invalid-argument".
         """
         topic_name(name)
         timeout_s = seconds(timeout, "timeout")
@@ -227,7 +250,7 @@ class Topics:
         told = {key: text for key, text in _config_text(config).items() if text is not None}
         message = CreateTopic(name, partitions, told, colocate_with, timeout_ms=int(timeout_s * 1000))
         try:
-            return self._told(await self._administer(message, timeout_s))
+            return self._described(await self._administer(message, timeout_s))
         except _RepeatedError as repeated:
             # An earlier attempt's response was lost. If the topic matches the request, this call created it.
             if repeated.error.code != "topic-exists":
@@ -294,7 +317,9 @@ class Topics:
         told = await self._ask_all(info, numbers, question)
         if question >= 0:
             found: Numbers = []
-            for at_once in (numbers[first : first + LOOKS_AT_ONCE] for first in range(0, len(numbers), LOOKS_AT_ONCE)):
+            for at_once in (
+                numbers[first : first + FETCHES_AT_ONCE] for first in range(0, len(numbers), FETCHES_AT_ONCE)
+            ):
                 found += await asyncio.gather(*[self._at_time(info, n, question, *told[n]) for n in at_once])
         else:
             found = [offset for offset, _ in told]
@@ -322,7 +347,7 @@ class Topics:
         _check_partitions(partitions, 0)
         message = AlterTopic(name, partitions, _config_text(config), int(timeout_s * 1000))
         try:
-            return self._told(await self._administer(message, timeout_s))
+            return self._described(await self._administer(message, timeout_s))
         except _RepeatedError as repeated:
             raise repeated.error from None
 
@@ -370,7 +395,7 @@ class Topics:
         if info is None:
             raise CorgiError("unknown-topic", f"the topic {name!r} does not exist")
         wanted = dict.fromkeys(range(len(info.groups)), END) if isinstance(before, str) else dict(before)
-        by_group: dict[int, Places] = {}
+        by_group: dict[int, TrimEntries] = {}
         for partition, offset in wanted.items():
             if type(partition) is not int or not 0 <= partition < len(info.groups):
                 raise CorgiError("unknown-partition", f"{name!r} has no partition {partition!r}")
@@ -409,7 +434,7 @@ class Topics:
             raise _RepeatedError(error) if asked.repeated else error
         return answer
 
-    def _told(self, reply: TopicReply) -> TopicDescription:
+    def _described(self, reply: TopicReply) -> TopicDescription:
         if reply.topic is None:
             raise CorgiError("malformed-frame", "the response contains no topic")
         self._shell.core.topic_updated(reply.topic)
@@ -436,12 +461,12 @@ class Topics:
     async def _offsets(self, info: TopicInfo, partitions: Sequence[int], question: int) -> Numbers:
         return [offset for offset, _ in await self._ask_all(info, partitions, question)]
 
-    async def _ask_all(self, info: TopicInfo, partitions: Sequence[int], question: int) -> Sequence[Told]:
+    async def _ask_all(self, info: TopicInfo, partitions: Sequence[int], question: int) -> Sequence[OffsetResult]:
         """Look up offsets with separate requests per Paxos group, so that each goes to its leader."""
         by_group: dict[int, Numbers] = {}
         for partition in partitions:
             by_group.setdefault(info.groups[partition], []).append(partition)
-        found: dict[int, Told] = {}
+        found: dict[int, OffsetResult] = {}
         asked = [
             self._ask_offsets(info, group, numbers[at : at + OFFSETS_AT_ONCE], question)
             for group, numbers in by_group.items()
@@ -451,7 +476,7 @@ class Topics:
             found.update(part)
         return [found[partition] for partition in partitions]
 
-    async def _trim_some(self, places: Places, group: int, timeout_s: float) -> dict[int, int]:
+    async def _trim_some(self, places: TrimEntries, group: int, timeout_s: float) -> dict[int, int]:
         message = DeleteRecords(tuple(places), int(timeout_s * 1000))
         answer, _ = await ask(self._shell, message, group=group, judge=_retryable_part, timeout_s=timeout_s)
         if not isinstance(answer, DeleteRecordsReply) or len(answer.partitions) != len(places):
@@ -464,7 +489,9 @@ class Topics:
             found[partition] = start
         return found
 
-    async def _ask_offsets(self, info: TopicInfo, group: int, numbers: Numbers, question: int) -> dict[int, Told]:
+    async def _ask_offsets(
+        self, info: TopicInfo, group: int, numbers: Numbers, question: int
+    ) -> dict[int, OffsetResult]:
         message = ListOffsets(tuple([(info.topic, number, question) for number in numbers]))
         answer, _ = await ask(self._shell, message, group=group, judge=_offsets_error)
         if not isinstance(answer, ListOffsetsReply) or len(answer.partitions) != len(numbers):
@@ -532,7 +559,7 @@ def _description(
     groups: Sequence[GroupInfo],
     starts: Sequence[int] = (),
     ends: Sequence[int] = (),
-    compacted: Sequence[Told] = (),
+    compacted: Sequence[OffsetResult] = (),
 ) -> TopicDescription:
     partitions = tuple(
         [

@@ -17,8 +17,8 @@ from typing import TypeVar
 from corgi.base.errors import CorgiError
 from corgi.base.ports import Stored
 from corgi.runtime.folder import DERIVED
-from corgi.runtime.segments import NO_ROOM, write_fully
-from corgi.runtime.store import Own
+from corgi.runtime.segments import NO_SPACE, write_fully
+from corgi.runtime.store import DeliverLocal
 
 OPEN_FILES_MAX = 64
 
@@ -28,7 +28,7 @@ T = TypeVar("T")
 class DerivedFolder:
     """Writes in one thread, which starts on first use. ``headroom`` bytes of the disk are left free for the log."""
 
-    def __init__(self, folder: Path, loop: asyncio.AbstractEventLoop, own: Own, headroom: int) -> None:
+    def __init__(self, folder: Path, loop: asyncio.AbstractEventLoop, own: DeliverLocal, headroom: int) -> None:
         self._folder = folder / DERIVED
         self._loop = loop
         self._own = own
@@ -106,7 +106,7 @@ class DerivedFolder:
                 os.close(descriptor)
         except OSError as error:
             text = f"cannot write {self._folder / name}: {error.strerror}"
-            return CorgiError("disk-full" if error.errno in NO_ROOM else "disk-failed", text)
+            return CorgiError("disk-full" if error.errno in NO_SPACE else "disk-failed", text)
         return None
 
     def _delete(self, name: str) -> None:

@@ -31,7 +31,7 @@ from corgi.runtime.durable import UNFINISHED, make_folder, sync_folder
 from corgi.runtime.preparer import FillOptions, Preparer
 from corgi.runtime.reads import Done, Reads
 from corgi.runtime.segments import (
-    NO_ROOM,
+    NO_SPACE,
     open_segments,
     repair_record,
     rewrite,
@@ -219,7 +219,7 @@ class DiskLog:
                 number = journal.next_segment
                 journal.prepared(number, self._preparer.make_now(number))
         except OSError as error:
-            code: Code = "disk-full" if error.errno in NO_ROOM else "disk-failed"
+            code: Code = "disk-full" if error.errno in NO_SPACE else "disk-failed"
             raise CorgiError(code, f"the log in {self._folder} cannot be started: {error}") from error
         self._syncer = options.make_syncer(self._loop)
         if end.segment and not end.sealed:

@@ -26,7 +26,7 @@ from corgi.base.limits import SEGMENT_BYTES
 from corgi.log.record import DATA_FROM, LogIdentity
 from corgi.runtime.boot_id import kernel_boot_id
 from corgi.runtime.durable import UNFINISHED, make_folder, replace_file
-from corgi.runtime.segments import NO_ROOM, make_segment, segment_numbers, segment_path
+from corgi.runtime.segments import NO_SPACE, make_segment, segment_numbers, segment_path
 
 FORMAT_OF_FIRST_LEVEL = 1  # readable by release 0.1.0
 FORMAT_VERSION = 2  # used above the first feature level, so that older releases refuse the folder
@@ -496,6 +496,6 @@ def _wall_ms() -> int:
 
 
 def _unusable(path: Path, error: OSError) -> CorgiError:
-    if error.errno in NO_ROOM:
+    if error.errno in NO_SPACE:
         return CorgiError("disk-full", f"there is no disk space for the node's files in {path}: {error}")
     return CorgiError("invalid-configuration", f"the data folder {path} cannot be used: {error}")

@@ -21,7 +21,7 @@ from pathlib import Path
 from corgi.base.limits import KIB, MIB
 from corgi.log.record import DATA_FROM, LogIdentity
 from corgi.runtime.client_limit import NO_FILES
-from corgi.runtime.segments import NO_ROOM, delete_segments, first_hole, make_segment, segment_path, write_zeros
+from corgi.runtime.segments import NO_SPACE, delete_segments, first_hole, make_segment, segment_path, write_zeros
 
 _PAGE = 4 * KIB
 
@@ -161,7 +161,7 @@ class Preparer:
             self._on_full(False)
             self._on_made(number, salt)
             self._schedule(self._options.pause_s)
-        elif isinstance(error, OSError) and error.errno in NO_ROOM | NO_FILES:
+        elif isinstance(error, OSError) and error.errno in NO_SPACE | NO_FILES:
             if error.errno in NO_FILES:
                 logger.warning("cannot create the next log segment yet: %s", error)
             self._retry = self._loop.call_later(self._retry_s, self._start_making)

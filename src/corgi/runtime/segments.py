@@ -31,7 +31,7 @@ SUFFIX = ".wal"
 FIRST_FILL_BYTES = 2 * MIB  # zero-filled at creation, so that the first writes are fast
 VECTOR_MAX = 1024  # the kernel's limit on buffers per write
 BLOCK_BYTES = 4096  # the unit lost with one bad sector
-NO_ROOM = frozenset({errno.ENOSPC, errno.EDQUOT})
+NO_SPACE = frozenset({errno.ENOSPC, errno.EDQUOT})
 _ZEROS = bytes(MIB)
 
 

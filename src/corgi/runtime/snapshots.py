@@ -19,7 +19,7 @@ from corgi.base.ids import GroupId
 from corgi.base.ports import SnapshotName, Stored
 from corgi.log.snapshot import name_of, stem
 from corgi.runtime.durable import UNFINISHED, make_folder, sync_folder
-from corgi.runtime.segments import NO_ROOM, write_fully
+from corgi.runtime.segments import NO_SPACE, write_fully
 
 SUFFIX = ".snap"
 
@@ -111,7 +111,7 @@ class SnapshotFiles:
             raise error
 
     def _told(self, error: OSError) -> CorgiError:
-        code: Code = "disk-full" if error.errno in NO_ROOM else "disk-failed"
+        code: Code = "disk-full" if error.errno in NO_SPACE else "disk-failed"
         return CorgiError(code, f"cannot store a snapshot in {self._folder}: {error}")
 
     # ---- on the thread

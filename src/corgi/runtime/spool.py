@@ -17,8 +17,8 @@ from corgi.base.errors import CorgiError
 from corgi.base.ports import SpoolName, Stored
 from corgi.log.spool import file_name, name_of
 from corgi.runtime.durable import make_folder, sync_folder
-from corgi.runtime.segments import NO_ROOM, write_fully
-from corgi.runtime.store import Own
+from corgi.runtime.segments import NO_SPACE, write_fully
+from corgi.runtime.store import DeliverLocal
 
 KEPT = ".damaged"  # suffix of a file that was set aside
 
@@ -29,7 +29,7 @@ T = TypeVar("T")
 class SpoolFolder:
     """The ``SpoolFiles`` port in ``folder``/spool. It leaves ``headroom`` bytes free for the log to drain into."""
 
-    def __init__(self, folder: Path, loop: asyncio.AbstractEventLoop, own: Own, headroom: int) -> None:
+    def __init__(self, folder: Path, loop: asyncio.AbstractEventLoop, own: DeliverLocal, headroom: int) -> None:
         self._folder = folder / "spool"
         self._loop = loop
         self._own = own
@@ -78,7 +78,9 @@ class SpoolFolder:
             self._loop.run_in_executor(self._thread, attempt).add_done_callback(finished)
 
     def _told(self, error: OSError) -> CorgiError:
-        return CorgiError("disk-full" if error.errno in NO_ROOM else "disk-failed", f"{self._folder}: {error.strerror}")
+        return CorgiError(
+            "disk-full" if error.errno in NO_SPACE else "disk-failed", f"{self._folder}: {error.strerror}"
+        )
 
     # ---- on the thread
 

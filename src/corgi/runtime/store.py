@@ -16,7 +16,7 @@ from corgi.runtime.snapshots import SnapshotFiles
 
 logger = logging.getLogger("corgi.node")
 
-Own = Callable[..., None]  # delivers an event to the node
+DeliverLocal = Callable[..., None]  # delivers an event to the node
 
 
 class NodeWal:
@@ -24,7 +24,7 @@ class NodeWal:
 
     __slots__ = ("_disk", "_own", "append", "free", "segment_bytes", "segments", "unsynced_age")
 
-    def __init__(self, disk: DiskLog, own: Own) -> None:
+    def __init__(self, disk: DiskLog, own: DeliverLocal) -> None:
         self._disk = disk
         self._own = own
         self.append = disk.append
@@ -69,7 +69,7 @@ class NodeSnapshots:
 
     __slots__ = ("_files", "_own", "discard")
 
-    def __init__(self, files: SnapshotFiles, own: Own) -> None:
+    def __init__(self, files: SnapshotFiles, own: DeliverLocal) -> None:
         self._files = files
         self._own = own
         self.discard = files.discard

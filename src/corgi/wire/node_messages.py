@@ -9,7 +9,7 @@ import msgspec
 from corgi.base.ids import GroupId, NodeId
 from corgi.wire.messages import WireMessage
 
-Place = tuple[str, int]  # host, port
+HostPort = tuple[str, int]  # host, port
 
 
 class ListNodes(WireMessage, frozen=True, array_like=True, gc=False):
@@ -92,10 +92,10 @@ class JoinCluster(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 52
     word: str
     incarnation: bytes
-    place: Place
-    advertised: Place
+    place: HostPort
+    advertised: HostPort
     label: str = ""
-    kafka: dict[str, Place] = msgspec.field(default_factory=dict)
+    kafka: dict[str, HostPort] = msgspec.field(default_factory=dict)
     timeout_ms: int = 10_000
 
 
@@ -103,10 +103,10 @@ class KnownNode(WireMessage, frozen=True, array_like=True, gc=False):
     """A node's addresses: for other nodes, for native clients, and for Kafka clients by listener."""
 
     node: NodeId
-    place: Place
-    advertised: Place
+    place: HostPort
+    advertised: HostPort
     label: str = ""
-    kafka: dict[str, Place] = msgspec.field(default_factory=dict)
+    kafka: dict[str, HostPort] = msgspec.field(default_factory=dict)
 
 
 class JoinClusterReply(WireMessage, frozen=True, array_like=True, gc=False):

@@ -96,7 +96,7 @@ async def test_a_handler_that_hangs_through_a_rebalance_is_cancelled_and_its_mes
             cancelled.set()
             raise
 
-    async def works(m: Delivered[bytes]) -> None:
+    async def queue_workers(m: Delivered[bytes]) -> None:
         elsewhere.set()
 
     first_stop = asyncio.Event()
@@ -105,7 +105,7 @@ async def test_a_handler_that_hangs_through_a_rebalance_is_cancelled_and_its_mes
     )
     await asyncio.wait_for(begun.wait(), 20)
     async with corgi.connect(servers) as other:
-        run = other.run(works, name, group=name, start="earliest", rebalance_timeout="500ms", stop=elsewhere)
+        run = other.run(queue_workers, name, group=name, start="earliest", rebalance_timeout="500ms", stop=elsewhere)
         await asyncio.wait_for(run, 30)
     assert cancelled.is_set()
     assert "was taken while messages were in work" in caplog.text

@@ -14,7 +14,7 @@ from corgi.base.ids import NodeId, Offset, TopicId
 from corgi.base.records import encode_batch
 from corgi.client.consume.queue_source import QueueSource
 from corgi.client.core.options import ClientOptions
-from corgi.client.core.works import Wish, Works
+from corgi.client.core.queue_workers import QueueWorkers, WorkerSpec
 from corgi.wire.queue_messages import SettleMessagesReply, StillWorking, StopWork, Taken, Work, WorkReply
 
 INBOX = TopicId(20)
@@ -25,10 +25,10 @@ class Shell:
 
     def __init__(self) -> None:
         self.core = self
-        self.works = self
+        self.queue_workers = self
         self.refusal = None
         self.process_name = "test"
-        self.parting: dict[Any, None] = {}
+        self.on_close: dict[Any, None] = {}
         self.loop = asyncio.get_event_loop()
         self.at_end: list[Any] = []
         self.asked: list[tuple[Any, Any]] = []
@@ -49,8 +49,8 @@ class Shell:
     def begun(self, _work: object, offset: int, then: Any) -> None:
         self.begun_ones.append((offset, then))
 
-    def begin(self, wish: Wish, _listener: object) -> Any:
-        return SimpleNamespace(wish=wish, number=1, node=NodeId(1), term=1, ended=False)
+    def begin(self, spec: WorkerSpec, _listener: object) -> Any:
+        return SimpleNamespace(spec=spec, number=1, node=NodeId(1), term=1, ended=False)
 
     def before_end(self, call: Any) -> None:
         self.at_end.append(call)
@@ -180,7 +180,7 @@ async def test_unstarted_messages_are_returned_and_started_ones_are_kept() -> No
     started = source.take()
     assert started is not None
     partition.set_credit(0, return_unstarted=True)
-    assert (partition.held(), partition.work.wish.room, shell.renewed) == ([0], 0, [partition.work])
+    assert (partition.held(), partition.work.spec.room, shell.renewed) == ([0], 0, [partition.work])
     source.ack(started)
     assert source.take() is None
     partition.taken(*taken(1, b"anna", b"ben"))
@@ -255,16 +255,18 @@ class Core:
         self.link = SimpleNamespace(request=lambda message, _, done: self.beats.append((message, done)))
         self.beats: list[tuple[Any, Any]] = []
         routing: Any = SimpleNamespace(links={NodeId(1): self.link})
-        asks: Any = SimpleNamespace(ask=lambda message, done, **_: self.asked.append((message, done)))
+        requests: Any = SimpleNamespace(ask=lambda message, done, **_: self.asked.append((message, done)))
         clock: Any = SimpleNamespace(now=lambda: self.time)
-        self.works = Works(ClientOptions(), routing, clock, lambda: 0.5, asks, lambda: None)
+        self.queue_workers = QueueWorkers(ClientOptions(), routing, clock, lambda: 0.5, requests, lambda: None)
         self.consumer = Consumer()
-        self.work = self.works.begin(Wish(INBOX, 0, 0, "app", "worker", 9, None, session_ms), self.consumer)  # type: ignore[arg-type]
+        self.work = self.queue_workers.begin(
+            WorkerSpec(INBOX, 0, 0, "app", "worker", 9, None, session_ms), self.consumer
+        )  # type: ignore[arg-type]
 
     def go(self, seconds: float) -> None:
         self.time += seconds
-        self.works.advance(self.time)
-        self.works.flush(self.time)
+        self.queue_workers.advance(self.time)
+        self.queue_workers.flush(self.time)
 
     def attach(self, at: int = -1, *, term: int = 0, awaited: bool = False) -> None:
         """The last one asked for is answered, or another one."""
@@ -278,7 +280,7 @@ def test_a_work_that_is_lost_while_it_is_attached_is_attached_anew() -> None:
     core.go(0.0)
     core.attach()
     core.consumer.in_hand = (Offset(7),)
-    core.works.link_lost(NodeId(1))
+    core.queue_workers.link_lost(NodeId(1))
     core.go(0.0)
     assert core.asked[-1][0].held == (7,)
     core.go(1.2)
@@ -288,7 +290,7 @@ def test_a_work_that_is_lost_while_it_is_attached_is_attached_anew() -> None:
 
 def test_a_new_leader_hears_when_all_works_are_attached_and_older_ones_give_nothing_any_more() -> None:
     core = Core()
-    core.works.begin(core.work.wish._replace(worker="another", queue=b"anna"), Consumer())
+    core.queue_workers.begin(core.work.spec._replace(worker="another", queue=b"anna"), Consumer())
     core.go(0.0)
     core.attach(0, term=1)
     core.attach(1, term=2, awaited=True)
@@ -316,7 +318,7 @@ def test_a_worker_whose_connection_broke_lets_go_when_its_leader_does() -> None:
     core = Core(session_ms=60_000)
     core.go(0.0)
     core.attach()
-    core.works.link_lost(NodeId(1))
+    core.queue_workers.link_lost(NodeId(1))
     core.go(2.4)
     assert core.consumer.losses == 0
     core.go(0.2)
@@ -328,7 +330,7 @@ def test_messages_that_waited_for_a_process_that_stood_still_are_not_taken() -> 
     core.go(0.0)
     core.attach()
     core.time += 3.0  # and what has come meanwhile is read first
-    core.works.pushed(*taken(0, b"anna"))
+    core.queue_workers.pushed(*taken(0, b"anna"))
     assert core.consumer.losses == 1
     core.go(0.0)
     assert len(core.asked) == 2
@@ -337,7 +339,7 @@ def test_messages_that_waited_for_a_process_that_stood_still_are_not_taken() -> 
 def test_who_ends_while_he_is_attached_says_so() -> None:
     core = Core()
     core.go(0.0)
-    core.works.end(core.work)
+    core.queue_workers.end(core.work)
     core.attach()
     [(message, _)] = core.beats
     assert message == StopWork((1,))
@@ -346,7 +348,7 @@ def test_who_ends_while_he_is_attached_says_so() -> None:
 def test_a_node_that_refuses_a_credit_of_zero_is_asked_for_one() -> None:
     """Release 0.2.0 does."""
     core = Core()
-    core.work.wish = core.work.wish._replace(room=0)
+    core.work.spec = core.work.spec._replace(room=0)
     core.go(0.0)
     core.asked[0][1](SimpleNamespace(node=NodeId(1)), CorgiError("invalid-argument"), memoryview(b""))
     core.go(0.5)

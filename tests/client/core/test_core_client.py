@@ -10,10 +10,10 @@ from tests.client.model import NOTHING, ModelCluster, ModelLink
 
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import NodeId, Offset
-from corgi.client.core.asks import Ask
 from corgi.client.core.hedge import ResponseTimes
 from corgi.client.core.links import Address
 from corgi.client.core.options import ClientOptions
+from corgi.client.core.requests import PendingRequest
 from corgi.client.core.routing import NO_NODE, Routing
 from corgi.wire import messages as m
 
@@ -334,7 +334,7 @@ class Question:
         cluster.client.ask(m.DeleteTopic("t"), self._done, judge=self._judge, timeout_s=timeout_s)
         cluster.settle()
 
-    def _done(self, ask: Ask, answer: Any, _: memoryview) -> None:
+    def _done(self, ask: PendingRequest, answer: Any, _: memoryview) -> None:
         self.answers.append(answer)
         self.repeated = ask.repeated
 

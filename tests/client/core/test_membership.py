@@ -34,7 +34,7 @@ class Member:
         client = self.cluster.client
         self.membership = Membership(
             MemberOptions("g", ("t",), **options),
-            client.asks,
+            client.requests,
             client.routing,
             self.cluster.clock,
             Backoff(0.005, 0.5, lambda: 0.5),

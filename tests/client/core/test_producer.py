@@ -476,7 +476,7 @@ def test_what_is_buffered_is_bounded_and_room_is_told() -> None:
     assert caught.value.code == "overloaded"
     assert "ready" in caught.value.hint
     room: list[bool] = []
-    cluster.client.producer.when_room(lambda: room.append(True))
+    cluster.client.producer.when_space(lambda: room.append(True))
     assert not room
     cluster.settle()
     cluster.serve()

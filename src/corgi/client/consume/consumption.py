@@ -99,7 +99,7 @@ class Consumption:
         backoff = Backoff(core.options.retry_min_s, core.options.retry_max_s, lambda: 0.5)
         self.membership = Membership(
             options.member,
-            core.asks,
+            core.requests,
             core.routing,
             shell.core.clock,
             backoff,
@@ -110,7 +110,7 @@ class Consumption:
         core.memberships.add(self.membership)
         if core.refusal is not None:
             self.membership.end(core.refusal)
-        shell.parting[self._part] = None
+        shell.on_close[self._part] = None
         if not shell.loop.is_closed():
             self._start(tell_what_is_awaited(shell, self.membership, lambda: not self.units))
         shell.wake()
@@ -313,7 +313,7 @@ class Consumption:
             self.membership.ended = True
             for unit in list(self.units.values()):
                 self._drop(unit)
-            self._shell.parting.pop(self._part, None)
+            self._shell.on_close.pop(self._part, None)
             self._closed.set()
             await self.committer.close()
 

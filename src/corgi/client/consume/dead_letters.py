@@ -18,9 +18,9 @@ from corgi.base.ids import Offset, TopicId
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.records import RecordFields, iter_batch
 from corgi.client.consume.delivered import Delivered, Result, result_in, stored_value
-from corgi.client.core.asks import Ask
 from corgi.client.core.links import Answer
 from corgi.client.core.options import ACKS
+from corgi.client.core.requests import PendingRequest
 from corgi.client.core.routing import TopicRoute
 from corgi.client.shell import Shell
 from corgi.client.topics import Topics, ask_for, route_of
@@ -108,7 +108,7 @@ class DeadLetterWriter:
         route = await route_of(self._shell, message.topic)
         answered: asyncio.Future[tuple[Answer, bytes]] = self._shell.loop.create_future()
 
-        def done(_: Ask, answer: Answer, payload: memoryview) -> None:
+        def done(_: PendingRequest, answer: Answer, payload: memoryview) -> None:
             if not answered.done():
                 answered.set_result((answer, bytes(payload)))
 

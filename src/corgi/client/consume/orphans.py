@@ -55,7 +55,7 @@ class Orphans:
         self._wake()
         for message, _ in self._started.values():
             if message.held is partition:
-                self._shell.core.works.begun(partition.work, Offset(message.offset), lambda _: None)
+                self._shell.core.queue_workers.begun(partition.work, Offset(message.offset), lambda _: None)
 
     def close(self) -> None:
         """Start no more orphans."""
@@ -90,7 +90,9 @@ class Orphans:
         while message.held.has(message):
             changed = self._changed
             confirmed: asyncio.Future[bool] = self._shell.loop.create_future()
-            self._shell.core.works.begun(message.held.work, Offset(message.offset), partial(_resolve, confirmed))
+            self._shell.core.queue_workers.begun(
+                message.held.work, Offset(message.offset), partial(_resolve, confirmed)
+            )
             if await confirmed:
                 return bool(message.held.has(message))
             await changed.wait()

@@ -17,10 +17,10 @@ from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import Offset, TopicId
 from corgi.base.records import encode_batch, read_batch
 from corgi.client.consume.delivered import Delivered, Result, Settler
-from corgi.client.core.asks import Ask
 from corgi.client.core.links import Answer
+from corgi.client.core.queue_workers import WorkerSpec
+from corgi.client.core.requests import PendingRequest
 from corgi.client.core.routing import NO_NODE
-from corgi.client.core.works import Wish
 from corgi.client.shell import Shell
 from corgi.client.topics import ask_for
 from corgi.wire.group_bounds import NAME_CHARS_MAX
@@ -72,10 +72,12 @@ class QueuePartition:
         orphans: Offsets of unstarted messages whose previous consumer died.
     """
 
-    def __init__(self, shell: Shell, topic: str, wish: Wish, events: PartitionEvents, settler: Settler | None) -> None:
+    def __init__(
+        self, shell: Shell, topic: str, spec: WorkerSpec, events: PartitionEvents, settler: Settler | None
+    ) -> None:
         self.keeper = settler
         self.topic = topic
-        self.credit = wish.room
+        self.credit = spec.room
         self.commits = 0
         self.attached_once = False
         self.open: dict[int, QueueMessage] = {}
@@ -94,7 +96,7 @@ class QueuePartition:
         self._reattaching = False  # for a change of credit
         self._renew_when_attached = False
         self._settled_in_term: int | None = None  # the oldest term of acknowledgements confirmed while detached
-        self.work = shell.core.works.begin(wish, self)
+        self.work = shell.core.queue_workers.begin(spec, self)
 
     def has(self, message: Delivered[Any]) -> bool:
         """Return whether this very object is leased. After a lost lease, a new object can have the same offset."""
@@ -126,7 +128,7 @@ class QueuePartition:
         term, self._settled_in_term = self._settled_in_term, None
         if self._renew_when_attached or term not in (None, self.work.term):
             self._renew_when_attached = False
-            self._shell.core.works.renew(self.work)
+            self._shell.core.queue_workers.renew(self.work)
         else:
             self._reattaching = False
         self._events.attached(self)
@@ -163,10 +165,10 @@ class QueuePartition:
         if return_unstarted:
             self._drop_unstarted()
         self.credit = credit
-        self.work.wish = self.work.wish._replace(room=credit)
+        self.work.spec = self.work.spec._replace(room=credit)
         self._reattaching = not self.work.ended
         if self.work.node != NO_NODE:
-            self._shell.core.works.renew(self.work)
+            self._shell.core.queue_workers.renew(self.work)
         elif self.work.number != -1:  # a request with the old values is in flight
             self._renew_when_attached = True
 
@@ -196,7 +198,7 @@ class QueuePartition:
         if followers is None:
             followers = self._followers[key] = deque()
         message = self.open[record.offset] = QueueMessage(
-            self.topic, self.work.wish.partition, record.offset, record.timestamp, key, record.value,
+            self.topic, self.work.spec.partition, record.offset, record.timestamp, key, record.value,
             tuple(record.headers) if record.headers else (), attempt, self, None, record.value, followers,
         )  # fmt: skip
         if first:
@@ -241,9 +243,9 @@ class QueuePartition:
         for result in results:
             records.setdefault((result.topic, result.partition), []).append(result.fields)
         batches = [encode_batch(fields) for fields in records.values()]
-        offset, wish, term = Offset(message.offset), self.work.wish, self.work.term
+        offset, spec, term = Offset(message.offset), self.work.spec, self.work.term
         request = SettleMessages(
-            wish.topic, wish.partition, wish.group, (offset,), (),
+            spec.topic, spec.partition, spec.group, (offset,), (),
             tuple([(*target, len(batch)) for target, batch in zip(records, batches, strict=True)]),
             worker=self._worker_name(),
             reasons=() if dead_reason is None else ((offset, dead_reason[:REASON_MAX]),),
@@ -251,7 +253,7 @@ class QueuePartition:
         number = self.work.number
         try:
             await ask_for(
-                self._shell, request, SettleMessagesReply, group=wish.home, payload=batches, timeout_s=SETTLE_TIMEOUT_S
+                self._shell, request, SettleMessagesReply, group=spec.home, payload=batches, timeout_s=SETTLE_TIMEOUT_S
             )
         except CorgiError as error:
             if error.code != "checkpoint-moved":  # that means it was acknowledged before, with its results
@@ -287,15 +289,15 @@ class QueuePartition:
             del self._acks[offset]
         self._in_flight = frozenset((*acks, *retries))
         self.commits += 1
-        wish, number, term = self.work.wish, self.work.number, self.work.term
+        spec, number, term = self.work.spec, self.work.number, self.work.term
         request = SettleMessages(
-            wish.topic, wish.partition, wish.group, acks,
+            spec.topic, spec.partition, spec.group, acks,
             tuple([(offset, delay_ms) for offset, (delay_ms, _) in retries.items()]),
             worker=self._worker_name(),
             reasons=tuple([(offset, reason) for offset, (_, reason) in retries.items()]),
         )  # fmt: skip
 
-        def answered(_: Ask, answer: Answer, __: memoryview) -> None:
+        def answered(_: PendingRequest, answer: Answer, __: memoryview) -> None:
             offsets, self._in_flight = self._in_flight, frozenset()
             error = answer if isinstance(answer, CorgiError) else _error_in(answer)
             if error is not None and error.code in _ENTRY_ERRORS and not self.work.ended:
@@ -306,13 +308,13 @@ class QueuePartition:
                 if error is not None:
                     self._warn(len(offsets), error)
                 if error is not None or (retries and self.work.number != number):
-                    self._shell.core.works.renew(self.work)
+                    self._shell.core.queue_workers.renew(self.work)
                 else:
                     self._acknowledged(number, term)
             self._flush_soon()
             self._events.left(self, offsets)
 
-        self._shell.core.ask(request, answered, group=wish.home, judge=_error_in, timeout_s=SETTLE_TIMEOUT_S)
+        self._shell.core.ask(request, answered, group=spec.home, judge=_error_in, timeout_s=SETTLE_TIMEOUT_S)
 
     def _isolate(self, acks: Sequence[Offset], retries: dict[Offset, tuple[int, str]], error: CorgiError) -> None:
         """Bisect a refused request, so that only the invalid entry fails."""
@@ -330,7 +332,7 @@ class QueuePartition:
         if self._refused & offsets:
             self._refused -= offsets
             self._forget(offsets)
-            self._shell.core.works.renew(self.work)
+            self._shell.core.queue_workers.renew(self.work)
 
     def _forget(self, offsets: frozenset[int]) -> None:
         for key in [key for key, offset in self._failed_queues.items() if offset in offsets]:
@@ -338,7 +340,7 @@ class QueuePartition:
 
     def _warn(self, count: int, error: CorgiError) -> None:
         logger.warning("%s/%d: %d messages may be redelivered because their settlement failed: %s",
-                       self.topic, self.work.wish.partition, count, error)  # fmt: skip
+                       self.topic, self.work.spec.partition, count, error)  # fmt: skip
 
     def _acknowledged(self, number: int, term: int) -> None:
         """Correct a new leader that was told about a message whose acknowledgement another node has processed.
@@ -350,7 +352,7 @@ class QueuePartition:
         if self.work.node == NO_NODE:
             self._settled_in_term = term if self._settled_in_term is None else min(term, self._settled_in_term)
         elif self.work.term != term:
-            self._shell.core.works.renew(self.work)
+            self._shell.core.queue_workers.renew(self.work)
 
 
 _ENTRY_ERRORS = frozenset(("invalid-argument", "offset-out-of-range"))  # a single entry can cause these

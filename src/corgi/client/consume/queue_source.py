@@ -22,8 +22,8 @@ from corgi.client.consume.prefetch import CHECK_INTERVAL_S, Prefetch, even_credi
 from corgi.client.consume.queue_partition import QueueMessage, QueuePartition
 from corgi.client.consume.retry_policy import Rejected
 from corgi.client.consume.source import SourceListener, SourceStatistics
+from corgi.client.core.queue_workers import WorkerSpec
 from corgi.client.core.routing import TopicRoute
-from corgi.client.core.works import Wish
 from corgi.client.shell import Shell
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 
@@ -82,10 +82,12 @@ class QueueSource:
         self.partitions: list[QueuePartition] = []
         for route, number in wanted:
             start = Offset((starts or {}).get((route.name, number), -1))
-            wish = Wish(route.topic, number, int(route.groups[number]), group, worker, credit, queue, session_ms, start)
-            self.partitions.append(QueuePartition(shell, route.name, wish, self, settler))
+            spec = WorkerSpec(
+                route.topic, number, int(route.groups[number]), group, worker, credit, queue, session_ms, start
+            )
+            self.partitions.append(QueuePartition(shell, route.name, spec, self, settler))
         self._prefetch = Prefetch(self.partitions, concurrency, prefetch_bytes) if queue is None else None
-        shell.parting[self.close] = None
+        shell.on_close[self.close] = None
 
     # Source
 
@@ -93,7 +95,7 @@ class QueueSource:
         rotation = self._rotation
         while rotation and not self._closing:
             partition = rotation[0]
-            if partition.ready and self._shell.core.works.holds(partition.work):
+            if partition.ready and self._shell.core.queue_workers.holds(partition.work):
                 rotation.rotate(-1)
                 if self._prefetch is not None:
                     self._prefetch.started(partition)
@@ -140,7 +142,7 @@ class QueueSource:
         if self._closing:
             return
         self._closing = True
-        self._shell.parting.pop(self.close, None)
+        self._shell.on_close.pop(self.close, None)
         self._orphans.close()
         if self._timer is not None:
             self._timer.cancel()
@@ -150,7 +152,7 @@ class QueueSource:
                 await self._flush()
         finally:
             for partition in self.partitions:
-                self._shell.core.works.end(partition.work)
+                self._shell.core.queue_workers.end(partition.work)
             self.fail(CorgiError("closed", "the consumer is closed"))
 
     # PartitionEvents

@@ -11,8 +11,8 @@ from corgi.client.consume.delivered import AssignedUnit, Delivered
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.partition_stream import PartitionStream
 from corgi.client.consume.start_offsets import EARLIEST, offsets_error
-from corgi.client.core.asks import Ask
 from corgi.client.core.links import Answer
+from corgi.client.core.requests import PendingRequest
 from corgi.client.core.subscriber import Start
 from corgi.client.shell import Shell
 from corgi.wire.group_messages import Unit
@@ -141,7 +141,7 @@ class Streams:
         position = stream.position
         stream.close()
 
-        def told(_: Ask, answer: Answer, __: memoryview) -> None:
+        def told(_: PendingRequest, answer: Answer, __: memoryview) -> None:
             if self._streams.get(stream.key) is not stream:
                 return
             if isinstance(answer, ListOffsetsReply) and answer.partitions[0][1] > position:

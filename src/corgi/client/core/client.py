@@ -3,7 +3,7 @@
     shell or simulator                               Client
     link_up, link_lost, dial_failed, link_drained ->  peers     links to all nodes
     pushed, responses                             ->  routing   nodes, leaders, topics
-    publish, subscribe, ask                       ->  producer -> sender      consumer -> subscriber      asks
+    publish, subscribe, ask                       ->  producer -> sender      consumer -> subscriber      requests
     advance(), flush(), next_deadline()           ->  all of them
 
 The shell calls ``flush`` at the end of each loop iteration that delivered an event or called ``wake``. It calls
@@ -18,7 +18,6 @@ from collections.abc import Callable, Sequence
 from corgi.base.command import Buffer
 from corgi.base.errors import BY_NUMBER, CorgiError, error_from_number
 from corgi.base.ids import META, SYSTEM_TOPIC_NAMES
-from corgi.client.core.asks import Ask, Asks, Judge
 from corgi.client.core.batch import Identity
 from corgi.client.core.consumer import Consumer
 from corgi.client.core.links import Address, Answer, Chance, Clock, Dialer, Link
@@ -27,8 +26,9 @@ from corgi.client.core.names import name_error
 from corgi.client.core.options import ClientOptions
 from corgi.client.core.peers import Peers
 from corgi.client.core.producer import Producer
+from corgi.client.core.queue_workers import QueueWorkers
+from corgi.client.core.requests import ErrorExtractor, PendingRequest, RequestTracker
 from corgi.client.core.routing import NO_NODE, Routing
-from corgi.client.core.works import Works
 from corgi.wire.group_messages import GroupChanged
 from corgi.wire.messages import (
     Deliver,
@@ -71,11 +71,11 @@ class Client:
         self._wake = wake
         self._peers = Peers(options, self.routing, clock, chance, dialer)
         self._peers.know(seeds)
-        self.asks = Asks(options, self.routing, clock, chance)
+        self.requests = RequestTracker(options, self.routing, clock, chance)
         self.producer = Producer(options, self.routing, clock, chance, self.need_topic, self._need_identity, wake)
-        self.consumer = Consumer(options, self.routing, clock, chance, self.asks, self.need_topic, wake)
+        self.consumer = Consumer(options, self.routing, clock, chance, self.requests, self.need_topic, wake)
         self.memberships = Memberships()
-        self.works = Works(options, self.routing, clock, chance, self.asks, wake)
+        self.queue_workers = QueueWorkers(options, self.routing, clock, chance, self.requests, wake)
         self.on_check: Callable[[CheckBack], None] = lambda _: None
         self._topics_wanted: dict[str, None] = {}  # topics whose metadata must be requested
         self._topics_asked: dict[str, None] = {}  # topics with a metadata request in flight
@@ -130,16 +130,16 @@ class Client:
     def ask(
         self,
         message: WireMessage,
-        done: Callable[[Ask, Answer, memoryview], None],
+        done: Callable[[PendingRequest, Answer, memoryview], None],
         *,
         group: int = 0,
-        judge: Judge = lambda _: None,
+        judge: ErrorExtractor = lambda _: None,
         timeout_s: float = 0.0,
         payload: Sequence[Buffer] = (),
         beside: Sequence[int] = (),
     ) -> None:
-        """Send a request to a suitable node, with retries. See ``asks``."""
-        self.asks.ask(message, done, group=group, judge=judge, timeout_s=timeout_s, payload=payload, beside=beside)
+        """Send a request to a suitable node, with retries. See ``requests``."""
+        self.requests.ask(message, done, group=group, judge=judge, timeout_s=timeout_s, payload=payload, beside=beside)
         self._wake()
 
     def need_topic(self, name: str) -> None:
@@ -198,7 +198,7 @@ class Client:
         node = self._peers.link_lost(link, error)
         if node != NO_NODE:
             self.consumer.link_lost(node)
-            self.works.link_lost(node)
+            self.queue_workers.link_lost(node)
             self.memberships.link_lost()
             self.producer.sender.unblock()
 
@@ -216,7 +216,7 @@ class Client:
             if isinstance(message, (Deliver, SubscriptionEnded)):
                 self.consumer.pushed(message, payload)
             elif isinstance(message, (Taken, WorkEnded)):
-                self.works.pushed(message, payload)
+                self.queue_workers.pushed(message, payload)
             elif isinstance(message, GroupChanged):
                 self.memberships.pushed(message)
             elif isinstance(message, CheckBack):
@@ -234,9 +234,9 @@ class Client:
             return
         now = self.clock.now()
         self._peers.advance(now)
-        self.asks.advance(now)
+        self.requests.advance(now)
         self.memberships.advance(now)
-        self.works.advance(now)
+        self.queue_workers.advance(now)
         self.producer.advance(now)
 
     def flush(self) -> None:
@@ -248,8 +248,8 @@ class Client:
             self._ask_topics()
         self.producer.sender.flush(now)
         self.consumer.flush(now)
-        self.works.flush(now)
-        self.asks.flush(now)
+        self.queue_workers.flush(now)
+        self.requests.flush(now)
 
     def next_deadline(self) -> float | None:
         """Return when ``advance`` is next due, in the clock's seconds."""
@@ -258,11 +258,11 @@ class Client:
             time
             for time in (
                 self._peers.next_deadline(),
-                self.asks.next_deadline(now),
+                self.requests.next_deadline(now),
                 self.producer.next_deadline(),
                 self.consumer.next_deadline(now),
                 self.memberships.next_deadline(),
-                self.works.next_deadline(),
+                self.queue_workers.next_deadline(),
             )
             if time is not None
         ]
@@ -277,8 +277,8 @@ class Client:
         self.producer.close(error)
         self.consumer.close(error)
         self.memberships.close(error)
-        self.works.close(error)
-        self.asks.close(error)
+        self.queue_workers.close(error)
+        self.requests.close(error)
         self._end_topics(error)
         self._peers.close()
 
@@ -295,8 +295,8 @@ class Client:
             self.producer.fail,
             self.consumer.close,
             self.memberships.close,
-            self.works.close,
-            self.asks.close,
+            self.queue_workers.close,
+            self.requests.close,
             self._end_topics,
         ):
             with contextlib.suppress(Exception):
@@ -345,7 +345,7 @@ class Client:
         for name in names:
             self._topics_asked[name] = None
             self._topics_used[name] = None
-        self.asks.ask(Metadata(names, False), lambda ask, answer, _: self._on_topic_metadata(names, answer))
+        self.requests.ask(Metadata(names, False), lambda ask, answer, _: self._on_topic_metadata(names, answer))
 
     def _on_topic_metadata(self, names: tuple[str, ...], answer: Answer) -> None:
         for name in names:
@@ -427,10 +427,10 @@ class Client:
     def _need_identity(self) -> None:
         if not self._identity_wanted:
             self._identity_wanted = True
-            self.asks.ask(InitProducer(self.name), self._on_producer_id)
+            self.requests.ask(InitProducer(self.name), self._on_producer_id)
             self._wake()
 
-    def _on_producer_id(self, _: Ask, answer: Answer, __: memoryview) -> None:
+    def _on_producer_id(self, _: PendingRequest, answer: Answer, __: memoryview) -> None:
         self._identity_wanted = False
         if isinstance(answer, InitProducerReply):
             self.producer.identity_known(Identity(answer.producer_id, answer.producer_epoch))

@@ -7,11 +7,11 @@ from functools import partial
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import NodeId
-from corgi.client.core.asks import Ask, Asks
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.links import Answer, Chance, Clock, Link
 from corgi.client.core.names import name_error
 from corgi.client.core.options import LIMIT_WAIT_S, ClientOptions
+from corgi.client.core.requests import PendingRequest, RequestTracker
 from corgi.client.core.routing import NO_NODE, Routing, TopicRoute
 from corgi.client.core.subscriber import Start, Stream, StreamState, Subscription
 from corgi.wire.messages import (
@@ -42,7 +42,7 @@ class Consumer:
         routing: Routing,
         clock: Clock,
         chance: Chance,
-        asks: Asks,
+        requests: RequestTracker,
         need_topic: Callable[[str], None],
         wake: Callable[[], None],
     ) -> None:
@@ -50,7 +50,7 @@ class Consumer:
         self._routing = routing
         self._clock = clock
         self._chance = chance
-        self._asks = asks
+        self._requests = requests
         self._need_topic = need_topic
         self._wake = wake
         self._subscriptions: dict[Subscription, None] = {}
@@ -204,11 +204,11 @@ class Consumer:
             for at in range(0, len(found), OFFSETS_AT_ONCE):
                 some = found[at : at + OFFSETS_AT_ONCE]
                 question = ListOffsets(tuple([(one.topic, one.partition, _question(one.start)) for one in some]))
-                self._asks.ask(
+                self._requests.ask(
                     question, partial(self._looked_up, some), group=group, judge=partial(_offsets_error, len(some))
                 )
 
-    def _looked_up(self, streams: list[Stream], ask: Ask, answer: Answer, _: memoryview) -> None:
+    def _looked_up(self, streams: list[Stream], ask: PendingRequest, answer: Answer, _: memoryview) -> None:
         if isinstance(answer, CorgiError) and answer.retryable:
             self._look_up(streams)
             return

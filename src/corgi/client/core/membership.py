@@ -18,10 +18,10 @@ from dataclasses import dataclass
 from typing import Protocol
 
 from corgi.base.errors import CorgiError, error_from_number
-from corgi.client.core.asks import Asks
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.links import Answer, Clock
 from corgi.client.core.options import LIMIT_WAIT_S
+from corgi.client.core.requests import RequestTracker
 from corgi.client.core.routing import Routing
 from corgi.wire.group_messages import Assigned, GroupChanged, GroupHeartbeat, GroupHeartbeatReply, Unit
 from corgi.wire.messages import WireMessage
@@ -81,7 +81,7 @@ class Membership:
     def __init__(
         self,
         options: MemberOptions,
-        asks: Asks,
+        requests: RequestTracker,
         routing: Routing,
         clock: Clock,
         backoff: Backoff,
@@ -96,7 +96,7 @@ class Membership:
         self.ended = False
         self.lives = 1
         self.missing: tuple[str, ...] = ()
-        self._asks = asks
+        self._requests = requests
         self._routing = routing
         self._clock = clock
         self._backoff = backoff
@@ -137,7 +137,7 @@ class Membership:
             done()
             return
         message = GroupHeartbeat(self.options.group, self.member, self._epoch, self.options.topics, leave=True)
-        self._asks.ask(
+        self._requests.ask(
             message,
             lambda *_: done(),
             group=self._routing.home(self.options.group),
@@ -205,7 +205,7 @@ class Membership:
         member = self.member
         self._asking = True
         self._next_at = None
-        self._asks.ask(
+        self._requests.ask(
             message,
             lambda _, answer, __: self._answered(member, owned, now, answer),
             group=self._routing.home(self.options.group),

@@ -272,7 +272,7 @@ class Producer:
     def identity_known(self, identity: Identity) -> None:
         self.sender.identity_known(identity)
 
-    def when_room(self, callback: Callable[[], None]) -> None:
+    def when_space(self, callback: Callable[[], None]) -> None:
         """Call ``callback`` once half of the buffer is free."""
         self._space_waiters.append(callback)
         self._notify_space()

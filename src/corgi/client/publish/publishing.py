@@ -361,7 +361,7 @@ class Publisher:
         try:
             async with asyncio.timeout(timeout_s):
                 while self._producer.full:
-                    await self._shell.until(self._producer.when_room)
+                    await self._shell.until(self._producer.when_space)
         except TimeoutError:
             raise CorgiError("overloaded", "the client's buffer stayed full") from None
 
@@ -375,7 +375,7 @@ class Publisher:
             stored = counters.stored
             with suppress(TimeoutError):
                 async with asyncio.timeout(timeout_s):
-                    await self._shell.until(self._producer.when_room)
+                    await self._shell.until(self._producer.when_space)
             if counters.stored == stored:
                 self._stalled_until = now() + timeout_s
         return True

@@ -14,8 +14,8 @@ from typing import Any, NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.trace_records import DEAD, DROPPED, FAILURES_MAX, MOVED, RETRIED, FailedAttempt, error_text
-from corgi.client.core.asks import Ask
 from corgi.client.core.links import Answer
+from corgi.client.core.requests import PendingRequest
 from corgi.client.messages import Message
 from corgi.client.shell import Shell
 from corgi.client.topics import error_in
@@ -92,7 +92,9 @@ class FailureReporter:
         answered = partial(self._answered, partition, len(failures))
         self._shell.core.ask(request, answered, group=paxos_group, judge=retryable_error)
 
-    def _answered(self, partition: _Partition, count: int, _ask: Ask, answer: Answer, _payload: memoryview) -> None:
+    def _answered(
+        self, partition: _Partition, count: int, _ask: PendingRequest, answer: Answer, _payload: memoryview
+    ) -> None:
         error = answer if isinstance(answer, CorgiError) else error_in(answer)
         if error is not None:
             queue = self._queues[partition]

@@ -13,7 +13,7 @@ from typing import cast
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.client.consume.queue_partition import QueuePartition
-from corgi.client.core.works import Attachment, Listener, Wish
+from corgi.client.core.queue_workers import Attachment, Listener, WorkerSpec
 from corgi.history.model import NEVER
 from corgi.sim.clients.machines import Machine
 from corgi.wire.queue_messages import Taken
@@ -24,9 +24,9 @@ AWAKE_S = 0.002  # a process needs a few iterations after a stall to notice expi
 class Watch:
     """The ``Listener`` of one attachment. ``handled`` has the offsets whose handler has ended, settled or not."""
 
-    def __init__(self, hands: Hands, machine: Machine, wish: Wish, listener: Listener) -> None:
+    def __init__(self, hands: Hands, machine: Machine, spec: WorkerSpec, listener: Listener) -> None:
         self.machine = machine
-        self.wish = wish
+        self.spec = spec
         self.work: Attachment | None = None
         self.handled: set[int] = set()
         self.taken_at: dict[int, float] = {}
@@ -40,12 +40,12 @@ class Watch:
         still_until = self.machine.loop.still_until
         if self.work is None or still_until + AWAKE_S < now:
             return True
-        return now <= self.work.confirmed_at + self.wish.session_ms / 1000
+        return now <= self.work.confirmed_at + self.spec.session_ms / 1000
 
     def overdue(self, now: float) -> bool:
         """Return whether the session has expired unconfirmed, and the worker has had time to notice."""
         awake = self.machine.loop.still_until + AWAKE_S < now
-        return awake and self.work is not None and now > self.work.confirmed_at + self.wish.session_ms / 1000
+        return awake and self.work is not None and now > self.work.confirmed_at + self.spec.session_ms / 1000
 
     def in_flight(self) -> dict[bytes, int]:
         """Return one offset for each queue of which the worker has a message that it is handling or will handle."""
@@ -99,14 +99,14 @@ class Hands:
 
     def watch(self, machine: Machine) -> None:
         """Watch every attachment that this process will make."""
-        works = machine.shell.core.works
+        works = machine.shell.core.queue_workers
         begin = works.begin
 
-        def begun(wish: Wish, listener: Listener) -> Attachment:
-            watch = Watch(self, machine, wish, listener)
+        def begun(spec: WorkerSpec, listener: Listener) -> Attachment:
+            watch = Watch(self, machine, spec, listener)
             self._watches = [other for other in self._watches if other.machine.alive]
             self._watches.append(watch)
-            watch.work = begin(wish, watch)
+            watch.work = begin(spec, watch)
             return watch.work
 
         works.begin = begun  # type: ignore[method-assign]
@@ -116,14 +116,14 @@ class Hands:
         times = [
             watch.taken_at.get(offset, NEVER)
             for watch in self._watches
-            if watch.machine is machine and watch.wish.partition == partition
+            if watch.machine is machine and watch.spec.partition == partition
         ]
         return max(times, default=NEVER)
 
     def handled(self, machine: Machine, partition: int, offset: int) -> None:
         """Record that a handler has ended."""
         for watch in self._watches:
-            if watch.machine is machine and watch.wish.partition == partition:
+            if watch.machine is machine and watch.spec.partition == partition:
                 watch.handled.add(offset)
 
     def check(self, now: float) -> None:
@@ -137,9 +137,9 @@ class Hands:
                     )
                     return
                 for queue, offset in watch.in_flight().items():
-                    place = watch.wish.group, watch.wish.partition, queue, watch.wish.topic
+                    place = watch.spec.group, watch.spec.partition, queue, watch.spec.topic
                     other, another = held.setdefault(place, (watch, offset))
-                    if other.wish.worker != watch.wish.worker:
+                    if other.spec.worker != watch.spec.worker:
                         where = f"{place[0]} partition {place[1]} queue {queue.decode()}"
                         what = f"{watch.machine.name} has {offset} while {other.machine.name} has {another}"
                         self._violate("queue-in-two-hands", f"{where}: {what}")

@@ -16,7 +16,7 @@ from corgi.broker.queues.partition import GroupWork, Partition
 from corgi.broker.queues.queues import Queues
 from corgi.broker.queues.settling import Settling
 from corgi.broker.trace.index import Segment
-from corgi.client.core.works import Attachment, Works
+from corgi.client.core.queue_workers import Attachment, QueueWorkers
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 from corgi.state import settled
 from corgi.state.settled import Settled, Settlement
@@ -60,16 +60,16 @@ def change_sets_in_place() -> tuple[object, str, Callable[..., Any]]:
 
 
 def hold_on_after_the_session() -> tuple[object, str, Callable[..., Any]]:
-    def stubborn(self: Works, work: Attachment, now: float) -> None: ...
+    def stubborn(self: QueueWorkers, work: Attachment, now: float) -> None: ...
 
-    return Works, "_lose", stubborn
+    return QueueWorkers, "_lose", stubborn
 
 
 def use_what_others_have() -> tuple[object, str, Callable[..., Any]]:
-    def trusting(self: Works, work: Attachment) -> bool:
+    def trusting(self: QueueWorkers, work: Attachment) -> bool:
         return True
 
-    return Works, "holds", trusting
+    return QueueWorkers, "holds", trusting
 
 
 def answer_settlements_at_once() -> tuple[object, str, Callable[..., Any]]:

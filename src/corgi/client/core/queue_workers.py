@@ -20,10 +20,10 @@ from typing import NamedTuple, Protocol, TypeAlias
 
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.ids import NodeId, Offset, TopicId
-from corgi.client.core.asks import Ask, Asks
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.links import Answer, Chance, Clock
 from corgi.client.core.options import ClientOptions
+from corgi.client.core.requests import PendingRequest, RequestTracker
 from corgi.client.core.routing import NO_NODE, Routing
 from corgi.wire.messages import WireMessage
 from corgi.wire.queue_messages import (
@@ -36,9 +36,9 @@ from corgi.wire.queue_messages import (
     WorkReply,
 )
 
-BEATS = 3  # heartbeats per session timeout
+HEARTBEATS_PER_SESSION = 3  # heartbeats per session timeout
 SESSION_CHARACTERS = 230
-LOOK_S = 0.1  # interval between checks for expired leases
+LEASE_CHECK_S = 0.1  # interval between checks for expired leases
 HELD_SHARE = 0.95  # share of the session for which the client trusts a lease; a margin for clock drift
 HELD_CLOSED_S = 2.5  # lease after a disconnect; the leader waits 3 s
 ATTACH_S = 5.0
@@ -47,7 +47,7 @@ ATTACH_S = 5.0
 Where: TypeAlias = tuple[TopicId, int, str, int]  # topic, partition, consumer group and session timeout
 
 
-class Wish(NamedTuple):
+class WorkerSpec(NamedTuple):
     """A worker's settings. ``home`` is the partition's Paxos group. ``queue`` limits it to the queue with that key."""
 
     topic: TopicId
@@ -85,7 +85,7 @@ class Listener(Protocol):
         ...
 
 
-class Together:
+class WorkerSet:
     """A client's workers for one partition and consumer group.
 
     ``attached`` of the ``count`` workers are attached to the leader of the latest ``term``. ``awaited`` means that the
@@ -109,14 +109,25 @@ class Attachment:
     """
 
     __slots__ = (
-        "backoff", "confirmed_at", "ended", "known_as", "listener", "node", "number", "retry_at", "term", "together",
-        "wish",
+        "backoff",
+        "confirmed_at",
+        "ended",
+        "known_as",
+        "listener",
+        "node",
+        "number",
+        "retry_at",
+        "spec",
+        "term",
+        "worker_set",
     )  # fmt: skip
 
-    def __init__(self, wish: Wish, listener: Listener, together: Together, backoff: Backoff, now: float) -> None:
-        self.wish = wish
+    def __init__(
+        self, spec: WorkerSpec, listener: Listener, worker_set: WorkerSet, backoff: Backoff, now: float
+    ) -> None:
+        self.spec = spec
         self.listener = listener
-        self.together = together
+        self.worker_set = worker_set
         self.term = 0
         self.backoff = backoff
         self.number = -1
@@ -129,10 +140,10 @@ class Attachment:
     @property
     def held_s(self) -> float:
         """How long after a confirmed heartbeat it keeps its in-flight messages."""
-        return self.wish.session_ms / 1000 * HELD_SHARE - LOOK_S
+        return self.spec.session_ms / 1000 * HELD_SHARE - LEASE_CHECK_S
 
 
-class Works:
+class QueueWorkers:
     """All queue workers of a client."""
 
     def __init__(
@@ -141,31 +152,31 @@ class Works:
         routing: Routing,
         clock: Clock,
         chance: Chance,
-        asks: Asks,
+        requests: RequestTracker,
         wake: Callable[[], None],
     ) -> None:
         self._options = options
         self._routing = routing
         self._clock = clock
         self._chance = chance
-        self._asks = asks
+        self._requests = requests
         self._wake = wake
         self._all: dict[Attachment, None] = {}
         self._by_number: dict[int, Attachment] = {}
-        self._together: dict[Where, Together] = {}
+        self._worker_sets: dict[Where, WorkerSet] = {}
         self._number = 0
-        self._beat_at: dict[NodeId, float] = {}
+        self._heartbeat_at: dict[NodeId, float] = {}
         self._due: dict[Attachment, None] = {}  # workers waiting to attach
-        self._look_at = 0.0
+        self._check_at = 0.0
         self._room_min = 0  # 1 after a node of release 0.2.0 has refused a credit of 0
         self._session = ""  # this client's session name, taken from its first worker
 
-    def begin(self, wish: Wish, listener: Listener) -> Attachment:
+    def begin(self, spec: WorkerSpec, listener: Listener) -> Attachment:
         backoff = Backoff(self._options.retry_min_s, self._options.retry_max_s, self._chance)
-        together = self._together.setdefault(wish.where, Together())
-        together.count += 1
-        work = Attachment(wish, listener, together, backoff, self._clock.now())
-        self._session = self._session or wish.worker[:SESSION_CHARACTERS]
+        worker_set = self._worker_sets.setdefault(spec.where, WorkerSet())
+        worker_set.count += 1
+        work = Attachment(spec, listener, worker_set, backoff, self._clock.now())
+        self._session = self._session or spec.worker[:SESSION_CHARACTERS]
         self._all[work] = self._due[work] = None
         self._wake()
         return work
@@ -180,7 +191,7 @@ class Works:
     def renew(self, work: Attachment) -> None:
         """Reattach a worker to report its in-flight messages, in case the leader's view differs."""
         if not work.ended:
-            self._again(work)
+            self._reattach(work)
 
     def begun(self, work: Attachment, offset: Offset, then: Callable[[bool], None]) -> None:
         """Notify the leader before handling a message whose previous worker died.
@@ -217,35 +228,35 @@ class Works:
                 work.listener.taken(message, payload)
             return
         error = error_from_number(message.error, message.message)
-        taken_over = error.code == "consumer-fenced" and work.wish.queue is not None
+        taken_over = error.code == "consumer-fenced" and work.spec.queue is not None
         if taken_over:
             self.end(work)
             work.listener.failed(error)
         elif error.retryable or error.code == "consumer-fenced":
             if error.code == "consumer-fenced":
                 work.listener.lost()
-            self._again(work)
+            self._reattach(work)
         else:
             self._drop(work)
             work.listener.failed(error)
 
     def link_lost(self, node: NodeId) -> None:
-        self._beat_at.pop(node, None)
+        self._heartbeat_at.pop(node, None)
         latest = self._clock.now() + HELD_CLOSED_S
         for work in list(self._all):
             if work.node == node:
                 work.confirmed_at = min(work.confirmed_at, latest - work.held_s)
-                self._again(work)
+                self._reattach(work)
 
     def advance(self, now: float) -> None:
         """Expire leases and send the heartbeats that are due."""
-        if now >= self._look_at:
-            self._look_at = now + LOOK_S
+        if now >= self._check_at:
+            self._check_at = now + LEASE_CHECK_S
             for work in [one for one in self._all if now - one.confirmed_at > one.held_s]:
                 self._lose(work, now)
-        for node, at in list(self._beat_at.items()):
+        for node, at in list(self._heartbeat_at.items()):
             if now >= at:
-                self._beat(node, now)
+                self._heartbeat(node, now)
 
     def flush(self, now: float) -> None:
         """Attach the workers that are due."""
@@ -257,7 +268,7 @@ class Works:
     def next_deadline(self) -> float | None:
         if not self._all:
             return None
-        return min([self._look_at, *[work.retry_at for work in self._due], *self._beat_at.values()])
+        return min([self._check_at, *[work.retry_at for work in self._due], *self._heartbeat_at.values()])
 
     def close(self, error: CorgiError) -> None:
         for work in list(self._all):
@@ -270,19 +281,19 @@ class Works:
         self._number += 1
         number = work.number = self._number
         self._by_number[number] = work
-        wish = work.wish
+        spec = work.spec
         message = Work(
-            number, wish.topic, wish.partition, wish.group, wish.worker, max(wish.room, self._room_min), wish.queue,
-            tuple(work.listener.held()), wish.session_ms, wish.start, f"{self._session}-{wish.session_ms}",
+            number, spec.topic, spec.partition, spec.group, spec.worker, max(spec.room, self._room_min), spec.queue,
+            tuple(work.listener.held()), spec.session_ms, spec.start, f"{self._session}-{spec.session_ms}",
         )  # fmt: skip
 
-        def told(ask: Ask, answer: Answer, _: memoryview) -> None:
+        def told(ask: PendingRequest, answer: Answer, _: memoryview) -> None:
             if work.ended and isinstance(answer, WorkReply):
                 self._stop(ask.node, number)
             if work.ended or work.number != number:
                 return
             error = answer if isinstance(answer, CorgiError) else _error_of(answer)
-            if isinstance(answer, WorkReply) and error is None and answer.term < work.together.term:
+            if isinstance(answer, WorkReply) and error is None and answer.term < work.worker_set.term:
                 error = CorgiError("not-leader")  # a newer leader exists
             if error is not None:
                 self._by_number.pop(number, None)
@@ -302,39 +313,39 @@ class Works:
             work.node, work.term, work.known_as = ask.node, answer.term, (ask.node, number)
             self._attached(work, awaited=answer.awaited)
             if ask.node not in self._routing.links:
-                self._again(work)
+                self._reattach(work)
                 return
-            self._tell(work.together)
-            beat_at = ask.sent_at + work.wish.session_ms / 1000 / BEATS
-            self._beat_at[ask.node] = min(self._beat_at.get(ask.node, beat_at), beat_at)
+            self._report_attached(work.worker_set)
+            heartbeat_at = ask.sent_at + work.spec.session_ms / 1000 / HEARTBEATS_PER_SESSION
+            self._heartbeat_at[ask.node] = min(self._heartbeat_at.get(ask.node, heartbeat_at), heartbeat_at)
             work.listener.attached()
 
-        self._asks.ask(message, told, group=wish.home, judge=_error_of, timeout_s=ATTACH_S)
+        self._requests.ask(message, told, group=spec.home, judge=_error_of, timeout_s=ATTACH_S)
 
     def _attached(self, work: Attachment, *, awaited: bool) -> None:
-        together = work.together
-        if work.term > together.term:
-            together.term, together.attached, together.awaited = work.term, 0, False
-            for other in [one for one in self._all if one.together is together and one.node != NO_NODE]:
+        worker_set = work.worker_set
+        if work.term > worker_set.term:
+            worker_set.term, worker_set.attached, worker_set.awaited = work.term, 0, False
+            for other in [one for one in self._all if one.worker_set is worker_set and one.node != NO_NODE]:
                 if other is not work:  # its leader has been replaced
-                    self._again(other)
-        together.attached += 1
-        together.awaited |= awaited
+                    self._reattach(other)
+        worker_set.attached += 1
+        worker_set.awaited |= awaited
 
-    def _tell(self, together: Together) -> None:
+    def _report_attached(self, worker_set: WorkerSet) -> None:
         """Report that all workers are attached, if the leader is waiting for that."""
-        if not together.awaited or together.attached < together.count:
+        if not worker_set.awaited or worker_set.attached < worker_set.count:
             return
-        together.awaited = False
-        work = next(work for work in self._all if work.together is together)
+        worker_set.awaited = False
+        work = next(work for work in self._all if work.worker_set is worker_set)
         link = self._routing.links.get(work.node)
         if link is not None:  # otherwise they will all reattach
             link.request(StillWorking((), (work.number,)), (), _nothing)
             self._wake()
 
     def _detached(self, work: Attachment) -> None:
-        if work.node != NO_NODE and work.term == work.together.term:
-            work.together.attached -= 1
+        if work.node != NO_NODE and work.term == work.worker_set.term:
+            work.worker_set.attached -= 1
         work.node = NO_NODE
 
     def _lose(self, work: Attachment, now: float) -> None:
@@ -342,9 +353,9 @@ class Works:
         told = work.node != NO_NODE or bool(work.listener.held())
         work.listener.lost()
         if told:  # an attach in flight may list messages that it no longer holds
-            self._again(work)
+            self._reattach(work)
 
-    def _again(self, work: Attachment) -> None:
+    def _reattach(self, work: Attachment) -> None:
         self._by_number.pop(work.number, None)
         self._detached(work)
         work.number = -1
@@ -364,21 +375,21 @@ class Works:
         work.ended = True
         self._all.pop(work, None)
         self._detached(work)
-        work.together.count -= 1
-        if work.together.count:
-            self._tell(work.together)
+        work.worker_set.count -= 1
+        if work.worker_set.count:
+            self._report_attached(work.worker_set)
         else:
-            del self._together[work.wish.where]
+            del self._worker_sets[work.spec.where]
         self._due.pop(work, None)
         self._by_number.pop(work.number, None)
 
-    def _beat(self, node: NodeId, now: float) -> None:
+    def _heartbeat(self, node: NodeId, now: float) -> None:
         here = [work for work in self._all if work.node == node]
         link = self._routing.links.get(node)
         if not here or link is None:
-            self._beat_at.pop(node, None)
+            self._heartbeat_at.pop(node, None)
             return
-        self._beat_at[node] = now + min(work.wish.session_ms for work in here) / 1000 / BEATS
+        self._heartbeat_at[node] = now + min(work.spec.session_ms for work in here) / 1000 / HEARTBEATS_PER_SESSION
 
         def told(answer: Answer, _: memoryview) -> None:
             if not isinstance(answer, StillWorkingReply):
@@ -387,7 +398,7 @@ class Works:
                 if work.node == node and not work.ended:
                     work.confirmed_at = max(work.confirmed_at, now)
                     if work.number in answer.ended:
-                        self._again(work)
+                        self._reattach(work)
 
         link.request(StillWorking(tuple([work.number for work in here])), (), told)
         self._wake()

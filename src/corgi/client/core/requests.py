@@ -19,7 +19,7 @@ from corgi.client.core.routing import NO_NODE, Routing
 from corgi.wire.delay_messages import CancelTimer, PublishLater
 from corgi.wire.messages import InitProducer, Metadata, WireMessage
 
-Judge = Callable[[WireMessage], CorgiError | None]  # extracts the error from a response, if any
+ErrorExtractor = Callable[[WireMessage], CorgiError | None]  # extracts the error from a response, if any
 _NO_LEADER = frozenset(("not-leader", "outcome-unknown", "recovering", "timeout"))  # errors that a lost quorum causes
 ANY_GROUP = 0  # requests that concern no partition go to the metadata group
 # Requests that a publish waits for and that leave no state on their connection. When their node is silent and another
@@ -27,7 +27,7 @@ ANY_GROUP = 0  # requests that concern no partition go to the metadata group
 _HEDGED = (PublishLater, CancelTimer, Metadata, InitProducer)
 
 
-class Ask:
+class PendingRequest:
     """One request. ``repeated`` means that an earlier attempt was lost, so the cluster may have acted on it."""
 
     __slots__ = (
@@ -52,8 +52,8 @@ class Ask:
         message: WireMessage,
         group: int,
         deadline: float,
-        judge: Judge,
-        done: Callable[[Ask, Answer, memoryview], None],
+        judge: ErrorExtractor,
+        done: Callable[[PendingRequest, Answer, memoryview], None],
         backoff: Backoff,
         payload: Sequence[Buffer],
         beside: Sequence[int],
@@ -74,7 +74,7 @@ class Ask:
         self.last_error: CorgiError | None = None
 
 
-class Asks:
+class RequestTracker:
     """All pending requests of a client."""
 
     def __init__(self, options: ClientOptions, routing: Routing, clock: Clock, chance: Chance) -> None:
@@ -82,17 +82,17 @@ class Asks:
         self._routing = routing
         self._clock = clock
         self._chance = chance
-        self._waiting: dict[Ask, None] = {}  # not yet sent, or awaiting a retry
-        self._out: dict[Ask, None] = {}
+        self._waiting: dict[PendingRequest, None] = {}  # not yet sent, or awaiting a retry
+        self._out: dict[PendingRequest, None] = {}
         self._refusal: CorgiError | None = None  # set once the client is closed or has failed
 
     def ask(
         self,
         message: WireMessage,
-        done: Callable[[Ask, Answer, memoryview], None],
+        done: Callable[[PendingRequest, Answer, memoryview], None],
         *,
         group: int = ANY_GROUP,
-        judge: Judge = lambda _: None,
+        judge: ErrorExtractor = lambda _: None,
         timeout_s: float = 0.0,
         payload: Sequence[Buffer] = (),
         beside: Sequence[int] = (),
@@ -103,7 +103,7 @@ class Asks:
         """
         backoff = Backoff(self._options.retry_min_s, self._options.retry_max_s, self._chance)
         deadline = self._clock.now() + (timeout_s or self._options.request_timeout_s)
-        ask = Ask(message, group, deadline, judge, done, backoff, payload, beside)
+        ask = PendingRequest(message, group, deadline, judge, done, backoff, payload, beside)
         if self._refusal is not None:
             done(ask, self._refusal.copy(), memoryview(b""))
         else:
@@ -149,14 +149,14 @@ class Asks:
         for ask in (*self._waiting, *self._out):
             self._finish(ask, error.copy(), memoryview(b""))
 
-    def _hedge_at(self, ask: Ask) -> float:
+    def _hedge_at(self, ask: PendingRequest) -> float:
         """Return when to send the request to the new leader; infinity if there is no reason to."""
         if not self._routing.replaced(ask.group, ask.node, ask.term) or not isinstance(ask.message, _HEDGED):
             return inf
         link = self._routing.links.get(ask.node)
         return inf if link is None else max(ask.sent_at, link.heard_at()) + self._options.hedge_s
 
-    def _answered(self, ask: Ask, sent_at: float, answer: Answer, payload: memoryview) -> None:
+    def _answered(self, ask: PendingRequest, sent_at: float, answer: Answer, payload: memoryview) -> None:
         if ask not in self._out or sent_at != ask.sent_at:
             return  # timed out or sent again meanwhile
         error = answer if isinstance(answer, CorgiError) else ask.judge(answer)
@@ -173,12 +173,12 @@ class Asks:
         del self._out[ask]
         self._waiting[ask] = None
 
-    def _finish(self, ask: Ask, answer: Answer, payload: memoryview) -> None:
+    def _finish(self, ask: PendingRequest, answer: Answer, payload: memoryview) -> None:
         self._waiting.pop(ask, None)
         self._out.pop(ask, None)
         ask.done(ask, answer, payload)
 
-    def _timeout_error(self, ask: Ask) -> CorgiError:
+    def _timeout_error(self, ask: PendingRequest) -> CorgiError:
         told = ask.last_error
         if (told is None or told.code in _NO_LEADER) and (
             alone := self._routing.no_majority(ask.group, "the request timed out")
