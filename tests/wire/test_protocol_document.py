@@ -156,7 +156,7 @@ def test_the_bounds_are_those_of_the_code() -> None:
         limits.CLIENT_OUTPUT_MAX,
     ]
     assert f"after {net.HELLO_S:.0f} s is closed" in TEXT
-    assert f"takes nothing for {net.STALL_S:.0f} s" in TEXT
+    assert f"reads nothing for {net.STALL_S:.0f} s" in TEXT
     assert f"at most {MESSAGE_CHARACTERS_MAX} characters" in TEXT
     assert f"2³¹ - 1, at most {bounds.TIMEOUT_S_MAX / 60:.0f} minutes" in TEXT
     assert f"how long to wait, at most {fetch.WAIT_S_MAX / 60:.0f} minutes" in TEXT
