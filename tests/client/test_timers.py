@@ -7,12 +7,14 @@ import json
 from collections.abc import AsyncIterator
 from datetime import UTC, datetime, timedelta
 from time import time
+from typing import Any
 
 import pytest
 
 import corgi
 from corgi.base.errors import CorgiError
 from corgi.cli.main import main
+from corgi.client import timers
 
 
 @pytest.fixture
@@ -49,6 +51,39 @@ async def test_messages_come_when_they_are_due_and_not_before(mq: corgi.Corgi, n
     found = [message async for message in mq.replay(name)]
     assert {message.timestamp for message in found if message.value == b"later"} == {later.due}
     assert [message.headers for message in found if message.value == b"soon"] == [(("from", b"me"),)]
+
+
+@pytest.mark.parametrize("how", ["delay", "deliver_at"])
+async def test_concurrent_messages_of_a_key_keep_their_order_when_requests_are_reordered(
+    mq: corgi.Corgi, name: str, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    ask_for, late = timers.ask_for, set[bytes]()
+
+    async def sometimes_late(shell: Any, message: Any, *arguments: Any, **options: Any) -> Any:
+        if message.id[0] % 3 == 0 and message.id not in late:
+            late.add(message.id)
+            await mq.topics.offsets(name)  # a round trip, in which later requests overtake this one
+        return await ask_for(shell, message, *arguments, **options)
+
+    monkeypatch.setattr(timers, "ask_for", sometimes_late)
+    when: dict[str, Any] = {"delay": "50ms"} if how == "delay" else {"deliver_at": int(time() * 1000) + 200}
+    values = [b"%d" % number for number in range(60)]
+    await asyncio.gather(*[mq.publish(name, value, key="k", **when) for value in values])
+    assert late
+    assert [value for value, _ in await read(mq, name, len(values))] == values
+
+
+async def test_limit_has_the_alias_most(mq: corgi.Corgi, name: str, servers: str, capsys: Any) -> None:
+    for hours in (3, 1, 2):
+        await mq.publish(name, b"x", delay=f"{hours}h")
+    first = [one.id for one in (await mq.timers.list(name)).next[:2]]
+    assert [one.id for one in (await mq.timers.list(name, limit=2)).next] == first
+    assert [one.id for one in (await mq.timers.list(name, most=2)).next] == first
+    with pytest.raises(CorgiError, match="only limit"):
+        await mq.timers.list(name, limit=1, most=2)
+    for command, flag in (("ls", "--most"), ("list", "--limit")):
+        assert await asyncio.to_thread(main, ["timer", command, name, flag, "2", "--cluster", servers, "-o", "json"]) == 0
+        assert [one["id"] for one in json.loads(capsys.readouterr().out)["timers"]] == first
 
 
 async def test_a_message_can_be_cancelled_until_it_is_published(mq: corgi.Corgi, name: str) -> None:

@@ -2,19 +2,23 @@
 
 from __future__ import annotations
 
+import msgspec
 import pytest
 
 from corgi.base import levels
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, encode_command, encode_data, encode_value
 from corgi.base.errors import BY_NUMBER
-from corgi.base.ids import DELAY, GroupId, Slot, TopicId, make_origin
+from corgi.base.ids import DELAY, GroupId, Offset, Slot, TopicId, make_origin
 from corgi.base.records import encode_batch, encode_claim, read_batch
 from corgi.state import timers as module
 from corgi.state.commands import encode_feature_level, encode_partition_open, guard_producer_at
+from corgi.state.fingerprint import fingerprint
 from corgi.state.machine import Machine
-from corgi.state.snapshot import Capture, Restorer
-from corgi.state.timers import REMEMBERED_MS, encode_over, encode_timer, message_of
+from corgi.state.snapshot import Capture, Restorer, SectionKind
+from corgi.state.timer_table import Timer
+from corgi.state.timers import REMEMBERED_MS, encode_ended, encode_timer, message_of
+from whole_node import lines
 
 ORDERS = TopicId(20)
 WHOLE = [guard_producer_at(0, 0)]
@@ -29,7 +33,7 @@ class Group:
         self.slot = 0
         self.now_ms = 1_000
         if level > levels.FIRST:
-            self.run(CommandKind.FEATURE_LEVEL, encode_feature_level(levels.NEWEST))
+            self.run(CommandKind.FEATURE_LEVEL, encode_feature_level(levels.Level(level)))
         self.run(CommandKind.PARTITION_OPEN, encode_partition_open(ORDERS, [0], 0, {}))
 
     def run(self, kind: CommandKind, body: Buffer) -> str:
@@ -40,14 +44,29 @@ class Group:
         error = outcome.error or next((one.error for one in outcome.appends if one.error), 0)
         return BY_NUMBER[error].code if error else ""
 
-    def set(self, *ids: bytes, due_ms: int = 9_000) -> str:
-        batches = [encode_timer(id_, due_ms, ORDERS, 0, MESSAGE, self.now_ms) for id_ in ids]
+    def set(self, *ids: bytes, due_ms: int = 9_000, after: bytes = b"") -> str:
+        batches = [encode_timer(id_, due_ms, ORDERS, 0, MESSAGE, self.now_ms, after) for id_ in ids]
         return self.run(CommandKind.DATA, encode_data([(DELAY, 0, batch) for batch in batches]))
 
     def release(self, *ids: bytes, cancelled: bool = False) -> str:
         appends: list[tuple[TopicId, int, Buffer]] = [] if cancelled else [(ORDERS, 0, MESSAGE) for _ in ids]
-        over = encode_over(list(ids), self.now_ms, cancelled=cancelled)
+        over = encode_ended(list(ids), self.now_ms, cancelled=cancelled)
         return self.run(CommandKind.DATA, encode_data([*appends, (DELAY, 0, over)], WHOLE))
+
+    def sections(self) -> list[tuple[int, bytes]]:
+        self.machine.take_appended()
+        capture = Capture(self.machine)
+        sections = [(kind, b"".join(map(bytes, buffers))) for kind, buffers in capture.sections()]
+        capture.end()
+        return sections
+
+    def restore(self, sections: list[tuple[int, bytes]]) -> None:
+        restorer = Restorer(GroupId(0), 1)
+        for section in sections:
+            restorer.take(*section)
+        restorer.finish()
+        self.machine = Machine(GroupId(0), 1)
+        restorer.adopt_into(self.machine)
 
     @property
     def published(self) -> int:
@@ -57,9 +76,9 @@ class Group:
 def test_a_timer_publishes_its_message_once() -> None:
     group = Group()
     assert group.set(b"one") == ""
-    assert (group.machine.timers.by_id[b"one"].due_ms, group.published) == (9_000, 0)
+    assert (group.machine.timers.by_id.get(b"one"), group.published) == (Timer(Offset(0), 9_000, ORDERS, 0), 0)
     assert group.release(b"one") == ""
-    assert (group.machine.timers.by_id, group.published) == ({}, 1)
+    assert (len(group.machine.timers.by_id), group.published) == (0, 1)
     assert group.release(b"one") == "unsettled"
     assert group.published == 1
 
@@ -70,8 +89,8 @@ def test_one_that_is_over_holds_the_others_back() -> None:
     assert group.release(b"one", cancelled=True) == ""
     assert group.release(b"two", b"one") == "unsettled"
     assert (list(group.machine.timers.by_id), group.published) == ([b"two"], 0)
-    assert group.machine.timers.over[b"one"].cancelled
-    assert b"two" not in group.machine.timers.over
+    assert group.machine.timers.history.cancelled(b"one")
+    assert b"two" not in group.machine.timers.history
     assert group.release(b"two") == ""
 
 
@@ -130,18 +149,59 @@ def test_an_older_cluster_knows_no_timers() -> None:
     assert not group.machine.timers.by_id
 
 
-def test_a_snapshot_tells_all_of_them() -> None:
+@pytest.mark.parametrize("level", [levels.DELAYS, levels.NEWEST])
+def test_a_replica_that_starts_from_a_snapshot_behaves_the_same(level: int) -> None:
+    twins = Group(level=level), Group(level=level)
+    ids = [b"%d" % number for number in range(3_000)]
+    for group in twins:
+        group.set(*ids)
+        group.set(b"far", due_ms=2**53)
+        group.release(*ids[:500])
+        group.now_ms += REMEMBERED_MS // 2
+        group.release(*ids[500:600])
+        group.now_ms += REMEMBERED_MS // 2
+        group.release(ids[600], cancelled=True)  # the first 500 have expired, but are not freed yet
+    twins[1].restore(twins[1].sections())
+    for group in twins:
+        assert [group.set(ids[number]) for number in (499, 500, 600, 601)] == ["", *["unsettled"] * 3]
+        assert group.release(*ids[601:], b"far") == ""
+    assert fingerprint(twins[0].machine) == fingerprint(twins[1].machine)
+
+
+def test_below_level_three_a_snapshot_has_the_format_of_the_previous_release() -> None:
+    group = Group(level=levels.DELAYS)
+    group.set(b"one", b"two")
+    group.release(b"two", cancelled=True)
+    assert [msgspec.msgpack.decode(body) for kind, body in group.sections() if kind == SectionKind.TIMERS] == [
+        [[[b"one", [0, 9_000, ORDERS, 0]]], []],
+        [[], [[b"two", [1_000, True]]]],
+    ]
+
+
+def test_work_does_not_grow_with_the_number_of_timers() -> None:
+    def costs(count: int) -> list[float]:
+        group, ids = Group(), [b"%06d" % number for number in range(2 * count)]
+        group.set(*ids)
+        group.release(*ids[:count])
+        group.now_ms += 1
+        group.release(ids[-1])
+        restore = lines(lambda: group.restore(group.sections()))[0]
+        group.now_ms += REMEMBERED_MS - 1
+        return [restore, lines(lambda: group.set(b"one more"))[0]]
+
+    for few, many in zip(costs(500), costs(5_000), strict=True):
+        assert many < 2 * few
+
+
+def test_a_timer_is_stored_only_after_its_predecessor() -> None:
     group = Group()
-    group.set(*[b"%d" % number for number in range(5_000)])
-    group.release(*[b"%d" % number for number in range(100)])
-    group.release(b"200", cancelled=True)
-    group.machine.take_appended()
-    capture, restorer = Capture(group.machine), Restorer(GroupId(0), 1)
-    for kind, buffers in capture.sections():
-        restorer.take(kind, b"".join(map(bytes, buffers)))
-    capture.end()
-    restored = restorer.state.timers
-    assert (restored.by_id, restored.over) == (group.machine.timers.by_id, group.machine.timers.over)
+    assert group.set(b"two", after=b"one") == "out-of-order-sequence"
+    assert group.set(b"one") == ""
+    assert group.set(b"two", after=b"one", due_ms=8_999) == "out-of-order-sequence"
+    assert group.set(b"two", after=b"one") == ""
+    group.release(b"one", b"two")
+    assert group.set(b"three", after=b"two") == ""
+    assert Group(level=levels.DELAYS).set(b"two", after=b"one") == "", "the previous release ignores the header"
 
 
 def test_the_message_comes_out_as_it_went_in() -> None:

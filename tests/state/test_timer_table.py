@@ -1,4 +1,4 @@
-"""The table of timers does what a dict does, whatever comes and goes, and keeps what was frozen."""
+"""The packed timer structures behave like a dict and a sorted list, and frozen copies do not change."""
 
 from __future__ import annotations
 
@@ -9,59 +9,93 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.base.ids import Offset, TopicId
-from corgi.state import timer_table
-from corgi.state.timer_table import FILLED, SINCE_MS, Timer, TimerTable
+from corgi.state import packed_table, timer_history
+from corgi.state.packed_table import BUCKET_RECORDS
+from corgi.state.timer_history import Ended, TimerHistory
+from corgi.state.timer_table import FrozenTimers, Timer, TimerTable
 
 IDS = st.sampled_from(
-    [b"a", b"b", b"ab", b"ba", b"aa", b"\0" * 3, b"\0" * 4, *[bytes([n, n, n + 1]) for n in range(9)]]
+    [b"a", b"b", b"ab", b"ba", b"aa", b"\0" * 3, b"\0\0\0\x14", *[bytes([n, n, n + 1]) for n in range(9)]]
 )
 TIMERS = st.builds(
     Timer,
     st.integers(0, 2**41).map(Offset),
-    st.integers(SINCE_MS - 2, SINCE_MS + 2**41) | st.integers(SINCE_MS, SINCE_MS + 3),
+    st.integers(0, 2**53) | st.integers(19, 22),
     st.integers(20, 22).map(TopicId),
-    st.integers(0, 2),
+    st.sampled_from([0, 20, 70_000]),
 )
 
 
+def in_order(frozen: FrozenTimers, topics: set[TopicId] | None = None) -> list[tuple[bytes, Timer]]:
+    return [frozen.decode(key) for key in frozen.in_order(topics) if key is not None]
+
+
 @given(st.lists(st.tuples(IDS, st.none() | TIMERS), max_size=60), st.integers(0, 60))
-def test_it_is_like_a_dict(steps: list[tuple[bytes, Timer | None]], frozen_after: int) -> None:
-    table, twin = TimerTable(), dict[bytes, Timer]()
-    frozen, then = table.freeze(), dict[bytes, Timer]()
-    for number, (id_, timer) in enumerate(steps):
-        if timer is None:
+def test_the_table_is_like_a_dict(steps: list[tuple[bytes, Timer | None]], frozen_after: int) -> None:
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(packed_table, "BUCKET_RECORDS", 4)
+        table, twin = TimerTable(), dict[bytes, Timer]()
+        frozen, then = table.freeze(), dict[bytes, Timer]()
+        for number, (id_, timer) in enumerate(steps):
             assert table.pop(id_) == twin.pop(id_, None)
-        else:
-            table[id_] = twin[id_] = timer  # sets what is there, too
-        assert (table.get(id_), id_ in table, len(table)) == (twin.get(id_), id_ in twin, len(twin))
-        if number == frozen_after:
-            frozen, then = table.freeze(), dict(twin)
-    assert table == twin
-    assert {id_: timer for some in frozen.pieces() for id_, timer in some} == then
+            if timer is not None:
+                table.add(id_, timer)
+                twin[id_] = timer
+            assert (table.get(id_), id_ in table, len(table)) == (twin.get(id_), id_ in twin, len(twin))
+            if number == frozen_after:
+                frozen, then = table.freeze(), dict(twin)
+    assert dict(table.items()) == twin
+    assert dict(frozen.items()) == dict(in_order(frozen)) == then
+    assert dict(in_order(frozen, {TopicId(20)})) == {id_: one for id_, one in then.items() if one.topic == 20}
 
 
-def test_thousands_come_and_go_and_take_little_room() -> None:
+def test_thousands_of_timers_stay_small_and_in_order() -> None:
     chance = random.Random(1)
     table, twin = TimerTable(), dict[bytes, Timer]()
-    for number in range(60 * FILLED):
+    for number in range(60 * BUCKET_RECORDS):
         id_ = chance.randbytes(12)
-        table[id_] = twin[id_] = Timer(Offset(number), SINCE_MS + chance.randrange(1_000), TopicId(20), number % 8)
-    assert table == twin
-    [packed] = table._packed.values()
-    assert sum(map(len, packed.buckets)) == 24 * len(twin)
-    assert max(map(len, packed.buckets)) < 24 * 4 * FILLED
-    soon = sorted(one for some in table.freeze().due(SINCE_MS + 100, SINCE_MS + 200) for one in some)
-    assert soon == sorted((t.due_ms, id_) for id_, t in twin.items() if 100 <= t.due_ms - SINCE_MS < 200)
-    for id_ in list(twin)[: -FILLED // 2]:
+        twin[id_] = Timer(Offset(number), chance.randrange(300), TopicId(20 + chance.randrange(30)), number % 8)
+        table.add(id_, twin[id_])
+
+    def check() -> list[bytes]:
+        expected = sorted(twin.items(), key=lambda item: (item[1].due_ms, item[1].offset))
+        assert in_order(table.freeze()) == expected
+        for count in (0, 1, 3, 12):
+            topics = set(map(TopicId, range(20, 20 + count)))
+            assert in_order(table.freeze(), topics) == [item for item in expected if item[1].topic in topics]
+        return table.freeze().table.buckets[12]
+
+    buckets = check()
+    assert sum(map(len, buckets)) == 29 * len(twin)
+    assert max(map(len, buckets)) < 29 * 4 * BUCKET_RECORDS
+    for id_ in list(twin)[:-100]:
         assert table.pop(id_) == twin.pop(id_)
-    assert table == twin
-    assert len(packed.buckets) < 8
+    assert len(check()) < 8
 
 
-def test_partitions_that_have_no_number_are_kept_beside(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(timer_table, "PLACES_MAX", 1)
-    table = TimerTable()
-    timers = {bytes([n]): Timer(Offset(n), SINCE_MS, TopicId(20), n) for n in range(3)}
-    for id_, timer in timers.items():
-        table[id_] = timer
-    assert table == timers
+@given(st.lists(st.tuples(IDS, st.booleans(), st.integers(0, 4), st.sampled_from(["keep", "undo", "free", "back"]))))
+def test_the_history_is_like_a_dict_that_forgets(steps: list[tuple[bytes, bool, int, str]]) -> None:
+    history, twin, now_ms = TimerHistory(), dict[bytes, Ended](), 100
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(timer_history, "GENERATION_BYTES_MAX", 6)
+        for id_, cancelled, passed_ms, action in steps:
+            now_ms += passed_ms
+            history.expire(now_ms - 6)
+            twin = {key: ended for key, ended in twin.items() if now_ms - ended.since_ms < 6}
+            if id_ not in twin:
+                history.add(id_, Ended(now_ms, cancelled))
+                if action == "undo":
+                    history.remove_last(id_)
+                else:
+                    twin[id_] = Ended(now_ms, cancelled)
+            if action == "free":
+                history.free(1)
+            elif action == "back":
+                now_ms -= 5
+                history.set_time_back(now_ms)
+                twin = {key: ended._replace(since_ms=min(ended.since_ms, now_ms)) for key, ended in twin.items()}
+            assert (list(history.items()), len(history)) == (list(twin.items()), len(twin))
+            for other, *_ in steps:
+                assert history.cancelled(other) == (twin[other].cancelled if other in twin else None)
+    history.free(len(steps))
+    assert len(list(history.freeze().table.records())) == len(twin), "expired ids are freed"

@@ -28,6 +28,7 @@ REPLICA_SETS = Level(2)  # a Paxos group may move away from the cluster's foundi
 
 # Level 3, release 0.3.0
 SETTLED_CLEANUP = Level(3)  # topics may delete the messages that their consumer groups have settled
+PACKED_TIMERS = Level(3)  # snapshots hold the timer tables in their packed form
 ORDERED_TIMERS = Level(3)  # a timer may require that its predecessor was stored first
 LARGE_RETRY_TABLES = Level(3)  # a million messages may wait for a retry; queue consumer groups can be reset
 LARGE_DEAD_LETTERS = Level(3)  # a dead-letter topic may accept batches slightly above the 8 MiB limit

@@ -1,8 +1,8 @@
-"""Messages that are published later: ``mq.publish(..., delay="2h")`` gives a Timer, ``mq.timers`` knows all of them."""
+"""Delayed messages. ``mq.publish(..., delay="2h")`` returns a Timer, and ``mq.timers`` lists and cancels them."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Hashable, Sequence
 from datetime import datetime, timedelta
 
 import msgspec
@@ -12,7 +12,9 @@ from corgi.base.ids import TopicId
 from corgi.base.limits import PARTITIONS_MAX
 from corgi.base.records import Header, encode_batch
 from corgi.client.arguments import Duration, Time, as_datetime, between, milliseconds, moment, seconds, topic_name
+from corgi.client.core.routing import TopicRoute
 from corgi.client.shell import Shell
+from corgi.client.timer_order import LaneEntry, Lanes
 from corgi.client.topics import Topics, ask_for, route_of
 from corgi.wire.delay_bounds import LISTED_MAX
 from corgi.wire.delay_messages import (
@@ -24,12 +26,20 @@ from corgi.wire.delay_messages import (
     PublishLaterReply,
 )
 
-ID_BYTES = 12  # by chance: nobody meets the same twice, and each node keeps it in memory
+ID_BYTES = 12  # random: long enough to be unique, and short because every replica keeps it in memory
+LAST_DUE_MAX = 1_024  # remembered pairs of partition and delay
+LIMIT_DEFAULT = 100
 
 
 class Timer:
-    """A message that is stored, and published when it is due. ``id`` names it: a program that notes it can cancel the
-    message another day, with ``mq.timers.cancel(id)``. ``due``: ms since 1970."""
+    """A message that is stored, and will be published when it is due.
+
+    Attributes:
+        id: The timer's id. Save it to cancel the message from another process with `mq.timers.cancel(id)`.
+        topic: The topic that the message will be published to.
+        partition: The partition that the message will be published to.
+        due: The due time in milliseconds since 1970.
+    """
 
     __slots__ = ("_timers", "due", "id", "partition", "topic")
 
@@ -45,48 +55,75 @@ class Timer:
 
     @property
     def time(self) -> datetime:
-        """``due`` as an aware datetime."""
+        """The due time as an aware datetime."""
         return as_datetime(self.due)
 
     async def cancel(self) -> None:
-        """Do not publish the message. May be repeated; raises "timer-over" if it is published already."""
+        """Cancel the message. See `Timers.cancel`."""
         await self._timers.cancel(self.id)
 
 
 class TimerList(msgspec.Struct, frozen=True):
-    """``total``: how many messages are to come; ``next``: the first of them."""
+    """The result of `Timers.list`.
+
+    Attributes:
+        total: The number of pending timers.
+        next: The timers that are due first, in that order.
+    """
 
     total: int
     next: tuple[Timer, ...]
 
 
 class Timers:
-    """``mq.timers``."""
+    """Lists and cancels delayed messages. Available as `mq.timers`."""
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
+        self._lanes = Lanes()
+        self._last_due_ms: dict[tuple[TopicId, int, int], int] = {}  # by topic, partition and delay
 
-    async def list(self, topic: str | None = None, *, most: int = 100) -> TimerList:
-        """What is to be published, the next one first: in one topic or in all. Raises "unknown-topic"."""
-        between(most, "most", 1, LISTED_MAX)
+    async def list(self, topic: str | None = None, *, limit: int = LIMIT_DEFAULT, most: int | None = None) -> TimerList:
+        """List the pending timers that are due first.
+
+        Args:
+            topic: List only this topic's timers. By default, list those of all topics.
+            limit: The maximum number of timers to return, from 1 to 10,000.
+            most: The former name of `limit`.
+
+        Returns:
+            The total number of pending timers, and the next ones in order of their due times.
+
+        Raises:
+            CorgiError: "unknown-topic" if the topic does not exist.
+        """
+        if most is not None and limit not in (LIMIT_DEFAULT, most):
+            raise CorgiError("invalid-argument", "most is the former name of limit; pass only limit")
+        limit = between(limit, "limit", 1, LISTED_MAX) if most is None else between(most, "most", 1, LISTED_MAX)
         if topic is None:
             names = {TopicId(one.id): one.name for one in await Topics(self._shell).list()}
         else:
             names = {(await route_of(self._shell, topic_name(topic))).topic: topic}
         wanted = None if topic is None else tuple(names)
-        reply = await ask_for(self._shell, ListTimers(wanted, most), ListTimersReply)
-        told = [one for one in reply.timers if one.topic in names]
+        reply = await ask_for(self._shell, ListTimers(wanted, limit), ListTimersReply)
+        listed = [one for one in reply.timers if one.topic in names]
         return TimerList(
             reply.total,
             tuple([
                 Timer(self, timer_id(name := names[one.topic], one.partition, one.id), name, one.partition, one.due_ms)
-                for one in told
+                for one in listed
             ]),
         )  # fmt: skip
 
     async def cancel(self, id: str) -> None:
-        """Do not publish a message; ``id`` is its timer's. May be repeated; raises "timer-over" if it is published
-        already, or was cancelled more than a minute ago."""
+        """Cancel a delayed message. The call may be repeated for a minute.
+
+        Args:
+            id: The `id` of the message's timer.
+
+        Raises:
+            CorgiError: "timer-over" if the message was published, or was cancelled more than a minute ago.
+        """
         topic, partition, name = timer_parts(id)
         route = await route_of(self._shell, topic)
         if partition >= route.partitions:
@@ -108,35 +145,66 @@ class Timers:
         deliver_at: Time | None,
         timeout_s: float,
     ) -> Timer:
-        """What ``publish`` does with a message that is to come later."""
+        """Store a delayed message. This implements `publish` with `delay` or `deliver_at`."""
         delay_ms, due_ms = _due(delay, deliver_at)
         expected_ms = int(self._shell.wall() * 1000) + delay_ms if due_ms < 0 else due_ms
         time_ms = expected_ms if timestamp is None else milliseconds(timestamp)
-        route = await route_of(self._shell, topic_name(topic))
+        topic_name(topic)
+        if partition is not None:
+            between(partition, "partition", 0, PARTITIONS_MAX)
+        batch = encode_batch([(key, value, headers, time_ms)])
+        id_ = bytes.fromhex(self._shell.token() + self._shell.token())[:ID_BYTES]
+        # The lane is entered before the first await, so that it has the order of the calls.
+        ordered = key is not None or partition is not None
+        lane = (topic, partition, key and bytes(key), delay_ms, due_ms) if ordered else id_
+        with self._lanes.enter(lane, id_) as entry:
+            route = await route_of(self._shell, topic)
+            partition = self._partition(route, topic, key, partition)
+            message = PublishLater(id_, route.topic, partition, len(batch), due_ms, delay_ms)
+            due_ms = await self._store(message, batch, int(route.groups[partition]), lane, entry, timeout_s)
+        return Timer(self, timer_id(topic, partition, id_), topic, partition, due_ms)
+
+    def _partition(self, route: TopicRoute, topic: str, key: bytes | None, partition: int | None) -> int:
         if key is None and route.needs_key:
             raise route.keyless()
         if partition is None:
             partition = int(self._shell.chance() * route.partitions) if key is None else route.keyed[key]
-        between(partition, "partition", 0, PARTITIONS_MAX)
         if partition >= route.partitions:
             raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {route.partitions - 1}")
         if key is not None:
             route.check_place(key, partition)
-        batch = encode_batch([(key, value, headers, time_ms)])
-        id_ = bytes.fromhex(self._shell.token() + self._shell.token())[:ID_BYTES]
-        message = PublishLater(id_, route.topic, partition, len(batch), due_ms, delay_ms)
-        group = int(route.groups[partition])
-        reply = await ask_for(
-            self._shell, message, PublishLaterReply, group=group, payload=(batch,), timeout_s=timeout_s
-        )
-        return Timer(self, timer_id(topic, partition, id_), topic, partition, reply.due_ms)
+        return partition
+
+    async def _store(
+        self, message: PublishLater, batch: bytes, group: int, lane: Hashable, entry: LaneEntry, timeout_s: float
+    ) -> int:
+        """Send a request until it is stored after its predecessor, and return its due time."""
+        same_delay = (message.topic, message.partition, message.delay_ms)
+        while True:
+            after = b"" if entry.previous is None else entry.previous.id
+            not_before_ms = self._last_due_ms.get(same_delay, 0) if message.due_ms < 0 else 0
+            attempt = msgspec.structs.replace(message, after=after, not_before_ms=not_before_ms)
+            try:
+                reply = await ask_for(
+                    self._shell, attempt, PublishLaterReply, group=group, payload=(batch,), timeout_s=timeout_s
+                )
+            except CorgiError as error:
+                if error.code != "out-of-order-sequence" or not after:
+                    raise
+                await self._lanes.wait_for_oldest(lane, entry)
+                continue
+            if message.due_ms < 0:
+                if len(self._last_due_ms) >= LAST_DUE_MAX and same_delay not in self._last_due_ms:
+                    self._last_due_ms.clear()
+                self._last_due_ms[same_delay] = reply.due_ms
+            return reply.due_ms
 
 
 def _due(delay: Duration | None, deliver_at: Time | None) -> tuple[int, int]:
-    """As the request has it: in how many ms, or (not -1) when. Raises "invalid-argument"."""
+    """Return the request's ``delay_ms`` and ``due_ms``, which is -1 for a delay. Raises "invalid-argument"."""
     if deliver_at is not None:
         if delay is not None:
-            raise CorgiError("invalid-argument", "a message has a delay, or a time to be delivered at, not both")
+            raise CorgiError("invalid-argument", "pass either delay or deliver_at, not both")
         return 0, moment(deliver_at, "deliver_at")
     if delay is None or (type(delay) in (int, float, timedelta) and not delay):
         return 0, -1
@@ -148,9 +216,9 @@ def timer_id(topic: str, partition: int, id_: bytes) -> str:
 
 
 def timer_parts(id_: str) -> tuple[str, int, bytes]:
-    said: object = id_
+    given: object = id_
     try:
         topic, partition, name = id_.split("/")
         return topic_name(topic), between(int(partition), "partition", 0, PARTITIONS_MAX), bytes.fromhex(name)
     except (AttributeError, ValueError, CorgiError):
-        raise CorgiError("invalid-argument", f"{said!r} does not name a timer", hint="see: corgi timer ls") from None
+        raise CorgiError("invalid-argument", f"{given!r} is not a timer id", hint="see: corgi timer ls") from None

@@ -46,6 +46,7 @@ ENTRIES_MAX = 2048  # of the index that one command reaches over: bounds the tim
 _HEAD = struct.Struct(">IIQQQBxxxI")  # topic, partition, commands before, pass done to, tombstones below, flag, changes
 _CHANGE = struct.Struct(">QI")  # base offset, bytes left
 _TOMBSTONES_LEFT = 1
+_BEYOND_ALL_OFFSETS = 2**63
 
 Verdict = tuple[int, str]
 _DONE: Verdict = (errors.OK, "")
@@ -210,6 +211,23 @@ class NewestOffsets:
         if self._shards:
             self._shards.pop()
         return bool(self._shards)
+
+
+class PendingTimers(NewestOffsets):
+    """The newest offsets for `__delay`, taken from the timer table so that a pass needs no memory for keys.
+
+    Only the records of pending timers are kept. Their state is in snapshots, so nothing needs an ended timer's records.
+    """
+
+    __slots__ = ("_state",)
+
+    def __init__(self, state: GroupState) -> None:
+        super().__init__()
+        self._state = state
+
+    def get(self, key: bytes) -> int:
+        timer = self._state.timers.by_id.get(key)
+        return _BEYOND_ALL_OFFSETS if timer is None else timer.offset
 
 
 class Survivors(NamedTuple):

@@ -16,12 +16,13 @@ import msgspec
 from corgi.state.group_state import GroupState
 from corgi.state.nodes import View
 from corgi.state.settled import PIECE, Settled
+from corgi.state.timer_history import TimerHistory
 from corgi.state.timer_table import TimerTable
 
 # What readers and snapshots of one process have still to be told, and what a command under way could take back.
 _OF_THE_PROCESS = frozenset(
     {"_moved", "_opened", "_topic_changes", "_undo", "_watches"}
-    | {"before_change", "changed", "dropped", "why_ended", "moved", "renewed", "stored", "timeline", "work"}
+    | {"added", "before_change", "changed", "dropped", "why_ended", "moved", "renewed", "stored", "timeline", "work"}
 )
 _TOLD_ELSEWHERE = frozenset({"digest"})  # of what was applied, refusals included
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose first entry means something
@@ -43,7 +44,9 @@ def _plain(thing: object) -> object:
         case View():
             return [_plain(part) for part in thing]
         case TimerTable():
-            return sorted(thing.items())
+            return sorted(thing.items()), sorted(thing.counts.items())
+        case TimerHistory():
+            return len(thing), list(thing.items())
         case None | int() | str() | bytes() | memoryview() | tuple() | msgspec.Struct():
             return thing
         case array():

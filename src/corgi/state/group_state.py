@@ -399,8 +399,9 @@ class GroupState:
         timers = self.timers
         if self.level < levels.DELAYS:
             return lambda: None
-        before = timers.commit(timers.stage(batch, base_offset, self.log_time_ms), self.log_time_ms)
-        return lambda: timers.take_back(before)
+        before = timers.commit(timers.stage(batch, base_offset, self.log_time_ms, self.level))
+        self.work += len(before) - 1
+        return lambda: timers.roll_back(before)
 
     def _name_producers(self, batch: Buffer, _base_offset: Offset) -> Undo:
         if self._undo is not None:

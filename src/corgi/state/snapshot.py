@@ -37,8 +37,7 @@ from corgi.state.partition_transactions import Aborted
 from corgi.state.producers import Producer
 from corgi.state.settled import FULL, Settled, SettledKey, Try
 from corgi.state.timeline import Timeline
-from corgi.state.timer_table import FrozenTimers, Timer
-from corgi.state.timers import Over
+from corgi.state.timer_snapshot import CapturedTimers, TimerSection
 from corgi.state.topics import Topic
 from corgi.state.transaction_records import StoredRecord
 from corgi.state.transactions import StoredFence
@@ -140,9 +139,6 @@ class _Settled(msgspec.Struct, frozen=True, array_like=True):
     workers: Sequence[tuple[str, int]] = ()
 
 
-_Timers = tuple[list[tuple[bytes, Timer]], list[tuple[bytes, Over]]]
-
-
 class _Transactions(msgspec.Struct, frozen=True, array_like=True):
     """``aborted``: of every partition that ever had a transaction, perhaps in several pieces."""
 
@@ -163,8 +159,7 @@ class Scalars(NamedTuple):
     topics: list[Topic]
     cursors: list[tuple[CursorKey, Cursor]]
     settled: list[tuple[SettledKey, Settled]]
-    timers: FrozenTimers
-    timers_over: list[tuple[bytes, Over]]
+    timers: CapturedTimers
     consumer_groups: list[tuple[str, StoredGroup]]
     producer_names: list[tuple[bytes, str]]
     fences: list[StoredFence]
@@ -195,8 +190,7 @@ class Capture:
             list(topics.by_name.values()) if topics else [],
             list(machine.cursors.items()),
             list(machine.settled.items()),
-            machine.timers.by_id.freeze(),
-            list(machine.timers.over.items()),
+            CapturedTimers(machine.timers.by_id.freeze(), machine.timers.history.freeze()),
             list(machine.consumer_groups.by_name.items()),
             list(machine.producer_names.by_producer.items()),
             list(machine.transactions.stored()),
@@ -231,11 +225,8 @@ class Capture:
             yield SectionKind.CURSORS, [_encode(cursors[first : first + PIECE])]
         for key, one in self._scalars.settled:
             yield from _settled_sections(key, one)
-        for timers in self._scalars.timers.pieces():
-            yield SectionKind.TIMERS, [_encode((timers, ()))]
-        over = self._scalars.timers_over
-        for first in range(0, len(over), PIECE):
-            yield SectionKind.TIMERS, [_encode(((), over[first : first + PIECE]))]
+        for section in self._scalars.timers.sections(self._scalars.level):
+            yield SectionKind.TIMERS, [section]
         for named in self._scalars.consumer_groups:
             yield SectionKind.CONSUMER_GROUPS, [_encode([named])]
         yield from _name_sections(self._scalars.producer_names)
@@ -428,11 +419,8 @@ class Restorer:
         workers.update(told.workers)
         self.state.settled.put(told.key, Settled(present.floor, pieces, tries, workers))
 
-    def _take_timers(self, told: _Timers) -> None:
-        timers, over = told
-        for id_, timer in timers:
-            self.state.timers.by_id.add(id_, timer)
-        self.state.timers.over.update(over)
+    def _take_timers(self, section: TimerSection) -> None:
+        section.restore(self.state.timers)
 
     def _take_groups(self, groups: list[tuple[str, StoredGroup]]) -> None:
         self.state.consumer_groups.by_name.update(groups)
@@ -512,7 +500,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.WINDOW: (_Window, Restorer._take_window),
     SectionKind.TOPICS: (list[Topic], Restorer._take_topics),
     SectionKind.CURSORS: (list[tuple[CursorKey, Cursor]], Restorer._take_cursors),
-    SectionKind.TIMERS: (_Timers, Restorer._take_timers),
+    SectionKind.TIMERS: (TimerSection, Restorer._take_timers),
     SectionKind.SETTLED: (_Settled, Restorer._take_settled),
     SectionKind.CONSUMER_GROUPS: (list[tuple[str, StoredGroup]], Restorer._take_groups),
     SectionKind.PRODUCER_NAMES: (list[tuple[bytes, str]], Restorer._take_producer_names),

@@ -1,60 +1,62 @@
-"""Timers: messages that are stored and not published yet. A view of `__delay/i`, made of nothing but the batches there.
+"""Timers: messages that are stored but not yet published. This state is derived only from the batches in `__delay`.
 
-A record's key is the timer's id, which its client has chosen; its value says when the message is due and where it goes,
-and holds the batch to publish. A record without a value ends the timer. Whoever publishes the message does so in the
-same command, which is refused if the timer is over: so each is published once, and nobody reads it before.
+A record's key is the timer's id, chosen by the client. Its value holds the due time, the destination partition and the
+batch to publish. A record without a value ends the timer. The message is published in the same command, which is
+refused if the timer has already ended. So each message is published once, and is invisible until then.
 
-Ids that are over are remembered for a while, and how: a client that asks again, because an answer was lost, starts
-nothing anew, and learns whether it came too late.
+Ended ids are remembered for REMEMBERED_MS, with their outcome. A client that repeats a request after a lost reply
+therefore does not start the timer again, and learns whether a cancellation came too late.
 
-Invariant: what a Paxos group keeps here is bounded in number.
+A client may send many timers for one key at once, and retries can reorder them. Each record can therefore name its
+predecessor. It is refused unless the predecessor was stored first and is not due later.
+
+Invariant: pending and remembered ids together never exceed TIMERS_MAX in a Paxos group.
 """
 
 from __future__ import annotations
 
 import struct
-from typing import NamedTuple
+from collections.abc import Iterable
 
+from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
 from corgi.base.command import Buffer
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
-from corgi.base.records import encode_batch, read_batch
-from corgi.state.timer_table import Timer, TimerTable
+from corgi.base.levels import Level
+from corgi.base.records import Header, encode_batch, read_batch
+from corgi.state.timer_history import Ended, TimerHistory
+from corgi.state.timer_table import Timer, TimerTable, firing_key
 
 TIMERS_MAX = 10_000_000  # in one Paxos group
 ID_BYTES_MAX = 64
 REMEMBERED_MS = 60_000
-SOON_MS = 60_000  # those that are due by then take more memory and less time
-_HEAD = struct.Struct(">QII")  # due, topic, partition
+ADDED_MAX = 10_000  # keys that wait for the release service; beyond this it reads the table instead
+_HEAD = struct.Struct(">QII")  # due time, topic, partition
+_CANCELLED = "cancelled"  # header of a record that ends a timer without publishing its message
+_AFTER = "after"  # header with the id of the predecessor; from levels.ORDERED_TIMERS on
+
+Changes = dict[bytes, Timer | Ended]
 
 
-class Over(NamedTuple):
-    """``cancelled``: or else published. ``since_ms``: log time."""
-
-    since_ms: int
-    cancelled: bool
-
-
-Changes = dict[bytes, Timer | Over]
-_CANCELLED = "cancelled"  # the header of a record that ends a timer without its message
-
-
-def encode_timer(id_: bytes, due_ms: int, topic: TopicId, partition: int, batch: Buffer, timestamp_ms: int) -> bytes:
-    """The batch to append to `__delay/i`."""
-    return encode_batch([timer_record(id_, due_ms, topic, partition, batch, timestamp_ms)])
+def encode_timer(
+    id_: bytes, due_ms: int, topic: TopicId, partition: int, batch: Buffer, timestamp_ms: int, after: bytes = b""
+) -> bytes:
+    """Return the batch for `__delay` that starts a timer. ``after`` is the id of its predecessor, if it has one."""
+    key, value, _, _ = timer_record(id_, due_ms, topic, partition, batch, timestamp_ms)
+    return encode_batch([(key, value, ((_AFTER, after),) if after else (), timestamp_ms)])
 
 
 def timer_record(
     id_: bytes, due_ms: int, topic: TopicId, partition: int, batch: Buffer, timestamp_ms: int
 ) -> tuple[bytes, bytes, tuple[()], int]:
-    """One record of such a batch, as ``encode_batch`` takes it."""
+    """Return the record that starts a timer, in the form that ``encode_batch`` takes."""
     return id_, b"".join((_HEAD.pack(due_ms, topic, partition), batch)), (), timestamp_ms
 
 
-def encode_over(ids: list[bytes], timestamp_ms: int, *, cancelled: bool) -> bytes:
-    """The batch that ends timers."""
+def encode_ended(ids: Iterable[bytes], timestamp_ms: int, *, cancelled: bool) -> bytes:
+    """Return the batch for `__delay` that ends timers."""
     headers = ((_CANCELLED, None),) if cancelled else ()
     return encode_batch([(id_, None, headers, timestamp_ms) for id_ in ids])
 
@@ -70,72 +72,94 @@ def is_cancellation(record: DecodedRecord) -> bool:
 
 
 def message_of(record: Buffer) -> memoryview:
-    """The batch in the value of a timer's record."""
+    """Return the batch in the value of a timer's record."""
     return memoryview(record)[_HEAD.size :]
 
 
 class Timers:
-    """Those of one Paxos group. ``over``: ids that are remembered; ``changed``: since somebody looked, or ``renewed``:
-    all of them."""
+    """The timers of one Paxos group.
 
-    __slots__ = ("by_id", "changed", "over", "renewed")
+    Attributes:
+        by_id: The pending timers.
+        history: The timers that ended recently.
+        added: The firing keys of the timers added since the release service last took them. Not replicated.
+        renewed: Whether ``added`` is incomplete, because it overflowed or a snapshot was installed. Not replicated.
+    """
+
+    __slots__ = ("added", "by_id", "history", "renewed")
 
     def __init__(self) -> None:
         self.by_id = TimerTable()
+        self.history = TimerHistory()
+        self.added: list[bytes] = []
         self.renewed = False
-        self.over: dict[bytes, Over] = {}
-        self.changed: dict[bytes, None] = {}
 
-    def stage(self, batch: Buffer, base_offset: Offset, log_time_ms: int) -> Changes:
-        """What a batch would change. Raises CorgiError, alike on every replica; "unsettled" for a timer that is there
-        already, or is over."""
+    def stage(self, batch: Buffer, base_offset: Offset, log_time_ms: int, level: Level) -> Changes:
+        """Return the changes that a batch would make.
+
+        Raises:
+            CorgiError: The same on every replica. "unsettled" if a new timer's id is in use or an ended timer is not
+                pending, "out-of-order-sequence" if a predecessor is missing, "overloaded" at TIMERS_MAX.
+        """
         if parse_header(batch).attributes & ATTRIBUTE_CODEC:
-            raise CorgiError("corrupt-batch", "batches of __delay are not compressed")
-        self._forget(log_time_ms)
+            raise CorgiError("corrupt-batch", "batches of __delay must not be compressed")
+        self.history.expire(log_time_ms - REMEMBERED_MS)
         changes: Changes = {}
+        started = 0
         for offset, record in enumerate(read_batch(batch), base_offset):
             id_, value = record.key or b"", record.value
             if not 1 <= len(id_) <= ID_BYTES_MAX or (value is not None and len(value) < _HEAD.size):
-                raise CorgiError("invalid-argument", "a record of __delay names no timer")
-            there = id_ in self.by_id
-            if (not there or id_ in changes) if value is None else (there or id_ in self.over or id_ in changes):
-                raise CorgiError("unsettled", "the timer is over, or is there already")
+                raise CorgiError("invalid-argument", "a record of __delay is not a valid timer")
+            pending = id_ in self.by_id
+            if id_ in changes or (not pending if value is None else pending or id_ in self.history):
+                raise CorgiError("unsettled", "the timer has ended, or exists already")
             if value is None:
-                changes[id_] = Over(log_time_ms, any(name == _CANCELLED for name, _ in record.headers))
+                changes[id_] = Ended(log_time_ms, is_cancellation(record))
                 continue
             due_ms, topic, partition = _HEAD.unpack_from(value)
+            if record.headers and level >= levels.ORDERED_TIMERS:
+                self._check_predecessor(record.headers, due_ms)
             changes[id_] = Timer(Offset(offset), due_ms, TopicId(topic), partition)
-        new = sum(isinstance(change, Timer) for change in changes.values())
-        if new and len(self.by_id) + len(self.over) + new > TIMERS_MAX:
-            raise CorgiError("overloaded", f"a Paxos group keeps at most {TIMERS_MAX} timers")
+            started += 1
+        if started and len(self.by_id) + len(self.history) + started > TIMERS_MAX:
+            raise CorgiError("overloaded", f"a Paxos group holds at most {TIMERS_MAX} timers")
         return changes
 
-    def commit(self, changes: Changes, log_time_ms: int) -> dict[bytes, Timer | None]:
-        """Make ``changes`` true; returns what ``take_back`` needs."""
+    def commit(self, changes: Changes) -> dict[bytes, Timer | None]:
+        """Apply staged changes, and return the argument with which ``roll_back`` undoes them."""
+        self.history.free(2 * len(changes))  # faster than ids are added, so expired ids cannot pile up
         before: dict[bytes, Timer | None] = {}
         for id_, change in changes.items():
-            before[id_] = self.by_id.pop(id_)
             if isinstance(change, Timer):
-                self.by_id.add(id_, change, soon=change.due_ms - log_time_ms < SOON_MS)
+                before[id_] = None
+                self._add(id_, change)
             else:
-                self.over[id_] = change
-            self.changed[id_] = None
+                before[id_] = self.by_id.pop(id_)
+                self.history.add(id_, change)
         return before
 
-    def take_back(self, before: dict[bytes, Timer | None]) -> None:
-        for id_, timer in before.items():
-            self.over.pop(id_, None)
-            self.by_id.pop(id_)
-            if timer is not None:
-                self.by_id.add(id_, timer)
-            self.changed[id_] = None
+    def roll_back(self, before: dict[bytes, Timer | None]) -> None:
+        """Undo the most recent ``commit``."""
+        for id_, timer in reversed(before.items()):
+            if timer is None:
+                self.by_id.pop(id_)
+            else:
+                self.history.remove_last(id_)
+                self._add(id_, timer)
 
     def set_time_back(self, log_time_ms: int) -> None:
-        self.over = {id_: over._replace(since_ms=min(over.since_ms, log_time_ms)) for id_, over in self.over.items()}
+        self.history.set_time_back(log_time_ms)
 
-    def _forget(self, log_time_ms: int) -> None:
-        while self.over:
-            id_, over = next(iter(self.over.items()))
-            if log_time_ms - over.since_ms < REMEMBERED_MS:
-                return
-            del self.over[id_]
+    def _add(self, id_: bytes, timer: Timer) -> None:
+        self.by_id.add(id_, timer)
+        if len(self.added) < ADDED_MAX:
+            self.added.append(firing_key(id_, timer))
+        else:
+            self.renewed = True
+
+    def _check_predecessor(self, headers: Iterable[Header], due_ms: int) -> None:
+        for name, id_ in headers:
+            if name == _AFTER and id_ and id_ not in self.history:
+                predecessor = self.by_id.get(id_)
+                if predecessor is None or predecessor.due_ms > due_ms:
+                    raise CorgiError("out-of-order-sequence", "the timer's predecessor is not stored, or is due later")

@@ -1,4 +1,4 @@
-"""What requests of messages that are published later may say."""
+"""Validation of the requests for delayed messages."""
 
 from __future__ import annotations
 
@@ -11,19 +11,22 @@ from corgi.wire.messages import WireMessage
 from corgi.wire.ranges import TIMEOUT_MS_MAX, check_place, check_range
 
 ID_BYTES_MAX = 64
-DUE_MS_MAX = 2**53  # and so any time that a date can name
+DUE_MS_MAX = 2**53  # beyond any calendar date
 LISTED_MAX = 10_000
 
 
 def _id(id_: bytes) -> None:
     if not 1 <= len(id_) <= ID_BYTES_MAX:
-        raise CorgiError("invalid-argument", f"a timer is named by 1 to {ID_BYTES_MAX} bytes, not {len(id_)}")
+        raise CorgiError("invalid-argument", f"a timer id must have 1 to {ID_BYTES_MAX} bytes, not {len(id_)}")
 
 
 def _publish(message: d.PublishLater) -> None:
     _id(message.id)
     check_place(message.topic, message.partition)
     check_range("due_ms", message.due_ms, -1, DUE_MS_MAX)
+    if message.after:
+        _id(message.after)
+    check_range("not_before_ms", message.not_before_ms, 0, DUE_MS_MAX)
     check_range("delay_ms", message.delay_ms, 0, DUE_MS_MAX // 2)
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
 
@@ -35,7 +38,7 @@ def _cancel(message: d.CancelTimer) -> None:
 
 
 def _list(message: d.ListTimers) -> None:
-    check_range("timers wanted", message.most, 1, LISTED_MAX)
+    check_range("limit", message.most, 1, LISTED_MAX)
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
 
 

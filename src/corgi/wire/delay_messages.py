@@ -1,4 +1,4 @@
-"""Requests and answers of messages that are published later; docs/protocol.md tells how they work together."""
+"""Requests and replies for delayed messages. docs/internals/protocol.md describes how they are used."""
 
 from __future__ import annotations
 
@@ -9,8 +9,12 @@ from corgi.wire.messages import WireMessage
 
 
 class PublishLater(WireMessage, frozen=True, array_like=True, gc=False):
-    """Store the batch in the payload, and publish it in this partition when it is due: ``due_ms`` since 1970, or (-1)
-    after ``delay_ms``. ``id`` is chosen by the client; the same one may be sent again."""
+    """Store the batch in the payload, and publish it to this partition when it is due.
+
+    The due time is ``due_ms`` since 1970 or, if that is -1, ``delay_ms`` from now. The client chooses ``id``, and may
+    repeat a request with the same id. ``after`` names a timer that must be stored first. ``not_before_ms`` is the due
+    time of the client's previous message with this delay, and compensates for differences between the nodes' clocks.
+    """
 
     TYPE: ClassVar[int] = 39
     id: bytes
@@ -20,10 +24,12 @@ class PublishLater(WireMessage, frozen=True, array_like=True, gc=False):
     due_ms: int = -1
     delay_ms: int = 0
     timeout_ms: int = 10_000
+    after: bytes = b""
+    not_before_ms: int = 0
 
 
 class PublishLaterReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``due_ms``: when it is published."""
+    """``due_ms`` is the time at which the message will be published."""
 
     TYPE: ClassVar[int] = 167
     error: int
@@ -32,7 +38,7 @@ class PublishLaterReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class CancelTimer(WireMessage, frozen=True, array_like=True, gc=False):
-    """Do not publish it. "timer-over": it is published, or was cancelled more than a minute ago."""
+    """Cancel a timer. Fails with "timer-over" if it has fired, or was cancelled more than a minute ago."""
 
     TYPE: ClassVar[int] = 40
     id: bytes
@@ -48,7 +54,7 @@ class CancelTimerReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class ListTimers(WireMessage, frozen=True, array_like=True, gc=False):
-    """The next messages that are to be published in these topics (None: in all), confirmed through the log."""
+    """List the next ``most`` timers of these topics (None: of all topics). The read is linearizable."""
 
     TYPE: ClassVar[int] = 41
     topics: tuple[TopicId, ...] | None = None
@@ -64,7 +70,7 @@ class TimerInfo(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class ListTimersReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``total``: how many there are; the first of them come first."""
+    """``total`` counts all matching timers; ``timers`` are the next ones, in order of their due times."""
 
     TYPE: ClassVar[int] = 169
     error: int

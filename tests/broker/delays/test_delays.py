@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import random
 from typing import Any
+
+import pytest
 
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import DELAY, GroupId, NodeId, TopicId
 from corgi.base.records import encode_batch, read_batch
-from corgi.broker.delays import release
+from corgi.broker.delays import schedule
 from corgi.broker.topics import compaction
 from corgi.wire import delay_messages as d
 from corgi.wire.messages import AlterTopic, CreateTopic
@@ -57,6 +60,16 @@ class World(Cluster):
     def published(self) -> dict[NodeId, int]:
         return {member: node.groups[GROUP].machine.partitions[TOPIC, 0].end for member, node in self.nodes.items()}
 
+    def values(self) -> list[bytes | None]:
+        """Return the published values in offset order."""
+        node = self.nodes[self.leader()]
+        log, values = node.groups[GROUP].machine.partitions[TOPIC, 0], []
+        for entry in map(log.entry, range(log.count)):
+            value = node.values.in_memory(GROUP, entry.slot)
+            assert value is not None
+            values += [record.value for record in read_batch(memoryview(value)[entry.at : entry.at + entry.length])]
+        return values
+
     def run_to(self, wall_ms: int) -> None:
         self.run((wall_ms - self.clock.wall_ms()) / 1000)
 
@@ -72,8 +85,8 @@ def test_a_message_is_published_when_it_is_due() -> None:
     assert log.entry(0).max_timestamp >= due_ms, "by that its age is judged"
 
 
-def test_what_is_far_off_stands_in_line_when_it_is_due_soon(monkeypatch: Any) -> None:
-    monkeypatch.setattr(release, "SOON_MS", 1_000)
+def test_the_schedule_is_refilled_when_its_window_is_empty(monkeypatch: Any) -> None:
+    monkeypatch.setattr(schedule, "WINDOW_TIMERS", 1)
     world = World()
     due_ms = [world.later(b"%d" % number, 2_000 * (3 - number)) for number in range(3)]
     for number, when_ms in enumerate(reversed(due_ms)):
@@ -89,6 +102,39 @@ def test_the_next_leader_publishes_what_the_last_one_did_not() -> None:
     world.kill(world.leader())
     world.run_to(due_ms + 3_000)
     assert set(world.published().values()) == {5}
+
+
+@pytest.mark.parametrize("window", [7, 5_000])
+@pytest.mark.parametrize("failover", [False, True])
+def test_equal_due_times_keep_their_order(monkeypatch: Any, window: int, failover: bool) -> None:
+    monkeypatch.setattr(schedule, "WINDOW_TIMERS", window)
+    world, chance = World(), random.Random(1)
+    due_ms = world.clock.wall_ms() + 1_000
+    timers = [(chance.randbytes(chance.choice((4, 12))), due_ms + chance.randrange(2)) for _ in range(900)]
+    for number, (id_, when_ms) in enumerate(timers):
+        batch = encode_batch([(b"key", b"%d" % number, (), 5)])
+        request = d.PublishLater(id_, TOPIC, 0, len(batch), when_ms)
+        world.nodes[ONE].client_request(Session(), 1, request, memoryview(batch))
+    assert world.cancel(timers[3][0]) == ""
+    expected = sorted(set(range(900)) - {3}, key=lambda number: (timers[number][1], number))
+    listed = world.ask(d.ListTimers(most=500))
+    assert (listed.total, [one.id for one in listed.timers]) == (899, [timers[n][0] for n in expected[:500]])
+    if failover:
+        world.kill(world.leader())
+    world.run_to(due_ms + 2_000)
+    assert world.values() == [b"%d" % number for number in expected]
+
+
+def test_a_slower_clock_does_not_put_a_message_before_its_predecessor() -> None:
+    world = World()
+    batch = encode_batch([(b"key", b"x", (), 5)])
+
+    def due_ms(id_: bytes, ahead_ms: int) -> int:
+        expected_ms = world.clock.wall_ms() + 9_000
+        request = d.PublishLater(id_, TOPIC, 0, len(batch), delay_ms=9_000, not_before_ms=expected_ms + ahead_ms)
+        return int(world.ask(request, batch).due_ms - expected_ms)
+
+    assert [due_ms(b"a", -10), due_ms(b"b", 800), due_ms(b"c", 3_600_000)] == [0, 800, 0]
 
 
 def test_a_message_that_the_topic_refuses_by_now_holds_nobody_up() -> None:

@@ -1,10 +1,11 @@
-"""Requests of messages that are published later: at any node, for what they want is a record in the log."""
+"""Requests that start, cancel and list timers. Any node accepts them, because they only append to or read the log."""
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
-from heapq import nsmallest
+from heapq import merge
+from itertools import islice
 from typing import cast
 
 import msgspec
@@ -15,6 +16,7 @@ from corgi.base.command import CommandKind, encode_append
 from corgi.base.errors import BY_CODE, BY_NUMBER, OK, UNSETTLED, CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
 from corgi.base.levels import Level
+from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.answers import Kind
 from corgi.broker.service.bounds import GATHERED_BYTES_MAX, timeout_s
@@ -22,17 +24,16 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.questions import Questions, Told
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
-from corgi.broker.service.steps import STEP
 from corgi.broker.service.validation import check_writable
 from corgi.state.outcomes import Outcome
-from corgi.state.timers import encode_over, encode_timer
+from corgi.state.timers import encode_ended, encode_timer
 from corgi.wire import delay_messages as d
 
 _OVER = BY_CODE["timer-over"].number
 
 
-class _Waiting:
-    """Who wants to know what became of one record: the number of an error, and more about it."""
+class _AppendCallback:
+    """Passes the outcome of one append to a callback, as an error number and its detail."""
 
     __slots__ = ("_then",)
 
@@ -49,7 +50,7 @@ class DelayRequests(Service):
     def __init__(
         self, host: ServiceHost, router: PartitionRouter, questions: Questions, rising_to: Callable[[], Level]
     ) -> None:
-        """``rising_to``: the feature level that the cluster is about to have."""
+        """``rising_to`` returns the feature level to which the cluster is being raised."""
         self._host = host
         self._rising_to = rising_to
         self._router = router
@@ -65,130 +66,132 @@ class DelayRequests(Service):
     def publish_later(
         self, client: ClientSession, correlation: int, message: d.PublishLater, payload: memoryview
     ) -> None:
-        """Raises CorgiError when nothing of it was tried."""
+        """Start a timer. Raises CorgiError if the request is refused before anything is proposed."""
         header = check_batch(payload)
         if header.attributes & ~ATTRIBUTE_CODEC or header.producer_id >= 0:
-            raise CorgiError("invalid-argument", "a batch that is published later names no producer or transaction")
+            raise CorgiError(
+                "invalid-argument", "a delayed batch must not have a producer id or be part of a transaction"
+            )
         place = self._router.to_write(message.topic, message.partition)
         check_writable(place, payload, later=True)
         if self._host.groups[place.group].level < levels.DELAYS:
             if self._rising_to() >= levels.DELAYS:
                 raise CorgiError("unsettled", "the cluster is rising to the feature level that this needs")
-            text = "messages can be published later when the cluster is upgraded"
+            text = "delayed messages need feature level 2; finish the cluster's upgrade first"
             raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
         now_ms = self._host.wall_ms()
         due_ms = message.due_ms if message.due_ms >= 0 else now_ms + message.delay_ms
+        if due_ms < message.not_before_ms <= due_ms + CLOCK_SKEW_MS_MAX:  # a faster clock timed the previous message
+            due_ms = message.not_before_ms
+        after = message.after if self._host.groups[place.group].level >= levels.ORDERED_TIMERS else b""
 
         def applied(error: int, detail: str) -> None:
-            if error == UNSETTLED:  # an earlier sending of it was stored, and perhaps is published by now
-                self._questions.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), told)
+            if error == UNSETTLED:  # an earlier attempt was stored, and may have been published since
+                self._questions.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), answered)
             else:
                 _reply(client, correlation, d.PublishLaterReply(error, detail or _meaning(error), due_ms))
 
-        def told(error: int, timer: TimerTold | None) -> None:
-            told_ms = due_ms if timer is None or timer.due_ms is None else timer.due_ms
-            _reply(client, correlation, d.PublishLaterReply(error, _meaning(error), told_ms))
+        def answered(error: int, timer: TimerStatus | None) -> None:
+            stored_ms = due_ms if timer is None or timer.due_ms is None else timer.due_ms
+            _reply(client, correlation, d.PublishLaterReply(error, _meaning(error), stored_ms))
 
-        batch = encode_timer(message.id, due_ms, message.topic, message.partition, payload, now_ms)
+        batch = encode_timer(message.id, due_ms, message.topic, message.partition, payload, now_ms, after)
         self._write(place.group, batch, applied, message.timeout_ms)
 
     def cancel(self, client: ClientSession, correlation: int, message: d.CancelTimer) -> None:
-        """Raises CorgiError when nothing of it was tried."""
+        """Cancel a timer. Raises CorgiError if the request is refused before anything is proposed."""
         place = self._router.to_write(message.topic, message.partition)
 
         def applied(error: int, _detail: str) -> None:
             if error == UNSETTLED:
-                self._questions.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), told)
+                self._questions.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), answered)
             else:
                 answer(error)
 
-        def told(error: int, timer: TimerTold | None) -> None:
+        def answered(error: int, timer: TimerStatus | None) -> None:
             answer(error or (OK if timer is not None and timer.cancelled else _OVER))
 
         def answer(error: int) -> None:
             _reply(client, correlation, d.CancelTimerReply(error, _meaning(error)))
 
-        batch = encode_over([message.id], self._host.wall_ms(), cancelled=True)
+        batch = encode_ended([message.id], self._host.wall_ms(), cancelled=True)
         self._write(place.group, batch, applied, message.timeout_ms)
 
     def _write(self, group: GroupId, batch: bytes, then: Callable[[int, str], None], timeout_ms: int) -> None:
-        """Small ones share a command with others."""
-        waiting, patience_s = _Waiting(then), timeout_s(timeout_ms)
+        """Append a batch to `__delay`. Small batches share a command."""
+        waiting, wait_s = _AppendCallback(then), timeout_s(timeout_ms)
         if len(batch) <= GATHERED_BYTES_MAX:
-            self._host.append(group, DELAY, int(group), memoryview(batch), waiting, timeout_s=patience_s)
+            self._host.append(group, DELAY, int(group), memoryview(batch), waiting, timeout_s=wait_s)
         else:
             body = encode_append(DELAY, int(group), batch)
             done = partial(waiting.appended, at=0)
-            self._host.submit(group, CommandKind.DATA, body, done, timeout_s=patience_s)
+            self._host.submit(group, CommandKind.DATA, body, done, timeout_s=wait_s)
 
     def list_timers(self, client: ClientSession, correlation: int, message: d.ListTimers) -> None:
-        """Raises CorgiError "overloaded"."""
+        """List the next timers of all Paxos groups. Raises CorgiError "overloaded"."""
 
-        def told(found: Told[Timers]) -> None:
+        def answered(found: Told[TimerPage]) -> None:
             if found.errors:
                 _reply(client, correlation, d.ListTimersReply(found.error, _meaning(found.error)))
                 return
-            first = nsmallest(message.most, [one for some in found.all() for one in some.first], key=_due_ms)
+            first = islice(merge(*[some.first for some in found.all()], key=_due_ms), message.most)
             total = sum(some.total for some in found.all())
             _reply(client, correlation, d.ListTimersReply(OK, "", total, tuple(first)))
 
-        question = TimersOf(message.most, message.topics)
-        self._questions.ask_all(client, TIMERS, question, timeout_s(message.timeout_ms), told)
+        question = TimerQuery(message.most, message.topics)
+        self._questions.ask_all(client, TIMERS, question, timeout_s(message.timeout_ms), answered)
 
 
-class TimersOf(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The ``most`` next ones of these topics; None: of all."""
+class TimerQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Query for the next ``limit`` timers of these topics (None: of all topics)."""
 
-    most: int
+    limit: int
     topics: tuple[TopicId, ...] | None
 
 
-class Timers(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """How many there are in one Paxos group, and the next ones."""
+class TimerPage(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The number of matching timers in one Paxos group, and the next ones."""
 
     total: int
     first: tuple[d.TimerInfo, ...]
 
 
-def _timers(group: PaxosGroup, asked: TimersOf) -> Iterator[Timers | None]:
+def _timers(group: PaxosGroup, asked: TimerQuery) -> Iterator[TimerPage | None]:
     machine = group.machine
-    topics = None if asked.topics is None else frozenset(asked.topics)
-    found: list[d.TimerInfo] = []  # the next ones, and some more
-    total = 0
-    for some in machine.timers.by_id.freeze().pieces():
-        mine = [
-            d.TimerInfo(id_, one.topic, one.partition, one.due_ms)
-            for id_, one in some
-            if (one.topic, one.partition) in machine.partitions and (topics is None or one.topic in topics)
-        ]
-        total += len(mine)
-        found.extend(mine)
-        if len(found) > 2 * asked.most + 10 * STEP:
-            found[:] = nsmallest(asked.most, found, key=_due_ms)
-        for _ in range(1 + len(some) // 10):
-            yield None
-    yield Timers(total, tuple(nsmallest(asked.most, found, key=_due_ms)))
+    timers = machine.timers.by_id.freeze()
+    topics = timers.counts.keys() & machine.held.keys()  # the timers of deleted topics stay until they are due
+    if asked.topics is not None:
+        topics &= set(asked.topics)
+    first: list[d.TimerInfo] = []
+    for key in timers.in_order(topics):
+        if key is not None:
+            id_, timer = timers.decode(key)
+            first.append(d.TimerInfo(id_, timer.topic, timer.partition, timer.due_ms))
+            if len(first) >= asked.limit:
+                break
+        yield None
+    yield TimerPage(sum(timers.counts[topic] for topic in topics), tuple(first))
 
 
 def _due_ms(one: d.TimerInfo) -> int:
     return one.due_ms
 
 
-class TimerTold(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """One timer; ``due_ms`` None: it is over."""
+class TimerStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """The status of one timer. ``due_ms`` is None if it has ended."""
 
     due_ms: int | None
     cancelled: bool
 
 
-def _timer(group: PaxosGroup, id_: bytes) -> Iterator[TimerTold]:
+def _timer(group: PaxosGroup, id_: bytes) -> Iterator[TimerStatus]:
     timers = group.machine.timers
-    waiting, over = timers.by_id.get(id_), timers.over.get(id_)
-    yield TimerTold(None if waiting is None else waiting.due_ms, over is not None and over.cancelled)
+    pending = timers.by_id.get(id_)
+    yield TimerStatus(None if pending is None else pending.due_ms, bool(timers.history.cancelled(id_)))
 
 
-TIMER = Kind(14, bytes, TimerTold, _timer)
-TIMERS = Kind(8, TimersOf, Timers, _timers)
+TIMER = Kind(14, bytes, TimerStatus, _timer)
+TIMERS = Kind(8, TimerQuery, TimerPage, _timers)
 
 
 def _meaning(error: int) -> str:

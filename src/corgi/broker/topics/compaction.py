@@ -32,6 +32,7 @@ from corgi.state.compaction import (
     ENTRIES_MAX,
     Compacted,
     NewestOffsets,
+    PendingTimers,
     encode_compacted,
     horizon_due,
     survivors,
@@ -87,10 +88,11 @@ class _Pass:
         self.group = group
         self.log = log
         self.work = work
-        self.newest = NewestOffsets(keys_bytes_max)
-        self.noting = True
-        self.position = max(log.cleaned.to, log.start)
-        self.moved_from = self.position if log.topic == DELAY else log.end
+        timers = log.topic == DELAY
+        self.newest = PendingTimers(group.machine) if timers else NewestOffsets(keys_bytes_max)
+        self.noting = not timers
+        self.position = log.start if timers else max(log.cleaned.to, log.start)
+        self.moved_from = max(log.cleaned.to, log.start) if timers else log.end
         self.before = log.cleaned.commands
         self.left = False  # tombstones
         self.changes: list[tuple[Offset, Buffer | None]] = []

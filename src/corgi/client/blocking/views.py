@@ -124,8 +124,8 @@ class Timers:
         self._thread = thread
         self._timers = mq.timers
 
-    def list(self, topic: str | None = None, *, most: int = 100) -> TimerList:
-        found = self._thread.call(lambda: self._timers.list(topic, most=most))
+    def list(self, topic: str | None = None, *, limit: int = 100, most: int | None = None) -> TimerList:
+        found = self._thread.call(lambda: self._timers.list(topic, limit=limit, most=most))
         return TimerList(found.total, tuple([Timer(self._thread, one) for one in found.next]))
 
     def cancel(self, id: str) -> None:

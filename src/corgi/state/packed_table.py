@@ -1,0 +1,178 @@
+"""A compact hash table of fixed-size records, for millions of entries that are rarely read.
+
+A record is a fixed-size head followed by its id. Records whose ids have the same length share buckets: byte strings of
+about BUCKET_RECORDS records in ascending order. The table grows and shrinks by one bucket at a time (linear hashing),
+so no operation takes time in proportion to its size, and the garbage collector has nothing to visit.
+
+The layout is part of the snapshot format: the bucket of an id follows from its CRC-32 and the number of buckets.
+
+Invariant: a bucket is replaced, never changed in place, so a copy of the list of buckets is a consistent snapshot.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Sequence
+from typing import NamedTuple
+from zlib import crc32
+
+BUCKET_RECORDS = 64  # the highest average number of records in a bucket
+RUN_BUCKETS = 32  # buckets in one snapshot section
+
+
+class BucketRun(NamedTuple):
+    """Consecutive buckets for ids of one length, as stored in a snapshot."""
+
+    id_bytes: int
+    buckets: list[bytes]
+
+
+class FrozenTable(NamedTuple):
+    """A table at one point in time. ``buckets`` is keyed by the length of the ids."""
+
+    head_bytes: int
+    buckets: dict[int, list[bytes]]
+
+    def records(self) -> Iterator[bytes]:
+        """Yield all records, in no particular order."""
+        for id_bytes, buckets in self.buckets.items():
+            for bucket in buckets:
+                yield from _split(bucket, self.head_bytes + id_bytes)
+
+    def runs(self) -> Iterator[BucketRun]:
+        """Yield all buckets in the order that ``PackedTable.load`` needs."""
+        for id_bytes, buckets in self.buckets.items():
+            for first in range(0, len(buckets), RUN_BUCKETS):
+                yield BucketRun(id_bytes, buckets[first : first + RUN_BUCKETS])
+
+
+class PackedTable:
+    """Records by id."""
+
+    __slots__ = ("_by_length", "_head_bytes")
+
+    def __init__(self, head_bytes: int) -> None:
+        self._head_bytes = head_bytes
+        self._by_length: dict[int, _Buckets] = {}
+
+    def __len__(self) -> int:
+        return sum([one.count for one in self._by_length.values()])
+
+    def get(self, id_: bytes) -> bytes | None:
+        """Return the record of an id, or None."""
+        buckets = self._by_length.get(len(id_))
+        return None if buckets is None else buckets.get(id_)
+
+    def add(self, head: bytes, id_: bytes) -> None:
+        """Add the record of an id that is not in the table."""
+        buckets = self._by_length.get(len(id_))
+        if buckets is None:
+            buckets = self._by_length[len(id_)] = _Buckets(self._head_bytes, len(id_), [b""])
+        buckets.add(head + id_, id_)
+
+    def pop(self, id_: bytes) -> bytes | None:
+        """Remove and return the record of an id, or return None."""
+        buckets = self._by_length.get(len(id_))
+        return None if buckets is None else buckets.pop(id_)
+
+    def freeze(self) -> FrozenTable:
+        """Return the current contents. This copies one reference per bucket."""
+        return FrozenTable(self._head_bytes, {length: one.buckets[:] for length, one in self._by_length.items()})
+
+    def load(self, run: BucketRun) -> None:
+        """Append buckets from a snapshot. The table is usable after the last run. Raises ValueError."""
+        if run.id_bytes < 1 or not run.buckets or any(len(b) % (self._head_bytes + run.id_bytes) for b in run.buckets):
+            raise ValueError("a bucket does not hold whole records")
+        if run.id_bytes not in self._by_length:
+            self._by_length[run.id_bytes] = _Buckets(self._head_bytes, run.id_bytes, [])
+        self._by_length[run.id_bytes].extend(run.buckets)
+
+
+class _Buckets:
+    """The records of all ids of one length.
+
+    The buckets below ``_next_split`` and those above ``_mask`` are addressed with one more bit than the others.
+    """
+
+    __slots__ = ("_head_bytes", "_mask", "_next_split", "_size", "buckets", "count")
+
+    def __init__(self, head_bytes: int, id_bytes: int, buckets: list[bytes]) -> None:
+        self._head_bytes = head_bytes
+        self._size = head_bytes + id_bytes
+        self.buckets = buckets
+        self.count = self._mask = self._next_split = 0
+
+    def get(self, id_: bytes) -> bytes | None:
+        bucket = self.buckets[self._number(id_)]
+        at = find_field(bucket, id_, self._head_bytes, self._size)
+        return None if at < 0 else bucket[at : at + self._size]
+
+    def add(self, record: bytes, id_: bytes) -> None:
+        number, size = self._number(id_), self._size
+        bucket = self.buckets[number]
+        if bucket[-size:] < record:
+            self.buckets[number] = bucket + record
+        else:
+            low, high = 0, len(bucket) // size - 1
+            while low < high:
+                middle = (low + high) >> 1
+                if bucket[middle * size : middle * size + size] < record:
+                    low = middle + 1
+                else:
+                    high = middle
+            self.buckets[number] = b"".join((bucket[: low * size], record, bucket[low * size :]))
+        self.count += 1
+        if self.count > BUCKET_RECORDS * len(self.buckets):
+            self._grow()
+
+    def pop(self, id_: bytes) -> bytes | None:
+        number = self._number(id_)
+        bucket = self.buckets[number]
+        at = find_field(bucket, id_, self._head_bytes, self._size)
+        if at < 0:
+            return None
+        after = at + self._size
+        self.buckets[number] = bucket[:at] + bucket[after:]
+        self.count -= 1
+        if len(self.buckets) > 1 and self.count < BUCKET_RECORDS // 4 * len(self.buckets):
+            self._shrink()
+        return bucket[at:after]
+
+    def extend(self, buckets: Sequence[bytes]) -> None:
+        self.buckets += buckets
+        self.count += sum(map(len, buckets)) // self._size
+        self._readdress()
+
+    def _number(self, id_: bytes) -> int:
+        hashed = crc32(id_)
+        number = hashed & self._mask
+        return number if number >= self._next_split else hashed & (2 * self._mask + 1)
+
+    def _grow(self) -> None:
+        bit = self._mask + 1
+        halves: tuple[list[bytes], list[bytes]] = [], []
+        for record in _split(self.buckets[self._next_split], self._size):
+            halves[bool(crc32(record[self._head_bytes :]) & bit)].append(record)
+        self.buckets[self._next_split] = b"".join(halves[0])
+        self.buckets.append(b"".join(halves[1]))
+        self._readdress()
+
+    def _shrink(self) -> None:
+        last = self.buckets.pop()
+        self._readdress()
+        self.buckets[self._next_split] = b"".join(sorted(_split(self.buckets[self._next_split] + last, self._size)))
+
+    def _readdress(self) -> None:
+        power = 1 << len(self.buckets).bit_length() - 1
+        self._mask, self._next_split = power - 1, len(self.buckets) - power
+
+
+def find_field(bucket: bytes, value: bytes, field_at: int, size: int, start: int = 0) -> int:
+    """Return the position of the first record from ``start`` on that has ``value`` at ``field_at``, or -1."""
+    at = bucket.find(value, start + field_at)
+    while at >= 0 and at % size != field_at:  # the same bytes may occur in other fields
+        at = bucket.find(value, at + 1)
+    return at - field_at if at >= 0 else -1
+
+
+def _split(bucket: bytes, size: int) -> list[bytes]:
+    return [bucket[at : at + size] for at in range(0, len(bucket), size)]
