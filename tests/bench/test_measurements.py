@@ -22,11 +22,13 @@ from corgi.bench.pace import schedule
 from corgi.bench.publish import PublishOptions, publish_latency
 from corgi.bench.queues import QueuesOptions, queues
 from corgi.bench.rebalance import RebalanceOptions, rebalance
+from corgi.bench.reclaim import ReclaimOptions, reclaim
 from corgi.bench.requests import RequestsOptions, requests
 from corgi.bench.slow import SlowOptions, slow_beside_fast
 from corgi.bench.target import Target, TargetOptions, file_system, median_of, target
 from corgi.bench.throughput import ThroughputOptions, Via, throughput
 from corgi.bench.traces import TracesOptions, traces
+from corgi.bench.timer_list import TimerListOptions, timer_list
 from corgi.bench.values import SIZE_MIN, Stamps, make_values, read_stamp
 from corgi.cli.main import main
 
@@ -180,6 +182,17 @@ def test_messages_that_are_published_later(cluster: Target) -> None:
     assert (told["early"], told["lost"], told["doubled"]) == (0, 0, 0)
 
 
+def test_the_first_page_of_many_timers(cluster: Target) -> None:
+    for headers in (False, True):
+        result = asyncio.run(timer_list(cluster, TimerListOptions(timers=300, partitions=2, headers=headers)))
+        assert min(result["few_ms"], result["many_ms"], result["other_topic_ms"], result["node_mb"]) > 0
+
+
+def test_a_stuck_message_survives_the_cleanup(cluster: Target) -> None:
+    result = asyncio.run(reclaim(cluster, ReclaimOptions(messages=3_000, quiet_s=1.5)))
+    assert (result["lost"], result["settled_per_s"] > 0) == (0, True)
+
+
 def test_queues_that_all_nodes_die_with(cluster: Target) -> None:
     told = asyncio.run(
         queues(cluster, QueuesOptions(queues=300, attaches=30, handled=300, failing=10, partitions=2, star=500))
@@ -200,6 +213,7 @@ def test_queues_that_all_nodes_die_with(cluster: Target) -> None:
         ("backlog", "--records", "0"), ("backlog", "--blocked", "-1"), ("backlog", "--pairs", "0"),
         ("rebalance", "--members", "1"), ("rebalance", "--step", "51"), ("rebalance", "--processes", "0"),
         ("queues", "--queues", "0"), ("delays", "--rate", "0"), ("traces", "--settlements", "0"),
+        ("timer-list", "--timers", "0"), ("reclaim", "--messages", "0"),
     ],
 )  # fmt: skip
 def test_numbers_out_of_range_are_refused_before_anything_starts(

@@ -82,7 +82,9 @@ async def test_limit_has_the_alias_most(mq: corgi.Corgi, name: str, servers: str
     with pytest.raises(CorgiError, match="only limit"):
         await mq.timers.list(name, limit=1, most=2)
     for command, flag in (("ls", "--most"), ("list", "--limit")):
-        assert await asyncio.to_thread(main, ["timer", command, name, flag, "2", "--cluster", servers, "-o", "json"]) == 0
+        assert (
+            await asyncio.to_thread(main, ["timer", command, name, flag, "2", "--cluster", servers, "-o", "json"]) == 0
+        )
         assert [one["id"] for one in json.loads(capsys.readouterr().out)["timers"]] == first
 
 

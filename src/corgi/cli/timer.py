@@ -1,10 +1,10 @@
-"""``corgi timer``: messages that are published later: which are to come, and cancelling one."""
+"""``corgi timer``: list and cancel delayed messages."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
-from cyclopts import App
+from cyclopts import App, Parameter
 
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
@@ -14,39 +14,47 @@ from corgi.cli.terminal import say
 if TYPE_CHECKING:
     from corgi.client.timers import TimerList
 
+LIMIT_DEFAULT = 20
+
 app = App(
     name="timer",
-    help="List and cancel messages that are published later.",
+    help="List and cancel delayed messages.",
     help_epilogue="""Examples:
 
 echo "How was your trip?" | corgi pub inbox --key user-17 --delay 2h
 
-corgi timer ls inbox""",
+corgi timer list inbox""",
     help_format="plaintext",
 )
 
 
-@app.command(help_epilogue="")
-def ls(
-    topic: str | None = None, /, *, most: int = 20, cluster: ClusterOption = None, output: OutputOption = "table"
+@app.command(name="list", alias="ls", help_epilogue="")
+def list_(
+    topic: str | None = None,
+    /,
+    *,
+    limit: int = LIMIT_DEFAULT,
+    most: Annotated[int | None, Parameter(show=False)] = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
 ) -> int:
-    """List the messages that are to be published next.
+    """List the delayed messages that are due first.
 
-    Example: corgi timer ls inbox --most 5
+    Example: corgi timer list inbox --limit 5
 
     JSON: {"total", "timers": [{"id", "topic", "partition", "due_ms"}]}
 
     Parameters
     ----------
     topic
-        Only those that go there.
-    most
-        How many to show, 10,000 at most.
+        List only this topic's messages.
+    limit
+        Maximum number of messages to show, up to 10,000.
     """
 
     async def work() -> TimerList:
         async with connected(cluster) as mq:
-            return await mq.timers.list(topic, most=most)
+            return await mq.timers.list(topic, limit=limit if most is None else most)
 
     found = run(work())
     if output == "json":
@@ -57,15 +65,15 @@ def ls(
     elif found.next:
         print_table(("due", "timer"), [(one.time.astimezone().isoformat(" ", "seconds"), one.id) for one in found.next])
         if found.total > len(found.next):
-            say(f"{found.total} messages are to come; --most shows more")
+            say(f"{found.total} messages are pending; use --limit to show more")
     else:
-        say("no message is to be published later")
+        say("there are no delayed messages")
     return Exit.OK
 
 
 @app.command(help_epilogue="")
 def cancel(timer: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Do not publish a message.
+    """Cancel a delayed message.
 
     Example: corgi timer cancel inbox/3/1c9f30ab62d84e75a0b1c2d3
 
@@ -74,7 +82,7 @@ def cancel(timer: str, /, *, cluster: ClusterOption = None, output: OutputOption
     Parameters
     ----------
     timer
-        As corgi timer ls shows it.
+        The timer's id, as shown by corgi timer list.
     """
 
     async def work() -> None:
@@ -85,5 +93,5 @@ def cancel(timer: str, /, *, cluster: ClusterOption = None, output: OutputOption
     if output == "json":
         print_json({"cancelled": timer})
     else:
-        say(f"the message of {timer} will not be published")
+        say(f"cancelled {timer}")
     return Exit.OK

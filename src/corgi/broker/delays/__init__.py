@@ -1,1 +1,1 @@
-"""Messages that are published later."""
+"""Delayed messages: requests for timers, and publishing them when they are due."""

@@ -1,6 +1,6 @@
-"""What one command publishes: messages of many timers, those of one partition in few batches.
+"""The appends of one release command: the messages of many timers, merged into few batches per partition.
 
-A batch of its own for each message would cost every replica, and every reader, more than the message.
+A separate batch for each message would cost every replica and reader more than the message itself.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from corgi.base.ids import TopicId
 from corgi.base.limits import KIB
 from corgi.base.records import BatchBuilder, read_batch, restamped, sign
 
-TOGETHER_BYTES_MAX = 64 * KIB  # of messages that share a batch
+TOGETHER_BYTES_MAX = 64 * KIB  # of a merged batch
 MAX_TIMESTAMP_AT = 35  # in the header of a batch
 UNBOUNDED = 2**31 - 1
 
@@ -20,8 +20,10 @@ Append = tuple[TopicId, int, Buffer]
 
 
 class Batches:
-    """``now_ms``: when they are published; by that the age of a batch is judged, and it is found by time. ``count``:
-    timers so far, and ``size``: bytes of their batches."""
+    """Collects messages. ``count`` is the number of timers so far, and ``size`` the bytes of their batches.
+
+    Each batch's maximum timestamp is raised to ``now_ms``, because retention and lookups by time use it.
+    """
 
     def __init__(self, now_ms: int) -> None:
         self.size = self.count = 0
@@ -30,38 +32,38 @@ class Batches:
         self._open: dict[tuple[TopicId, int], BatchBuilder] = {}
 
     def add(self, topic: TopicId, partition: int, batch: Buffer, bytes_max: int) -> None:
-        """Behind what was added for this partition before. ``bytes_max``: that a batch may have there."""
+        """Add a timer's batch after the partition's earlier ones. ``bytes_max`` is the topic's batch size limit."""
         self.count += 1
         self.size += len(batch)
-        place = topic, partition
-        builder = self._open.get(place)
+        key = topic, partition
+        builder = self._open.get(key)
         if builder is not None and builder.size + len(batch) > min(bytes_max, TOGETHER_BYTES_MAX):
-            self._close(place)
+            self._close(key)
             builder = None
         try:
             if parse_header(batch).attributes or len(batch) > TOGETHER_BYTES_MAX:
-                raise CorgiError("invalid-argument", "it is compressed, say, and stays as it is")
+                raise CorgiError("invalid-argument", "compressed and large batches are not merged")
             records = read_batch(batch, checked=True)
         except CorgiError:
-            self._close(place)
-            self._done.append((topic, partition, self._dated(batch)))
+            self._close(key)
+            self._done.append((topic, partition, self._stamped(batch)))
             return
         if builder is None:
-            builder = self._open[place] = BatchBuilder(UNBOUNDED)
+            builder = self._open[key] = BatchBuilder(UNBOUNDED)
         builder.extend([(one.key, one.value, one.headers, one.timestamp) for one in records])
 
     def take(self) -> list[Append]:
-        """All of it; nothing is added afterwards."""
-        for place in list(self._open):
-            self._close(place)
+        """Return all appends. Nothing may be added afterwards."""
+        for key in list(self._open):
+            self._close(key)
         return self._done
 
-    def _close(self, place: tuple[TopicId, int]) -> None:
-        builder = self._open.pop(place, None)
+    def _close(self, key: tuple[TopicId, int]) -> None:
+        builder = self._open.pop(key, None)
         if builder is not None:
-            self._done.append((*place, self._dated(builder.build())))
+            self._done.append((*key, self._stamped(builder.build())))
 
-    def _dated(self, batch: Buffer) -> bytearray:
+    def _stamped(self, batch: Buffer) -> bytearray:
         out = restamped(batch, -1, -1, -1)
         newest_ms = int.from_bytes(out[MAX_TIMESTAMP_AT : MAX_TIMESTAMP_AT + 8], "big")
         out[MAX_TIMESTAMP_AT : MAX_TIMESTAMP_AT + 8] = max(newest_ms, self._now_ms).to_bytes(8, "big")
