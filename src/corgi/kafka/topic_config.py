@@ -1,9 +1,10 @@
-"""Kafka's configuration keys of a topic: which of them Corgi has under its own name, and which are as they are.
+"""The mapping between Kafka's topic configuration keys and Corgi's topic settings.
 
-A key is *applied* (stored as a setting of Corgi's), *fixed* (told, and taken when it asks for what holds anyway), or a
-*hint* on how Kafka lays out its files (taken, without effect). What would be a promise that is not kept is refused.
-DURABILITY is Corgi's own: it is applied when a topic is created, and fixed from then on.
-Invariant: what is told of a topic is what holds for it.
+There are three kinds of key. An *applied* key is stored as a Corgi setting. A *fixed* key is reported, and can be set
+only to a value that holds anyway. A *hint* about Kafka's file layout is accepted and has no effect. A value that would
+promise something Corgi does not do is refused. DURABILITY and QUEUES can be set only when a topic is created.
+
+Invariant: the reported configuration of a topic is true.
 """
 
 from __future__ import annotations
@@ -28,7 +29,7 @@ from corgi.state.settings import (
 
 
 class Source(IntEnum):
-    """Where a value comes from."""
+    """The source of a value, as numbered by Kafka."""
 
     TOPIC = 1
     STATIC_BROKER = 4
@@ -37,7 +38,7 @@ class Source(IntEnum):
 
 
 class Kind(IntEnum):
-    """What a value is."""
+    """The type of a value, as numbered by Kafka."""
 
     BOOLEAN = 1
     STRING = 2
@@ -49,7 +50,7 @@ class Kind(IntEnum):
 
 @dataclass(frozen=True, slots=True)
 class Told:
-    """One key as clients are told it. ``broker_key``: what the node's own key for the default is called."""
+    """One key as reported to clients. ``broker_key`` is the broker-level key that holds its default."""
 
     key: str
     value: str
@@ -63,7 +64,7 @@ class Told:
 
 @dataclass(frozen=True, slots=True)
 class Applied:
-    """A key with a setting of Corgi's behind it. ``broker_key``: "" where the node has none for the default."""
+    """A key that is stored as a Corgi setting. ``broker_key`` is empty if there is no broker-level default."""
 
     setting: str
     default: str
@@ -74,7 +75,7 @@ class Applied:
 
 @dataclass(frozen=True, slots=True)
 class Fixed:
-    """A key whose value nobody changes. ``takes`` tells what may be asked for all the same; None: a hint."""
+    """A key with a constant value. ``takes`` tests which requested values are accepted; it is None for a hint."""
 
     value: str
     kind: Kind
@@ -91,16 +92,22 @@ MIN_ISR = "min.insync.replicas"
 _INT64 = str(2**63 - 1)
 _CODECS = ("producer", "uncompressed", "gzip", "snappy", "lz4", "zstd")
 _SYNCED = "every write is synced before it is acknowledged"
-_LAZY = {"flush.messages": _INT64, "flush.ms": "1000"}  # as told of topics with durability memory
-_HINT = "how Kafka lays out its files; taken without effect"
+_LAZY = {"flush.messages": _INT64, "flush.ms": "1000"}  # as reported for durability=memory
+_HINT = "a setting for Kafka's file layout; accepted, but has no effect"
 
 APPLIED: dict[str, Applied] = {
     "max.message.bytes": Applied(
-        "max_batch_bytes", str(BATCH_BYTES_DEFAULT), Kind.INT, "message.max.bytes", "the largest batch"
+        "max_batch_bytes", str(BATCH_BYTES_DEFAULT), Kind.INT, "message.max.bytes", "the maximum size of a batch"
     ),
-    "retention.ms": Applied("retention_ms", str(UNLIMITED), Kind.LONG, "log.retention.ms", "how long records stay"),
+    "retention.ms": Applied(
+        "retention_ms", str(UNLIMITED), Kind.LONG, "log.retention.ms", "how long records are retained"
+    ),
     "retention.bytes": Applied(
-        "retention_bytes", str(UNLIMITED), Kind.LONG, "log.retention.bytes", "how much of a partition stays"
+        "retention_bytes",
+        str(UNLIMITED),
+        Kind.LONG,
+        "log.retention.bytes",
+        "how many bytes of a partition are retained",
     ),
     CLEANUP: Applied("cleanup", "delete", Kind.LIST, "log.cleanup.policy", "delete, compact, both, or settled"),
     CLEANUP_GROUPS: Applied(
@@ -115,26 +122,34 @@ APPLIED: dict[str, Applied] = {
         str(DELETE_RETENTION_MS_DEFAULT),
         Kind.LONG,
         "log.cleaner.delete.retention.ms",
-        "how long tombstones stay",
+        "how long tombstones are retained",
     ),
     "min.compaction.lag.ms": Applied(
-        "min_compaction_lag_ms", "0", Kind.LONG, "log.cleaner.min.compaction.lag.ms", "how old a compacted record is"
+        "min_compaction_lag_ms",
+        "0",
+        Kind.LONG,
+        "log.cleaner.min.compaction.lag.ms",
+        "the minimum age of a compacted record",
     ),
     "min.cleanable.dirty.ratio": Applied(
         "min_cleanable_dirty_ratio",
         str(DIRTY_RATIO_DEFAULT),
         Kind.DOUBLE,
         "log.cleaner.min.cleanable.ratio",
-        "the share of new bytes from which on compaction begins",
+        "the share of uncompacted bytes at which compaction starts",
     ),
     "corgi.queue.messages.max": Applied(
-        "queue_messages_max", str(UNLIMITED), Kind.LONG, "", "how many messages of a queue may wait"
+        "queue_messages_max", str(UNLIMITED), Kind.LONG, "", "the maximum number of waiting messages in a queue"
     ),
     "corgi.queue.age.ms": Applied(
-        "queue_age_ms", str(UNLIMITED), Kind.LONG, "", "how long a message of a queue may wait"
+        "queue_age_ms", str(UNLIMITED), Kind.LONG, "", "the maximum time that a message waits in a queue"
     ),
     "corgi.queue.dead.letters": Applied(
-        "queue_dead_letters", "false", Kind.BOOLEAN, "", "whether what is beyond these limits goes to the dead letters"
+        "queue_dead_letters",
+        "false",
+        Kind.BOOLEAN,
+        "",
+        "whether messages that exceed a queue's limits are dead-lettered",
     ),
     "corgi.delays": Applied(
         "delays", "false", Kind.BOOLEAN, "", "whether the headers corgi-deliver-at and corgi-delay-ms delay a record"
@@ -162,26 +177,28 @@ def _fixed(nodes: int) -> dict[str, Fixed]:
         return lambda text: text.lower() in values
 
     fixed = {
-        "compression.type": Fixed("producer", Kind.STRING, "batches stay as producers made them", just(*_CODECS)),
-        "message.timestamp.type": Fixed("CreateTime", Kind.STRING, "times are the producer's", just("createtime")),
-        MIN_ISR: Fixed(str(majority), Kind.INT, "every acknowledged write is on so many disks", at_most_majority),
-        "unclean.leader.election.enable": Fixed(
-            "false", Kind.BOOLEAN, "no acknowledged record is given up", just("false")
+        "compression.type": Fixed("producer", Kind.STRING, "batches are stored as produced", just(*_CODECS)),
+        "message.timestamp.type": Fixed(
+            "CreateTime", Kind.STRING, "timestamps are set by the producer", just("createtime")
         ),
-        "max.compaction.lag.ms": Fixed(_INT64, Kind.LONG, "when a record is compacted at the latest", just(_INT64)),
-        "message.timestamp.before.max.ms": Fixed(_INT64, Kind.LONG, "times are not judged", just(_INT64)),
-        "message.timestamp.after.max.ms": Fixed(_INT64, Kind.LONG, "times are not judged", just(_INT64)),
-        "message.timestamp.difference.max.ms": Fixed(_INT64, Kind.LONG, "times are not judged", just(_INT64)),
+        MIN_ISR: Fixed(str(majority), Kind.INT, "every acknowledged write is on this many disks", at_most_majority),
+        "unclean.leader.election.enable": Fixed(
+            "false", Kind.BOOLEAN, "acknowledged records are never discarded", just("false")
+        ),
+        "max.compaction.lag.ms": Fixed(_INT64, Kind.LONG, "there is no deadline for compaction", just(_INT64)),
+        "message.timestamp.before.max.ms": Fixed(_INT64, Kind.LONG, "timestamps are not validated", just(_INT64)),
+        "message.timestamp.after.max.ms": Fixed(_INT64, Kind.LONG, "timestamps are not validated", just(_INT64)),
+        "message.timestamp.difference.max.ms": Fixed(_INT64, Kind.LONG, "timestamps are not validated", just(_INT64)),
         "message.format.version": Fixed("3.0-IV1", Kind.STRING, "the record format is version 2", lambda _: True),
         "message.downconversion.enable": Fixed("false", Kind.BOOLEAN, "older formats are not served", _boolean),
-        "remote.storage.enable": Fixed("false", Kind.BOOLEAN, "there is one tier of storage", just("false")),
-        "remote.log.copy.disable": Fixed("false", Kind.BOOLEAN, "there is one tier of storage", _boolean),
-        "remote.log.delete.on.disable": Fixed("false", Kind.BOOLEAN, "there is one tier of storage", _boolean),
-        "local.retention.ms": Fixed("-2", Kind.LONG, "there is one tier of storage"),
-        "local.retention.bytes": Fixed("-2", Kind.LONG, "there is one tier of storage"),
-        "compression.gzip.level": Fixed("-1", Kind.INT, "batches stay as producers made them"),
-        "compression.lz4.level": Fixed("9", Kind.INT, "batches stay as producers made them"),
-        "compression.zstd.level": Fixed("3", Kind.INT, "batches stay as producers made them"),
+        "remote.storage.enable": Fixed("false", Kind.BOOLEAN, "there is no tiered storage", just("false")),
+        "remote.log.copy.disable": Fixed("false", Kind.BOOLEAN, "there is no tiered storage", _boolean),
+        "remote.log.delete.on.disable": Fixed("false", Kind.BOOLEAN, "there is no tiered storage", _boolean),
+        "local.retention.ms": Fixed("-2", Kind.LONG, "there is no tiered storage"),
+        "local.retention.bytes": Fixed("-2", Kind.LONG, "there is no tiered storage"),
+        "compression.gzip.level": Fixed("-1", Kind.INT, "batches are stored as produced"),
+        "compression.lz4.level": Fixed("9", Kind.INT, "batches are stored as produced"),
+        "compression.zstd.level": Fixed("3", Kind.INT, "batches are stored as produced"),
         "flush.messages": Fixed("1", Kind.LONG, _SYNCED),
         "flush.ms": Fixed("0", Kind.LONG, _SYNCED),
     }
@@ -199,13 +216,13 @@ def _fixed(nodes: int) -> dict[str, Fixed]:
 
 
 class TopicKeys:
-    """The keys of topics that lie on so many nodes."""
+    """The configuration keys of topics with a given number of replicas."""
 
     def __init__(self, nodes: int) -> None:
         self._fixed = _fixed(nodes)
 
     def told(self, config: Mapping[str, str]) -> list[Told]:
-        """Every key of a topic with these settings of Corgi's, by name."""
+        """Return all keys of a topic with these settings, sorted by name."""
         found = []
         for key, applied in APPLIED.items():
             value = config.get(applied.setting)
@@ -226,13 +243,13 @@ class TopicKeys:
             value, what = fixed.value, fixed.what
             if lazy and key in _LAZY:
                 value, what = _LAZY[key], "writes are acknowledged before they are synced"
-            hint = config.get(key)  # without effect; who has set it finds it again
+            hint = config.get(key)  # has no effect, but is reported as it was set
             source = Source.DEFAULT if hint is None else Source.TOPIC
             read_only = key not in KAFKA_HINTS
             found.append(Told(key, value if hint is None else hint, read_only, source, fixed.kind, what))
         source = Source.TOPIC if "durability" in config else Source.DEFAULT
         told = "memory" if lazy else "fsync"
-        what = "fsync or memory: whether an acknowledged write is on disks; chosen when the topic is created"
+        what = "fsync or memory: whether an acknowledged write is synced to disk; chosen when the topic is created"
         found.append(Told(DURABILITY, told, read_only=True, source=source, kind=Kind.STRING, what=what))
         source = Source.TOPIC if "queues" in config else Source.DEFAULT
         told = "true" if has_queues(config) else "false"
@@ -241,10 +258,9 @@ class TopicKeys:
         return sorted(found, key=lambda one: one.key)
 
     def settings(self, wanted: Mapping[str, str | None], level: Level = levels.NEWEST) -> dict[str, str | None]:
-        """What Corgi is to be told for these keys; None returns one to its default. Hints are kept from the second
-        feature level on.
+        """Translate Kafka keys to Corgi settings. None resets a key. Hints are stored from feature level 2 on.
 
-        Raises CorgiError "invalid-argument" that names the key.
+        Raises CorgiError "invalid-argument", naming the key.
         """
         found: dict[str, str | None] = {}
         for key, value in wanted.items():
@@ -266,7 +282,7 @@ class TopicKeys:
         fixed = self._fixed.get(key)
         if fixed is None:
             known = ", ".join([*APPLIED, *_OWN, *self._fixed])
-            raise CorgiError("invalid-argument", f"a topic has no key {key!r} here, only {known}")
+            raise CorgiError("invalid-argument", f"a topic has no key {key!r}; the keys are {known}")
         if value is None:
             return
         takes = fixed.takes or _whole
@@ -275,7 +291,7 @@ class TopicKeys:
 
 
 def _checked(key: str, setting: str, text: str | None) -> dict[str, str | None]:
-    """The setting behind a key. Raises CorgiError "invalid-argument" that names the key."""
+    """Validate one setting. Raises CorgiError "invalid-argument", naming the Kafka key."""
     try:
         check_settings({setting: text})
     except CorgiError as error:
@@ -284,21 +300,21 @@ def _checked(key: str, setting: str, text: str | None) -> dict[str, str | None]:
 
 
 def list_value(config: Mapping[str, str], key: str) -> list[str]:
-    """The present elements of a key that is a list. Raises CorgiError "invalid-argument" if it is none."""
+    """Return the elements of a list-valued key. Raises CorgiError "invalid-argument" for any other key."""
     applied = APPLIED.get(key)
     if applied is None or applied.kind != Kind.LIST:
-        raise CorgiError("invalid-argument", f"{key} is no list that something could be added to or taken from")
+        raise CorgiError("invalid-argument", f"{key} is not a list, so it does not support append or subtract")
     text = config.get(applied.setting, applied.default)
     return text.split(",") if text else []
 
 
 def settings_but(keys: Mapping[str, object]) -> dict[str, str | None]:
-    """Every setting of Corgi's that has none of these keys of Kafka's, to be returned to its default."""
+    """Return a reset for every setting whose Kafka key is not in ``keys``."""
     left = {setting for setting, key in _BY_SETTING.items() if key not in keys}
     return dict.fromkeys(left | (KAFKA_HINTS - keys.keys()))
 
 
 def _cleanup(text: str) -> str:
-    """Kafka takes the two in any order and with spaces."""
+    """Normalise a cleanup policy. Kafka accepts its elements in any order and with spaces."""
     words = sorted({word.strip().lower() for word in text.split(",") if word.strip()})
     return ",".join(words) or text

@@ -1,1 +1,1 @@
-"""The replicated state machine: what a group's chosen values mean. Reads the values and nothing else."""
+"""The replicated state machine. It applies a Paxos group's chosen values and reads nothing else."""

@@ -1,9 +1,9 @@
-"""The columns in which a partition's index keeps its batches, cut into blocks.
+"""Column storage for a partition's index, divided into blocks.
 
-A block holds up to BLOCK_BATCHES batches. It grows at its end while it is a partition's last one; a full one never
-changes, so that a snapshot can look at it without a copy: what compaction changes is assembled into new blocks.
+A block holds up to BLOCK_BATCHES batches. Only a partition's last block grows. A full block never changes, so a
+snapshot can read it without copying it; compaction assembles new blocks instead.
 
-Invariant: without a column ``spans`` each batch of a block reaches up to the next one; with it there may be holes.
+Invariant: in a block without a ``spans`` column, each batch extends to the next one. With it, there may be holes.
 """
 
 from __future__ import annotations
@@ -15,11 +15,11 @@ from typing import NamedTuple
 from corgi.base.ids import Offset, Slot
 
 BLOCK_BATCHES = 1 << 11
-ENTRY_BYTES = 24  # offset 4, slot 4, place 4, length 4, time 8; a span where there are holes 4
+ENTRY_BYTES = 24  # offset 4, slot 4, position 4, length 4, time 8; plus 4 for the span if there are holes
 
 
 class Block:
-    """Offsets and slots count from the block's first; ``spans`` counts the offsets that each batch covers."""
+    """Index entries. Offsets and slots are relative to the first entry; ``spans`` counts each batch's offsets."""
 
     __slots__ = ("lengths", "offset", "offsets", "places", "slot", "slots", "spans", "times")
 
@@ -34,8 +34,11 @@ class Block:
         self.spans: array[int] | None = None
 
     def append(self, offset: Offset, slot: Slot, at: int, length: int, time: int, span: int) -> None:
-        """Add a batch. Batches that claim billions of records, and slots far apart, get the block a wider column; so
-        do slots before the block's first, where compaction has put survivors among older batches."""
+        """Add a batch.
+
+        A column is widened when a number does not fit. That happens with batches that claim billions of records, with
+        slots far apart, and with slots below the block's first, where compaction has put rewritten batches.
+        """
         try:
             self.offsets.append(offset - self.offset)
         except OverflowError:
@@ -53,7 +56,7 @@ class Block:
             self.spans.append(span)
 
     def extend(self, other: Block, start: int, stop: int, spans: array[int]) -> None:
-        """Add the batches ``start`` to before ``stop`` of another block, whose spans are these."""
+        """Add the entries ``start:stop`` of another block, which has the given spans."""
         self.offsets = _joined(self.offsets, other.offsets[start:stop], other.offset - self.offset)
         self.slots = _joined(self.slots, other.slots[start:stop], other.slot - self.slot)
         self.places += other.places[start:stop]
@@ -64,7 +67,7 @@ class Block:
 
     def cut(self, count: int) -> None:
         if count == len(self.times):
-            return  # also because a column that a snapshot is looking at cannot be cut
+            return  # also, a column cannot be resized while a snapshot has a view of it
         for column in (self.offsets, self.slots, self.places, self.lengths, self.times):
             del column[count:]
         if self.spans is not None:
@@ -81,7 +84,7 @@ class Block:
         return twin
 
     def spans_until(self, end: int) -> array[int]:
-        """The offsets that each batch covers, if what follows the block begins at ``end``."""
+        """Return the span of each batch, given that the next block starts at offset ``end``."""
         if self.spans is not None:
             return self.spans
         bounds = [*self.offsets, end - self.offset]
@@ -89,7 +92,7 @@ class Block:
 
 
 class Dropped(NamedTuple):
-    """Batches that the index no longer names: the entries from ``start`` to before ``stop`` of a block."""
+    """Batches that were removed from the index: the entries ``start:stop`` of a block."""
 
     block: Block
     start: int
@@ -97,13 +100,13 @@ class Dropped(NamedTuple):
 
 
 class Assembly:
-    """New blocks out of parts of old ones and single batches, in the order of their offsets; all full but the last."""
+    """Builds new blocks, in offset order, from parts of old ones and single batches. All but the last are full."""
 
     def __init__(self) -> None:
         self.blocks: list[Block] = []
 
     def take(self, block: Block, start: int, stop: int, spans: array[int]) -> None:
-        """The batches ``start`` to before ``stop`` of a block."""
+        """Add the entries ``start:stop`` of a block."""
         while start < stop:
             offset, slot = Offset(block.offset + block.offsets[start]), Slot(block.slot + block.slots[start])
             into = self._open(offset, slot)
@@ -112,7 +115,7 @@ class Assembly:
             start = until
 
     def put(self, offset: Offset, slot: Slot, at: int, length: int, time: int, span: int) -> None:
-        """One batch."""
+        """Add one batch."""
         self._open(offset, slot).append(offset, slot, at, length, time, span)
 
     def _open(self, offset: Offset, slot: Slot) -> Block:
@@ -123,7 +126,7 @@ class Assembly:
 
 
 def _joined(column: array[int], more: array[int], shift: int) -> array[int]:
-    """``column`` with ``more`` behind it, whose numbers count from a first that is ``shift`` higher."""
+    """Return ``column`` followed by ``more``, whose numbers are relative to a base that is ``shift`` higher."""
     shifted = [number + shift for number in more] if shift else more
     if column.typecode == "I":
         try:

@@ -1,7 +1,9 @@
-"""What a node knows of `__meta/0`: topics, nodes and places. Every node has it, also one that does not hold group 0.
+"""A node's copy of the cluster metadata in `__meta/0`: topics, nodes and placements.
 
-It follows the group's state where that lies here, and takes from any other node what that one knows beyond: all of it
-was chosen, so the one that has seen more of the partition is right. Invariant: it never goes back.
+Every node has one, even if it does not host Paxos group 0. It follows the local replica of that group, if there is one,
+and accepts newer updates from any peer. Updates contain only chosen records, so the higher offset always wins.
+
+Invariant: the catalog never goes back to an earlier offset.
 """
 
 from __future__ import annotations
@@ -17,11 +19,14 @@ from corgi.state.machine import Machine
 from corgi.state.nodes import Nodes, View
 from corgi.state.topics import Changes, Topics
 
-JOURNAL_MAX = 1024  # changes that are remembered; who lags more is told all topics
+JOURNAL_MAX = 1024  # remembered changes; a peer that lags further is sent all topics
 
 
 class Update(msgspec.Struct, frozen=True, array_like=True):
-    """What has changed from offset ``since`` to ``end``; since 0: these are all topics. ``nodes`` None: as before."""
+    """The changes from offset ``since`` to ``end``.
+
+    If ``since`` is 0, ``topics`` is complete. ``nodes`` is None if unchanged.
+    """
 
     since: Offset
     end: Offset
@@ -31,27 +36,31 @@ class Update(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Catalog:
-    """``level``: the feature level by whose rules topics and nodes are changed. ``nodes_end``: the offset as of which
-    ``nodes`` last changed; after a start they are known before the topics are."""
+    """The cluster metadata known to this node.
+
+    ``level`` is the feature level that governs changes to topics and nodes. ``nodes_end`` is the offset at which
+    ``nodes`` last changed. After a restart the nodes are known before the topics.
+    """
 
     def __init__(self, state: Machine) -> None:
-        """``state`` is that of group 0 on this node."""
+        """``state`` is this node's state machine of Paxos group 0."""
         assert state.topics is not None, "group 0 holds the topics"
         self.topics = Topics(state.groups)
         self.nodes = Nodes()
         self.nodes_end = Offset(0)
         self.level = levels.FIRST
         self._state, self._applied = state, state.topics
-        self._followed = True  # all that is known came from there, step by step
+        self._followed = True  # the catalog equals the local replica's view, so its list of changes is enough
         self._untold = self.topics.watch()
-        self._journal: deque[tuple[Offset, list[str]]] = deque(maxlen=JOURNAL_MAX)  # an end, and what changed next
+        # An end offset, and the topics that changed next
+        self._journal: deque[tuple[Offset, list[str]]] = deque(maxlen=JOURNAL_MAX)
 
     @property
     def end(self) -> Offset:
         return self.topics.end
 
     def follow(self) -> None:
-        """The state of group 0 on this node may have changed."""
+        """Take over any changes from the local replica of Paxos group 0."""
         applied, changed = self._applied, self._state.take_topic_changes()
         self.level = max(self.level, self._state.level)
         if applied.end > self.topics.end:
@@ -61,8 +70,10 @@ class Catalog:
         self._followed = applied.end == self.topics.end
 
     def since(self, offset: Offset) -> Update:
-        """For a node that knows the partition up to there. If this one has skipped that offset it tells all: a topic
-        may have come and gone unseen."""
+        """Return the update for a peer that knows the metadata up to ``offset``.
+
+        If this catalog skipped that offset, the update is complete: a topic may have been created and deleted unseen.
+        """
         changes: Changes = {}
         for end, names in reversed(self._journal):
             changes.update({name: self.topics.get(name) for name in names})
@@ -73,11 +84,11 @@ class Catalog:
 
     @property
     def whole(self) -> bool:
-        """Topics and nodes are of one moment, and so may be told to others."""
+        """Whether topics and nodes are consistent with each other, and can be sent to peers."""
         return self.nodes_end <= self.end
 
     def take(self, update: Update) -> bool:
-        """Of another node. False if it is news and does not begin where this one ends."""
+        """Apply a peer's update. Return False if it is newer but does not start where this catalog ends."""
         self.level = max(self.level, update.level)
         if update.end > self.end:
             if update.since not in (0, self.end):
@@ -90,7 +101,7 @@ class Catalog:
         return True
 
     def take_nodes(self, view: View, end: Offset) -> None:
-        """The nodes as of this offset."""
+        """Adopt the nodes as of offset ``end``, unless newer ones are known."""
         if end > self.nodes_end and view is not self.nodes.view:
             self.nodes.commit(view)
             self.nodes_end = end
@@ -99,7 +110,7 @@ class Catalog:
                 self.level = max(self.level, levels.REPLICA_SETS)
 
     def take_topic_changes(self) -> list[str]:
-        """Names of topics created, changed or deleted since last asked."""
+        """Return the names of the topics created, altered or deleted since the previous call."""
         names = list(dict.fromkeys(self._untold.values()))
         self._untold.clear()
         return names

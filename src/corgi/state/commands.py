@@ -1,6 +1,7 @@
-"""Bodies of the commands that are not DATA, and of guards: msgpack arrays, fields only ever added at the end.
+"""The bodies of guards and of most commands other than DATA.
 
-A body that does not decode is an error outcome, the same on every replica: types and ranges are part of the schema.
+Each is a msgpack array, and fields are only ever added at the end. Types and ranges are part of the schema. A body that
+does not decode gives an error outcome, the same on every replica.
 """
 
 from __future__ import annotations
@@ -20,32 +21,32 @@ Unsigned16 = Annotated[int, Meta(ge=0, le=2**16 - 1)]
 Unsigned32 = Annotated[int, Meta(ge=0, le=2**32 - 1)]
 Natural = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 
-FLAG_ATOMIC = 1  # command flags: all appends or none, also without guards and records
-PARTITIONS_PER_COMMAND = 512  # opened or closed by one command: bounds the time of an apply
+FLAG_ATOMIC = 1  # command flag: apply all appends or none, even without guards and records
+PARTITIONS_PER_COMMAND = 512  # limits the time that applying one command takes
 
 
 class GuardKind(IntEnum):
-    """Preconditions of a DATA command; numbers are for ever."""
+    """Preconditions of a DATA command. The numbers are stored on disk and never change."""
 
-    TOPIC_ABSENT = 1  # group 0: no topic of this name
-    TOPIC_AT = 2  # group 0: the topic of this name has this id and version
-    GROUP_AT = 3  # the record of this consumer group has this version
+    TOPIC_ABSENT = 1  # Paxos group 0: no topic has this name
+    TOPIC_AT = 2  # Paxos group 0: the topic with this name has this id and version
+    GROUP_AT = 3  # the consumer group's record has this version
     CURSOR_AT = 4  # this owner holds the cursor, and its checkpoint has this version
-    RECORD_AT = 5  # the record of this key in `__transactions` has this version
-    PRODUCER_AT = 6  # no newer producer of the same transactional name is known here
+    RECORD_AT = 5  # the record with this key in `__transactions` has this version
+    PRODUCER_AT = 6  # no newer producer with the same transactional id is known here
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """EPOCH: who leads from here on."""
+    """EPOCH: names the new leader."""
 
     node: Unsigned16
     ballot: Natural
 
 
 class PartitionOpen(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """PARTITION_OPEN: these partitions of a user topic live in this group, with these settings.
+    """PARTITION_OPEN: hosts these partitions of a user topic in this Paxos group, with these settings.
 
-    ``version`` is the end of `__meta/0` that the sender had applied when it found this to be so.
+    ``version`` is the end offset of `__meta/0` that the sender had applied.
     """
 
     topic: Unsigned32
@@ -55,7 +56,7 @@ class PartitionOpen(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class PartitionClose(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """PARTITION_CLOSE: as of ``version`` these partitions exist no more."""
+    """PARTITION_CLOSE: these partitions are deleted as of ``version``."""
 
     topic: Unsigned32
     partitions: list[Unsigned32]
@@ -63,10 +64,10 @@ class PartitionClose(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class ProducersExpired(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """PRODUCERS_EXPIRED: a producer id below ``below`` without state may begin at any sequence from here on.
+    """PRODUCERS_EXPIRED: a producer with an id under ``below`` and no state may now start at any sequence.
 
-    Producers below it that stored nothing since log time ``idle_since_ms`` are forgotten, and those of transactions
-    that did nothing since ``unfenced_since_ms``; None: the same.
+    Such producers are forgotten if they have stored nothing since log time ``idle_since_ms``. Their transaction fences
+    are forgotten if unused since ``unfenced_since_ms``, which defaults to the same time.
     """
 
     below: Natural
@@ -75,26 +76,26 @@ class ProducersExpired(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class LogStart(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """LOG_START: each (topic, partition) begins at ``offset``; whole batches below it are no longer stored."""
+    """LOG_START: new log start offsets, as (topic, partition, offset). Whole batches below them are deleted."""
 
     starts: list[tuple[Unsigned32, Unsigned32, Natural]]
 
 
 class LogTime(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """LOG_TIME: log time, if it is at ``ahead_ms`` or beyond, goes back to ``back_ms``."""
+    """LOG_TIME: sets log time back to ``back_ms`` if it has reached ``ahead_ms``."""
 
     ahead_ms: Natural
     back_ms: Natural
 
 
 class FeatureLevel(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """FEATURE_LEVEL: from here on the group has the rules of ``level``."""
+    """FEATURE_LEVEL: switches the Paxos group to the rules of ``level``."""
 
     level: Unsigned16
 
 
 class TopicGuard(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """TOPIC_ABSENT (name alone) and TOPIC_AT."""
+    """TOPIC_ABSENT, which uses only the name, and TOPIC_AT."""
 
     name: str
     topic: Unsigned32 = 0
@@ -102,15 +103,18 @@ class TopicGuard(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class GroupGuard(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """GROUP_AT; ``version`` -1: there is no such group."""
+    """GROUP_AT. A ``version`` of -1 requires that the consumer group does not exist."""
 
     name: str
     version: Annotated[int, Meta(ge=-1, le=2**63 - 1)]
 
 
 class CursorGuard(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """CURSOR_AT. ``offset`` and ``ranges`` are where the command moves the checkpoint: if it is there already, under
-    the same owner and one version on, the command was done before, and succeeds without being done again."""
+    """CURSOR_AT. ``offset`` and ``ranges`` are the checkpoint that the command sets.
+
+    If the cursor already has that checkpoint, the same owner and the next version, the command is a repetition. It then
+    succeeds without effect.
+    """
 
     group: str
     topic: Unsigned32
@@ -124,7 +128,7 @@ class CursorGuard(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Owner(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """OWNER: from here on ``member`` ("": nobody) holds the cursor of a consumer group in this partition."""
+    """OWNER: assigns a consumer group's cursor in this partition to ``member``, or to no one if that is empty."""
 
     group: Annotated[str, Meta(min_length=1, max_length=249)]
     topic: Unsigned32
@@ -135,7 +139,7 @@ class Owner(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class RecordGuard(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """RECORD_AT; ``version`` -1: there is no such record."""
+    """RECORD_AT. A ``version`` of -1 requires that the record does not exist."""
 
     key: bytes
     version: Annotated[int, Meta(ge=-1, le=2**63 - 1)]
@@ -185,32 +189,32 @@ def encode_log_start(starts: Sequence[tuple[TopicId, int, Offset]]) -> bytes:
 
 
 def guard_topic_absent(name: str) -> tuple[int, bytes]:
-    """A guard for ``encode_data``; refused as "topic-exists"."""
+    """Return a guard that fails with "topic-exists"."""
     return GuardKind.TOPIC_ABSENT, _encode(TopicGuard(name))
 
 
 def guard_topic_at(name: str, topic: TopicId, version: int) -> tuple[int, bytes]:
-    """A guard for ``encode_data``; refused as "unknown-topic", or "unsettled" when the topic has changed."""
+    """Return a guard that fails with "unknown-topic", or with "unsettled" if the topic has changed."""
     return GuardKind.TOPIC_AT, _encode(TopicGuard(name, topic, version))
 
 
 def guard_group_at(name: str, version: int) -> tuple[int, bytes]:
-    """A guard for ``encode_data``; refused as "unsettled" when the group's record has changed."""
+    """Return a guard that fails with "unsettled" if the consumer group's record has changed."""
     return GuardKind.GROUP_AT, _encode(GroupGuard(name, version))
 
 
 def guard_cursor_at(guard: CursorGuard) -> tuple[int, bytes]:
-    """A guard for ``encode_data``; refused as "consumer-fenced" or "checkpoint-moved"."""
+    """Return a guard that fails with "consumer-fenced" or "checkpoint-moved"."""
     return GuardKind.CURSOR_AT, _encode(guard)
 
 
 def guard_record_at(key: bytes, version: int) -> tuple[int, bytes]:
-    """A guard for ``encode_data``; refused as "unsettled" when the record has changed."""
+    """Return a guard that fails with "unsettled" if the record has changed."""
     return GuardKind.RECORD_AT, _encode(RecordGuard(key, version))
 
 
 def guard_producer_at(producer_id: int, epoch: int) -> tuple[int, bytes]:
-    """A guard for ``encode_data``; refused as "transaction-fenced"."""
+    """Return a guard that fails with "transaction-fenced"."""
     return GuardKind.PRODUCER_AT, _encode(ProducerGuard(producer_id, epoch))
 
 
@@ -227,7 +231,7 @@ def encode_owner(owner: Owner) -> bytes:
 
 
 def decode_epoch(body: Buffer) -> Epoch | None:
-    """None if malformed; the same for the decoders below."""
+    """Return None if the body is malformed, as all decoders below do."""
     try:
         return _epoch(body)
     except (msgspec.DecodeError, UnicodeDecodeError):

@@ -1,15 +1,15 @@
-"""Compaction by key: what it leaves of a batch, and how what it leaves gets into the log.
+"""Compaction by key: which records of a batch survive, and the COMPACTED command that stores the result.
 
-Of the records with one key only the newest is sure to stay. A record without a value is a tombstone: nothing of its key
-is left below it, and some time later it goes as well. Offsets and the order never change. Never touched are records
-without a key (they were there before the topic was compacted), and batches that belong to a transaction or are control
-batches: neither do they supersede anything, nor are they superseded, until a transaction's outcome is looked up.
+Only the newest record of each key is guaranteed to stay. A record without a value is a tombstone: it deletes the key's
+older records, and is itself deleted some time later. Offsets and order never change. Records without a key predate
+compaction and are kept. Transactional and control batches are kept too, and supersede nothing, because compaction does
+not look up the outcome of transactions.
 
-A COMPACTED command names batches by their base offsets, with what is left of each. Its sender says which of the
-partition's COMPACTED commands it is. The index changes by appends at its end, by log starts at its beginning, and by
-these commands only; so if none came in between and the batches are there, they are those that the sender read.
+A COMPACTED command names batches by base offset, each with its replacement. It also says how many such commands the
+partition had applied when the batches were read. Apart from these commands, the index changes only at its two ends. So
+if that count still holds and the batches still exist, they are the ones that the sender read.
 
-Invariant: a record is dropped only if a newer one of its key is stored, or its tombstone's time has come.
+Invariant: a record is dropped only if a newer one with its key is stored, or it is an expired tombstone.
 """
 
 from __future__ import annotations
@@ -37,28 +37,30 @@ from corgi.state.group_state import GroupState
 from corgi.state.index import Change, Cleaned, PartitionLog
 from corgi.state.settings import compacted, delete_retention_ms
 
-KEY_OVERHEAD_BYTES = 180  # of a key in a dictionary, beside its bytes: object, offset, cell with spare room
-SHARDS = 128  # dictionaries, so that growing or freeing one takes less than a millisecond
-CHANGES_MAX = 512  # of one command
-CHUNK_BYTES = 256 * KIB  # of one command, a single larger batch excepted
-ENTRIES_MAX = 2048  # of the index that one command reaches over: bounds the time of an apply
+KEY_OVERHEAD_BYTES = 180  # per key in a dictionary: the bytes object, the offset, and the table entry
+SHARDS = 128  # dictionaries, so that resizing or freeing one takes under a millisecond
+CHANGES_MAX = 512  # per command
+CHUNK_BYTES = 256 * KIB  # per command, unless a single batch is larger
+ENTRIES_MAX = 2048  # index entries that one command may span; limits the time to apply it
 
-_HEAD = struct.Struct(">IIQQQBxxxI")  # topic, partition, commands before, pass done to, tombstones below, flag, changes
-_CHANGE = struct.Struct(">QI")  # base offset, bytes left
+_HEAD = struct.Struct(">IIQQQBxxxI")  # topic, partition, before, done_to, horizon, flags, number of changes
+_CHANGE = struct.Struct(">QI")  # base offset, length of the replacement
 _TOMBSTONES_LEFT = 1
 _BEYOND_ALL_OFFSETS = 2**63
 
 Verdict = tuple[int, str]
 _DONE: Verdict = (errors.OK, "")
-_MALFORMED: Verdict = (errors.INVALID_ARGUMENT, "a compaction does not decode")
+_MALFORMED: Verdict = (errors.INVALID_ARGUMENT, "the compaction command does not decode")
 
 
 class Compacted(NamedTuple):
-    """COMPACTED: what is left of the named batches; None: nothing.
+    """COMPACTED: replacements for the named batches. A replacement of None deletes the batch.
 
-    ``before``: so many such commands had changed the partition. ``done_to`` is not 0 in the last one of a pass, which
-    has seen everything below it. ``horizon`` is not 0 if tombstones below it were dropped; ``tombstones_left``: some
-    lie below ``done_to``.
+    Attributes:
+        before: The number of such commands that the partition had applied.
+        done_to: In the last command of a pass, the offset up to which the pass has read. Otherwise 0.
+        horizon: The offset below which tombstones were dropped, or 0.
+        tombstones_left: Whether tombstones remain below ``done_to``.
     """
 
     topic: TopicId
@@ -71,7 +73,7 @@ class Compacted(NamedTuple):
 
 
 def encode_compacted(wanted: Compacted) -> bytes:
-    """The body of the command."""
+    """Return the body of the command."""
     batches = [b"" if batch is None else batch for _, batch in wanted.changes]
     flag = _TOMBSTONES_LEFT if wanted.tombstones_left else 0
     head = _HEAD.pack(wanted.topic, wanted.partition, wanted.before, wanted.done_to, wanted.horizon, flag, len(batches))
@@ -80,7 +82,7 @@ def encode_compacted(wanted: Compacted) -> bytes:
 
 
 def apply_compacted(state: GroupState, value: Buffer, at: int, end: int) -> Verdict:
-    """Apply the command with the body ``value[at:end]``, whole or not at all."""
+    """Apply the command whose body is ``value[at:end]``, completely or not at all."""
     if end - at < _HEAD.size:
         return _MALFORMED
     topic, partition, before, done_to, horizon, flag, count = _HEAD.unpack_from(value, at)
@@ -96,7 +98,7 @@ def apply_compacted(state: GroupState, value: Buffer, at: int, end: int) -> Verd
         return _MALFORMED
     log = state.partitions.get((TopicId(topic), partition))
     if log is None or log.cleaned.commands != before or not compacted(log.config):
-        return errors.UNSETTLED, "the partition has changed meanwhile"
+        return errors.UNSETTLED, "the partition has changed since it was read"
     verdict = _check(state, log, Offset(done_to), Offset(horizon))
     if verdict[0]:
         return verdict
@@ -112,30 +114,30 @@ def apply_compacted(state: GroupState, value: Buffer, at: int, end: int) -> Verd
 
 
 def _check(state: GroupState, log: PartitionLog, done_to: Offset, horizon: Offset) -> Verdict:
-    """Is it time for what the command does?"""
+    """Check the end of the pass, and that dropped tombstones had expired."""
     cleaned = log.cleaned
     if done_to and not cleaned.to <= done_to <= log.end:
-        return errors.INVALID_ARGUMENT, "a compaction ends where the partition does not reach"
+        return errors.INVALID_ARGUMENT, "the compaction pass ends outside the partition"
     if horizon and (
         horizon != cleaned.horizon or state.log_time_ms < cleaned.horizon_ms + delete_retention_ms(log.config)
     ):
-        return errors.INVALID_ARGUMENT, "tombstones were dropped before their time"
+        return errors.INVALID_ARGUMENT, "tombstones were dropped before they expired"
     return _DONE
 
 
 def _check_changes(log: PartitionLog, value: Buffer, changes: list[Change]) -> Verdict:
-    """Are the named batches in the index, in order, and is what is left of each a batch in its place?"""
+    """Check that the named batches are in the index and in order, and that each replacement covers its offsets."""
     last = -1
     for change in changes:
         i = log.find(change.base_offset)
         if change.base_offset <= last or i >= log.count - 1:
-            return errors.INVALID_ARGUMENT, "a compaction names batches out of order, or the newest one"
+            return errors.INVALID_ARGUMENT, "the command names batches out of order, or the newest batch"
         last = change.base_offset
         entry = log.entry(i)
         if entry.base_offset != change.base_offset:
             return errors.UNSETTLED, "a batch is no longer stored"
         if change.length and not fits_span(value, change, entry.records):
-            return errors.CORRUPT_BATCH, "what is left of a batch is no batch in its place"
+            return errors.CORRUPT_BATCH, "a replacement does not cover the offsets of its batch"
     return _DONE
 
 
@@ -159,12 +161,12 @@ def _after(cleaned: Cleaned, log_time_ms: int, done_to: Offset, horizon: Offset,
     if not left:
         return Cleaned(commands, done_to)
     if cleaned.horizon and cleaned.horizon != horizon:
-        return cleaned._replace(commands=commands, to=done_to)  # its time has not come; it is not put off
+        return cleaned._replace(commands=commands, to=done_to)  # keep the pending horizon; do not postpone it
     return Cleaned(commands, done_to, done_to, log_time_ms)
 
 
 def horizon_due(log: PartitionLog, log_time_ms: int) -> Offset:
-    """Below this offset tombstones may be dropped at that log time; 0: there are none, or it is too early."""
+    """Return the offset below which tombstones may be dropped at this log time, or 0 if there is none."""
     cleaned = log.cleaned
     if cleaned.horizon and log_time_ms >= cleaned.horizon_ms + delete_retention_ms(log.config):
         return cleaned.horizon
@@ -172,25 +174,25 @@ def horizon_due(log: PartitionLog, log_time_ms: int) -> Offset:
 
 
 class NewestOffsets:
-    """The newest offset of each key, within KEYS_BYTES_MAX."""
+    """The newest offset of each key, within a memory limit."""
 
     __slots__ = ("_bytes_max", "_shards", "size")
 
     def __init__(self, bytes_max: int = KEYS_BYTES_MAX) -> None:
         self._bytes_max = bytes_max
         self._shards: list[dict[bytes, int]] = [{} for _ in range(SHARDS)]
-        self.size = 0  # bytes
+        self.size = 0  # in bytes
 
     @property
     def full(self) -> bool:
         return self.size >= self._bytes_max
 
     def get(self, key: bytes) -> int:
-        """-1 for a key that was not seen."""
+        """Return the key's newest offset, or -1 if the key was not seen."""
         return self._shards[hash(key) % SHARDS].get(key, -1)
 
     def add(self, batch: Buffer, base_offset: Offset) -> int:
-        """Take up the records of the batch stored at ``base_offset``, which is higher than those before; how many."""
+        """Add the records of a batch, and return their number. Batches must be added in offset order."""
         found = _opened(batch)
         if found is None:
             return 0
@@ -207,7 +209,7 @@ class NewestOffsets:
         return len(records)
 
     def free(self) -> bool:
-        """Let go of a part of it; False when nothing is left."""
+        """Free part of the memory. Return whether more is left."""
         if self._shards:
             self._shards.pop()
         return bool(self._shards)
@@ -231,16 +233,15 @@ class PendingTimers(NewestOffsets):
 
 
 class Survivors(NamedTuple):
-    """What is left of a batch: itself, fewer records, or None; and whether there are tombstones in it."""
+    """The result of compacting a batch: the batch itself, a smaller one, or None; and whether it has tombstones."""
 
     batch: Buffer | None
     tombstones: bool
-    records: int  # that were dropped
+    records: int  # the number of dropped records
 
 
 def survivors(batch: Buffer, base_offset: Offset, newest: NewestOffsets, horizon: Offset) -> Survivors:
-    """What is left of the batch stored at ``base_offset`` when of each key only the newest stays, and no tombstone
-    below ``horizon``."""
+    """Compact a batch: keep only the newest record of each key, and no tombstone below ``horizon``."""
     found = _opened(batch)
     if found is None:
         return Survivors(batch, tombstones=False, records=0)
@@ -261,11 +262,11 @@ def survivors(batch: Buffer, base_offset: Offset, newest: NewestOffsets, horizon
 
 
 def _opened(batch: Buffer) -> tuple[OpenBatch, list[DecodedRecord]] | None:
-    """The batch and its records; None for one that is not touched."""
+    """Return the opened batch and its records, or None if compaction must leave it alone."""
     if parse_header(batch).attributes & (ATTRIBUTE_CONTROL | ATTRIBUTE_TRANSACTIONAL):
         return None
     try:
         opened = OpenBatch(batch)
         return opened, list(opened)
     except CorgiError:
-        return None  # a client stored what nobody can read
+        return None  # a client stored records that cannot be decoded

@@ -1,8 +1,8 @@
-"""Consumer groups as records: a view of `__groups/i`, made of nothing but the batches appended there.
+"""The stored records of consumer groups. This state is derived only from the batches in `__groups`.
 
-A record's key is the group's name, its value the group as its coordinator wrote it, whole; null ends the group. What a
-value means is the coordinator's business: apply keeps the bytes, with the offset of the record as the version that the
-next writer has to name (GROUP_AT).
+A record's key is the group's name, and its value is the complete group as encoded by its coordinator. Null deletes the
+group. The state machine does not interpret the value. The record's offset is the version that the next writer must name
+in a GROUP_AT guard.
 """
 
 from __future__ import annotations
@@ -15,9 +15,9 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.base.records import decode_batch, encode_batch
 
-GROUP_BYTES_MAX = 512 * 1024  # of one group's record
+GROUP_BYTES_MAX = 512 * 1024  # per record
 GROUP_NAME_MAX = 249
-ABSENT = -1  # the version of a group that is not there
+ABSENT = -1  # the version of a group that does not exist
 
 
 class StoredGroup(NamedTuple):
@@ -29,12 +29,12 @@ Changes = dict[str, StoredGroup | None]
 
 
 def encode_group(name: str, body: bytes | None, timestamp_ms: int) -> bytes:
-    """The batch to append to `__groups/i`; None ends the group."""
+    """Return the batch to append to `__groups`. A body of None deletes the group."""
     return encode_batch([(name.encode(), body, (), timestamp_ms)])
 
 
 class ConsumerGroups:
-    """Every consumer group that is kept in one Paxos group, by name."""
+    """The consumer groups stored in one Paxos group, by name."""
 
     __slots__ = ("by_name",)
 
@@ -46,9 +46,9 @@ class ConsumerGroups:
         return ABSENT if found is None else found.version
 
     def stage(self, batch: Buffer, base_offset: Offset) -> Changes:
-        """What a batch would change. Raises CorgiError, alike on every replica."""
+        """Return the changes that a batch would make. Raises CorgiError, the same on every replica."""
         if parse_header(batch).attributes & ATTRIBUTE_CODEC:
-            raise CorgiError("corrupt-batch", "batches of __groups are not compressed")
+            raise CorgiError("corrupt-batch", "batches of __groups must not be compressed")
         try:
             records = decode_batch(batch)
         except CorgiError:
@@ -58,16 +58,16 @@ class ConsumerGroups:
             try:
                 name = (record.key or b"").decode()
             except UnicodeDecodeError:
-                raise CorgiError("invalid-argument", "a record of __groups names no group") from None
+                raise CorgiError("invalid-argument", "a record of __groups has an invalid group name") from None
             if not 1 <= len(name) <= GROUP_NAME_MAX:
-                raise CorgiError("invalid-argument", "a record of __groups names no group")
+                raise CorgiError("invalid-argument", "a record of __groups has an invalid group name")
             if record.value is not None and len(record.value) > GROUP_BYTES_MAX:
-                raise CorgiError("record-too-large", f"a group takes at most {GROUP_BYTES_MAX} bytes")
+                raise CorgiError("record-too-large", f"a consumer group's record has at most {GROUP_BYTES_MAX} bytes")
             changes[name] = None if record.value is None else StoredGroup(Offset(offset), record.value)
         return changes
 
     def commit(self, changes: Changes) -> Changes:
-        """Make ``changes`` true; returns those that take them back."""
+        """Apply staged changes, and return the changes that undo them."""
         before: Changes = {}
         for name, group in changes.items():
             before[name] = self.by_name.get(name)

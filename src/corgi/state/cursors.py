@@ -1,11 +1,11 @@
-"""Cursors: of each consumer group, how far it is in the partitions of one Paxos group, and who may move it.
+"""Cursors: the committed offsets of consumer groups in the partitions of one Paxos group, and their owners.
 
-A cursor belongs to (consumer group, topic, partition, slice); a slice is a part of the hash space of keys, and a
-partition that is not shared by key has only slice 0. OWNER commands give a cursor to a member under a higher owner
-epoch; a checkpoint is a record in `__checkpoints/i` that names owner epoch and member, so whoever lost the cursor
-cannot move it any more. An epoch of 0 belongs to nobody: consumers without a group's membership use it.
+A cursor belongs to a consumer group, topic, partition and slice. A slice is a range of key hashes; a partition that is
+not shared by key has only slice 0. An OWNER command assigns a cursor to a member under a higher owner epoch. A
+checkpoint is a record in `__checkpoints` that names the owner epoch and the member, which fences previous owners. Epoch
+0 has no owner, and is used by consumers that are not group members.
 
-Invariant: a cursor's owner epoch never falls while the cursor exists; its checkpoint falls only by a reset.
+Invariant: a cursor's owner epoch never decreases, and its checkpoint decreases only by a reset.
 """
 
 from __future__ import annotations
@@ -27,22 +27,22 @@ from corgi.base.tuples import new
 from corgi.state.commands import CursorGuard, Natural, Unsigned32
 from corgi.state.index import PartitionLog
 
-NAME_MAX = 249  # characters of a consumer group's and a member's name
-METADATA_MAX = 4096  # characters a checkpoint may carry for its owner
-RANGES_MAX = 1000  # done ranges above a checkpoint
-CURSORS_MAX = 10_000  # of one partition, over all consumer groups and slices
+NAME_MAX = 249  # characters in the name of a consumer group or member
+METADATA_MAX = 4096  # characters of metadata in a checkpoint
+RANGES_MAX = 1000  # completed ranges above a checkpoint
+CURSORS_MAX = 10_000  # per partition, over all consumer groups and slices
 NO_CHECKPOINT = Offset(-1)
 NO_HOLDER = -1
 ANYWHERE = Offset(2**63 - 1)
 NO_LEADER_EPOCH = -1
 _KEY_KIND = 1
-SETTLEMENT = 2  # the kind of a key in `__checkpoints` that names a settled set
+SETTLEMENT = 2  # the kind of key in `__checkpoints` that names a settled set
 
-Range = tuple[int, int]  # from, to before
+Range = tuple[int, int]  # first offset, end offset (exclusive)
 
 
 class CursorKey(NamedTuple):
-    """Whose cursor in which part of which partition."""
+    """The identity of a cursor."""
 
     group: str
     topic: TopicId
@@ -51,10 +51,14 @@ class CursorKey(NamedTuple):
 
 
 class Cursor(NamedTuple):
-    """``offset``: the next record to be done, -1 before the first checkpoint; ``ranges``: what is done above it.
+    """A consumer group's position in one slice of a partition.
 
-    ``version`` counts the checkpoints; ``log_time_ms`` is that of the last one. ``leader_epoch``: of the last record
-    done, as who made the checkpoint told it (KIP-320); nothing here depends on it.
+    Attributes:
+        offset: The next record to handle, or -1 before the first checkpoint.
+        ranges: The completed ranges above ``offset``.
+        version: The number of checkpoints so far.
+        log_time_ms: The log time of the last checkpoint.
+        leader_epoch: The epoch of the last handled record, as reported by the client (KIP-320). It is only stored.
     """
 
     owner_epoch: int = 0
@@ -84,8 +88,10 @@ class CheckpointKey(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class CheckpointRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The value of a record in `__checkpoints`; null instead of it ends the cursor. ``reset``: it may go back.
-    ``beyond``: it may lie beyond the end, as those of Kafka's clients may."""
+    """The value of a record in `__checkpoints`. A null value deletes the cursor.
+
+    ``reset`` lets the offset decrease. ``beyond`` lets it exceed the end of the partition, as Kafka clients expect.
+    """
 
     owner_epoch: Natural
     member: _Text
@@ -105,7 +111,7 @@ Change = tuple[CursorKey, Cursor | None]
 
 
 def encode_checkpoint(key: CursorKey, record: CheckpointRecord | None, timestamp_ms: int) -> bytes:
-    """The batch to append to `__checkpoints/i`, i being the Paxos group of the partition; None ends the cursor."""
+    """Return the batch to append to `__checkpoints` in the partition's Paxos group. None deletes the cursor."""
     name = _encode(CheckpointKey(_KEY_KIND, *key))
     return encode_batch([(name, None if record is None else _encode(record), (), timestamp_ms)])
 
@@ -116,22 +122,22 @@ class Cursors:
     __slots__ = ("_by_group", "_held", "by_partition")
 
     def __init__(self) -> None:
-        self._by_group: dict[str, dict[tuple[TopicId, int, int], None]] = {}  # where each consumer group has cursors
-        self._held: dict[CursorKey, int] = {}  # by the producer whose open transaction moves them
+        self._by_group: dict[str, dict[tuple[TopicId, int, int], None]] = {}  # each consumer group's cursors
+        self._held: dict[CursorKey, int] = {}  # the producer whose open transaction has locked each cursor
         self.by_partition: dict[tuple[TopicId, int], dict[tuple[str, int], Cursor]] = {}
 
     def find(self, key: CursorKey) -> Cursor | None:
-        """The cursor, if there is one."""
+        """Return the cursor, or None."""
         group, topic, partition, number = key
         found = self.by_partition.get((topic, partition))
         return None if found is None else found.get((group, number))
 
     def get(self, key: CursorKey) -> Cursor:
-        """The cursor; that of the beginning if there is none."""
+        """Return the cursor, or a new one if it does not exist."""
         return self.find(key) or NEW
 
     def put(self, key: CursorKey, cursor: Cursor | None) -> None:
-        """Set the cursor, or end it."""
+        """Set the cursor, or delete it if ``cursor`` is None."""
         group, topic, partition, number = key
         found = self.by_partition.get((topic, partition))
         if cursor is not None:
@@ -146,7 +152,7 @@ class Cursors:
                 del self.by_partition[topic, partition]
 
     def close(self, partitions: Collection[tuple[TopicId, int]]) -> None:
-        """These are gone, and with them what anybody did there."""
+        """Delete the cursors of closed partitions."""
         for topic, partition in partitions:
             for group, number in self.by_partition.pop((topic, partition), ()):
                 self._left(group, (topic, partition, number))
@@ -154,7 +160,7 @@ class Cursors:
             del self._held[key]
 
     def _left(self, group: str, unit: tuple[TopicId, int, int]) -> None:
-        """The consumer group has no cursor there any more."""
+        """Remove a deleted cursor from its consumer group's index."""
         units = self._by_group[group]
         del units[unit]
         if not units:
@@ -166,16 +172,16 @@ class Cursors:
                 yield CursorKey(group, topic, partition, number), cursor
 
     def groups(self) -> Collection[str]:
-        """The consumer groups that have cursors here."""
+        """Return the consumer groups that have cursors here."""
         return self._by_group.keys()
 
     def of_group(self, group: str) -> Iterator[tuple[CursorKey, Cursor]]:
-        """The cursors of one consumer group."""
+        """Yield the cursors of one consumer group."""
         for topic, partition, number in self._by_group.get(group, ()):
             yield CursorKey(group, topic, partition, number), self.by_partition[topic, partition][group, number]
 
     def in_partition(self, group: str, topic: TopicId, partition: int) -> dict[int, Cursor]:
-        """The cursors of one consumer group in a partition, by slice."""
+        """Return a consumer group's cursors in a partition, by slice."""
         found = self.by_partition.get((topic, partition), {})
         mine = self._by_group.get(group, {})
         if len(mine) < len(found):
@@ -186,8 +192,10 @@ class Cursors:
     # -- rules ----------------------------------------------------------------------------------------------------
 
     def own(self, key: CursorKey, owner_epoch: int, member: str) -> None:
-        """Give the cursor to ``member`` ("": to nobody). Raises "consumer-fenced" unless the epoch is new, or known
-        with the same member; "overloaded"."""
+        """Assign the cursor to ``member``, or to no one if that is empty.
+
+        Raises "consumer-fenced" unless the epoch is higher, or equal with the same member. Also raises "overloaded".
+        """
         cursor = self.get(key)
         if owner_epoch == cursor.owner_epoch and member == cursor.member and owner_epoch:
             return
@@ -205,15 +213,15 @@ class Cursors:
         log_time_ms: int,
         level: Level = levels.NEWEST,
     ) -> Change:
-        """What a record of `__checkpoints` would change. Raises CorgiError, alike on every replica.
+        """Return the change that a record of `__checkpoints` would make.
 
-        ``partitions``: those that are open in this Paxos group.
+        ``partitions`` are those open in this Paxos group. Raises CorgiError, the same on every replica.
         """
         key, record = decode_checkpoint(told, value)
         if record is None:
             self._check_free(key)
             if self.get(key).member:
-                raise CorgiError("consumer-fenced", "a cursor that a member holds is not deleted")
+                raise CorgiError("consumer-fenced", "the cursor cannot be deleted while a member owns it")
             return key, None
         log = partitions.get((key.topic, key.partition))
         end = None if log is None else end_for(log, beyond=record.beyond, level=level)
@@ -232,49 +240,54 @@ class Cursors:
         reset: bool = False,
         holder: int = NO_HOLDER,
     ) -> Cursor:
-        """The cursor with its checkpoint at ``place``: offset, ranges, metadata. Raises CorgiError if it may not go
-        there. ``end``: of the partition, None if that is not open; ``holder``: the producer who may hold it fast."""
+        """Return the cursor with a new checkpoint, or raise CorgiError if that is not allowed.
+
+        ``place`` is the offset, ranges and metadata. ``end`` is the end of the partition, or None if it is not open.
+        ``holder`` is the producer whose lock on the cursor does not prevent the move.
+        """
         cursor = self.get(key)
         offset, ranges, metadata = place
         if owner != (cursor.owner_epoch, cursor.member):
-            raise CorgiError(
-                "consumer-fenced", f"owner epoch {owner[0]} of {owner[1]!r} does not hold the cursor any more"
-            )
+            raise CorgiError("consumer-fenced", f"{owner[1]!r} with owner epoch {owner[0]} no longer owns the cursor")
         if end is None:
             raise CorgiError("partition-not-open")
         self._check_free(key, holder)
         last = ranges[-1][1] if ranges else offset
         if last > end:
-            raise CorgiError("offset-out-of-range", f"a checkpoint at {last}, the partition ends at {end}")
+            raise CorgiError("offset-out-of-range", f"the checkpoint at {last} is past the end of the partition, {end}")
         if offset < cursor.offset and not reset:
-            raise CorgiError("checkpoint-moved", f"the checkpoint is at {cursor.offset}, behind {offset}")
+            raise CorgiError("checkpoint-moved", f"the checkpoint is already at {cursor.offset}, past {offset}")
         self._check_room(key)
         epoch, member = owner
         moved = (epoch, member, cursor.version + 1, offset, ranges, metadata, log_time_ms, NO_LEADER_EPOCH)
         return new(Cursor, moved)
 
     def hold(self, key: CursorKey, producer_id: int) -> None:
-        """An open transaction moves this cursor: nobody else does meanwhile, and its owner stays."""
+        """Lock the cursor for an open transaction. Until it ends, no one else can move or reassign the cursor."""
         self._held[key] = producer_id
 
     def release(self, key: CursorKey) -> None:
         self._held.pop(key, None)
 
     def held(self, key: CursorKey) -> bool:
-        """Whether an open transaction moves it."""
+        """Return whether an open transaction has locked the cursor."""
         return key in self._held
 
     def _check_free(self, key: CursorKey, holder: int = NO_HOLDER) -> None:
         if self._held and self._held.get(key, holder) != holder:
-            raise CorgiError("transaction-in-progress", "a transaction that has not ended moves this checkpoint")
+            raise CorgiError("transaction-in-progress", "an open transaction has locked this checkpoint")
 
     def judge(self, guard: CursorGuard) -> bool:
-        """Whether what the guard protects may be done; False if it was done already. Raises "consumer-fenced",
-        "checkpoint-moved"."""
+        """Evaluate a guard. Return True to apply its command, or False if the command was applied before.
+
+        Raises "consumer-fenced" or "checkpoint-moved".
+        """
         key: CursorKey = new(CursorKey, (guard.group, guard.topic, guard.partition, guard.slice))
         cursor = self.get(key)
         if guard.owner_epoch != cursor.owner_epoch or guard.member != cursor.member:
-            raise CorgiError("consumer-fenced", f"owner epoch {guard.owner_epoch} of {guard.member!r} is over")
+            raise CorgiError(
+                "consumer-fenced", f"{guard.member!r} with owner epoch {guard.owner_epoch} no longer owns the cursor"
+            )
         if guard.version == cursor.version:
             self._check_free(key)
             return True
@@ -289,20 +302,20 @@ class Cursors:
 
 
 def end_for(log: PartitionLog, *, beyond: bool, level: Level) -> Offset:
-    """Up to where a checkpoint in this partition may lie."""
+    """Return the highest offset that a checkpoint in this partition may have."""
     return ANYWHERE if beyond and level >= levels.CHECKPOINTS_BEYOND else log.end
 
 
 def read_checkpoint(batch: Buffer) -> tuple[CheckpointKey, bytes | None]:
-    """The one record of a batch for `__checkpoints`. Raises "corrupt-batch", "invalid-argument"."""
+    """Return the key and value of a batch for `__checkpoints`. Raises "corrupt-batch" or "invalid-argument"."""
     if batch[ATTRIBUTES_AT] & ATTRIBUTE_CODEC:
-        raise CorgiError("corrupt-batch", "batches of __checkpoints are not compressed")
+        raise CorgiError("corrupt-batch", "batches of __checkpoints must not be compressed")
     try:
         records = read_batch(batch)
     except CorgiError:
         raise CorgiError("corrupt-batch", "a batch of __checkpoints does not decode") from None
     if len(records) != 1:
-        raise CorgiError("invalid-argument", "a checkpoint is a batch of one record")
+        raise CorgiError("invalid-argument", "a batch of __checkpoints must have exactly one record")
     try:
         return _key(records[0].key or b""), records[0].value
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -310,8 +323,7 @@ def read_checkpoint(batch: Buffer) -> tuple[CheckpointKey, bytes | None]:
 
 
 def look_at_checkpoint(key: bytes, value: bytes | None) -> tuple[CheckpointKey, CheckpointRecord | None] | None:
-    """What a record says, for who looks back; None if this release does not understand it. Only the key is told of a
-    settlement."""
+    """Decode a stored record for a trace. Return only the key of a settlement, and None for an unknown format."""
     try:
         named: CheckpointKey = _key(key)
         return named, None if value is None or named.kind != _KEY_KIND else _record(value)
@@ -320,7 +332,7 @@ def look_at_checkpoint(key: bytes, value: bytes | None) -> tuple[CheckpointKey, 
 
 
 def decode_checkpoint(key: CheckpointKey, value: bytes | None) -> tuple[CursorKey, CheckpointRecord | None]:
-    """What a record of `__checkpoints` says of a cursor. Raises "invalid-argument"."""
+    """Decode a record of `__checkpoints` that moves or deletes a cursor. Raises "invalid-argument"."""
     try:
         record = None if value is None else _record(value)
     except (msgspec.DecodeError, UnicodeDecodeError):
@@ -333,11 +345,13 @@ def decode_checkpoint(key: CheckpointKey, value: bytes | None) -> tuple[CursorKe
 
 
 def check_ranges(offset: int, ranges: Sequence[Range]) -> None:
-    """Raises "invalid-argument" unless they are sorted, not empty, apart from each other and above ``offset``."""
+    """Raise "invalid-argument" unless the ranges are sorted, non-empty, non-adjacent and above ``offset``."""
     if len(ranges) > RANGES_MAX:
         raise CorgiError("invalid-argument", f"a checkpoint has at most {RANGES_MAX} ranges, not {len(ranges)}")
     below = offset
     for first, end in ranges:
         if not below < first < end:
-            raise CorgiError("invalid-argument", "the ranges of a checkpoint are sorted, apart, and above its offset")
+            raise CorgiError(
+                "invalid-argument", "the ranges of a checkpoint must be sorted, non-adjacent and above its offset"
+            )
         below = end

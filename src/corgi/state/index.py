@@ -1,11 +1,11 @@
-"""One partition as the log has made it: where each batch lies, in compact columns.
+"""The index of a partition: where each of its batches is stored.
 
-A batch is named by (slot, offset in the slot's value); where the slot lies on the disk is the log's business. The
-columns are cut into blocks (``state.blocks``), so that growing never copies much and old blocks can be dropped; 24
-bytes per batch.
+A batch is identified by a slot and a position in that slot's value. The write-ahead log maps slots to the disk. The
+index takes 24 bytes per batch, in columns that are divided into blocks (``state.blocks``). Growing therefore never
+copies much, and old blocks can be dropped.
 
-Invariant: batches follow each other in the order of their offsets from the one that holds ``start`` to ``end``, without
-a gap except for those that compaction left; the newest batch ends at ``end``.
+Invariant: batches are in offset order, from the one that contains ``start`` to the newest, which ends at ``end``. The
+only gaps are those left by compaction and by ``cleanup=settled``.
 """
 
 from __future__ import annotations
@@ -27,10 +27,10 @@ __all__ = ["Block", "Change", "Dropped", "Entry", "FrozenLog", "Mark", "Partitio
 
 
 class Entry(NamedTuple):
-    """One stored batch. ``at`` counts from the start of the slot's value, ``length`` in bytes.
+    """One stored batch. ``at`` is its position in the slot's value, and ``length`` its size in bytes.
 
-    ``max_timestamp`` is the largest of this and all earlier batches (ms); ``records`` counts the offsets from the first
-    to the last that the batch covers, whether compaction has left their records or not.
+    ``max_timestamp`` is the highest of this and all earlier batches, in ms. ``records`` is the number of offsets that
+    the batch covers, including those whose records were removed.
     """
 
     base_offset: Offset
@@ -43,7 +43,7 @@ class Entry(NamedTuple):
 
 
 class Mark(NamedTuple):
-    """What is needed to take back the batches appended since."""
+    """A point to which appends can be rolled back."""
 
     batches: int
     end: Offset
@@ -52,7 +52,7 @@ class Mark(NamedTuple):
 
 
 class Change(NamedTuple):
-    """What becomes of the batch at ``base_offset``: it lies elsewhere from now on, or (length 0) nowhere."""
+    """The new position of the batch at ``base_offset``. A length of 0 deletes the batch."""
 
     base_offset: Offset
     at: int
@@ -60,11 +60,14 @@ class Change(NamedTuple):
 
 
 class Cleaned(NamedTuple):
-    """How far compaction has come. ``commands`` counts those that changed the partition, so that one can tell whether
-    another came before it. Below ``to`` of each key only the newest record is left.
+    """The progress of compaction or of ``cleanup=settled`` in a partition.
 
-    Tombstones below ``horizon`` (0: there are none) had left nothing older of their keys at ``horizon_ms`` (log time);
-    some time after that they may go as well.
+    Attributes:
+        commands: The number of commands that have replaced batches. It lets a command detect an outdated plan.
+        to: With compaction, only the newest record of each key is left below this offset. With ``cleanup=settled``,
+            records below it may have been removed.
+        horizon: The tombstones below this offset have no older records of their keys. It is 0 if there are none.
+        horizon_ms: The log time at which that became true. The tombstones may be dropped some time later.
     """
 
     commands: int = 0
@@ -74,7 +77,7 @@ class Cleaned(NamedTuple):
 
 
 class FrozenLog(NamedTuple):
-    """One partition as it was when a snapshot looked at it. ``skip``: entries of the first block that were dropped."""
+    """A partition at the time of a snapshot. ``skip`` is the number of dropped entries in the first block."""
 
     topic: TopicId
     partition: int
@@ -102,14 +105,17 @@ def _block_time(block: Block) -> int:
 
 
 DELETED = (UNKNOWN_TOPIC, "the topic was deleted")
-LIES_ELSEWHERE = (NOT_LEADER, "the partition lies on other nodes now")
+LIES_ELSEWHERE = (NOT_LEADER, "the partition has moved to other nodes")
 
 
 class PartitionLog:
-    """One partition of a group. Offsets in records, times in ms.
+    """One partition of a Paxos group. Offsets count records, and times are in ms.
 
-    ``open`` turns False for good when the partition is closed; its index is freed then. ``epoch`` is that of the last
-    batch (0: none yet). ``version`` orders what ``__meta`` said of the partition. ``moved`` belongs to the machine.
+    Attributes:
+        open: False once the partition is closed, which is permanent and frees its index.
+        epoch: The leader epoch of the last batch, or 0.
+        version: The version of `__meta` from which the partition's settings come.
+        moved: Used by the state machine to notify readers once per change.
     """
 
     __slots__ = (
@@ -141,7 +147,7 @@ class PartitionLog:
         self.topic = topic
         self.partition = partition
         self.open = True
-        self.why_ended = DELETED  # what readers are told when it is not open any more
+        self.why_ended = DELETED  # the error for readers once the partition is closed
         self.start = Offset(0)
         self.end = Offset(0)
         self.epoch = LeaderEpoch(0)
@@ -152,12 +158,12 @@ class PartitionLog:
         self.moved = False
         self.cleaned = Cleaned()
         self.producers: dict[int, Producer] = {}
-        self.transactions: PartitionTransactions | None = None  # None: there never was one
+        self.transactions: PartitionTransactions | None = None  # None until the first transaction
         self._blocks: list[Block] = []
         self._tail: Block | None = None
-        self._starts: list[int] = []  # the number of each block's first entry; below 0: so many of it were dropped
+        self._starts: list[int] = []  # the index of each block's first entry; negative if entries were dropped
         self._tail_start = 0
-        self._sealed_bytes = 0  # of all blocks but the last, less what was dropped
+        self._sealed_bytes = 0  # of all blocks but the last, without dropped entries
         self._epochs: list[LeaderEpoch] = []
         self._epoch_starts: list[Offset] = []
 
@@ -165,7 +171,7 @@ class PartitionLog:
         return f"PartitionLog({self.topic}/{self.partition} [{self.start}, {self.end}) {self.count} batches)"
 
     def append(self, slot: Slot, at: int, length: int, records: int, max_timestamp: int, epoch: LeaderEpoch) -> Offset:
-        """Add a batch at the end; returns its base offset."""
+        """Add a batch at the end, and return its base offset."""
         base = self.end
         tail = self._tail
         if tail is None or len(tail.times) == BLOCK_BATCHES:
@@ -188,7 +194,7 @@ class PartitionLog:
         return base
 
     def find(self, offset: Offset) -> int:
-        """Index of the batch that contains ``offset``, or of the next one; ``count`` at the end."""
+        """Return the index of the batch that contains ``offset``, or else of the next one, or else ``count``."""
         if offset >= self.end:
             return self.count
         number = bisect_right(self._blocks, offset, key=_block_offset) - 1
@@ -204,17 +210,17 @@ class PartitionLog:
         return i
 
     def find_time(self, timestamp_ms: int) -> int:
-        """Index of the first batch by which there was a record that is not older; ``count`` if there was none."""
+        """Return the index of the first batch whose ``max_timestamp`` reaches ``timestamp_ms``, or ``count``."""
         number = bisect_left(self._blocks, timestamp_ms, key=_block_time)
         if number == len(self._blocks):
             return self.count
         return max(0, self._starts[number] + bisect_left(self._blocks[number].times, timestamp_ms))
 
     def find_slot(self, slot: Slot) -> int:
-        """Index of the first batch that lies in the value of this slot or of a later one; ``count`` if none does."""
+        """Return the index of the first batch that is stored in this slot or a later one, or ``count``."""
         for block, start in zip(self._blocks, self._starts, strict=True):
             first = max(0, -start)
-            if block.spans is None:  # compaction has put nothing here: the slots are in order
+            if block.spans is None:  # no batch was replaced here, so the slots are in order
                 j = max(first, bisect_left(block.slots, slot - block.slot))
             else:
                 slots = block.slots
@@ -224,10 +230,10 @@ class PartitionLog:
         return self.count
 
     def find_since(self, since_ms: int, now_ms: int, timeline: Timeline) -> int:
-        """Index of the first batch that is not older than ``since_ms``, a time in the past; ``count`` if all are.
+        """Return the index of the first batch that is not older than the past time ``since_ms``, or ``count``.
 
-        A batch is as old as the newest record up to it says. If that is from the future at ``now_ms``, nobody believes
-        it: then the batch, and what lies behind it, is as old as the log knows.
+        A batch's age is that of its ``max_timestamp``. If that is later than ``now_ms`` it is not trusted, and the age
+        of the batch and its successors comes from the log time of their slots.
         """
         i = self.find_time(since_ms)
         if i < self.count and self.entry(i).max_timestamp > now_ms:
@@ -235,7 +241,7 @@ class PartitionLog:
         return i
 
     def entry(self, i: int) -> Entry:
-        """The batch with index ``i``, 0 to ``count`` - 1."""
+        """Return the batch with index ``i``, from 0 to ``count`` - 1."""
         if not 0 <= i < self.count:
             raise IndexError(i)
         block, j = self._place(i)
@@ -257,7 +263,7 @@ class PartitionLog:
         )
 
     def epoch_at(self, offset: Offset) -> LeaderEpoch:
-        """The leader epoch of the batch that contains ``offset``; 0 before all of them."""
+        """Return the leader epoch of the batch that contains ``offset``, or 0 before the first batch."""
         epochs = self._epochs
         if not epochs:
             return LeaderEpoch(0)
@@ -267,7 +273,7 @@ class PartitionLog:
         return epochs[number] if number >= 0 else LeaderEpoch(0)
 
     def epoch_end(self, epoch: LeaderEpoch) -> tuple[LeaderEpoch, Offset]:
-        """(largest epoch that is not above ``epoch``, its end offset), or (-1, -1): what KIP-101 asks for."""
+        """Return the highest epoch not above ``epoch`` and its end offset, or (-1, -1), as in KIP-101."""
         number = bisect_right(self._epochs, epoch) - 1
         if number < 0:
             return LeaderEpoch(-1), Offset(-1)
@@ -278,7 +284,7 @@ class PartitionLog:
         return new(Mark, (self.count, self.end, self.epoch, len(self._epochs)))
 
     def take_back(self, mark: Mark) -> None:
-        """Forget the batches appended since ``mark`` was made."""
+        """Remove the batches appended since ``mark`` was made."""
         blocks = bisect_left(self._starts, mark.batches)
         if blocks < len(self._blocks):
             self._sealed_bytes -= sum(sum(block.lengths) for block in self._blocks[max(0, blocks - 1) : -1])
@@ -293,11 +299,11 @@ class PartitionLog:
 
     @property
     def bytes(self) -> int:
-        """Bytes of all batches that the index names."""
+        """The total size of the indexed batches."""
         return self._sealed_bytes + (sum(self._tail.lengths) if self._tail is not None else 0)
 
     def bytes_from(self, i: int, stop: int) -> int:
-        """Bytes of the batches with the indexes ``i`` to before ``stop``."""
+        """Return the total size of the batches with the indexes ``i:stop``."""
         size = 0
         for block, start in zip(self._blocks, self._starts, strict=True):
             first, last = max(0, i - start), min(stop - start, len(block.times))
@@ -306,7 +312,7 @@ class PartitionLog:
         return size
 
     def excess(self, bytes_max: int) -> Offset:
-        """The lowest log start with which at most ``bytes_max`` bytes are left; the newest batch always stays."""
+        """Return the lowest log start that leaves at most ``bytes_max`` bytes. The newest batch always stays."""
         surplus = self.bytes - bytes_max
         i = 0
         for block, start in zip(self._blocks, self._starts, strict=True):
@@ -324,9 +330,9 @@ class PartitionLog:
         return self.start if i == 0 else Offset(self._base(i))
 
     def trim(self, offset: Offset) -> list[Dropped]:
-        """Move the log start up to ``offset``, beyond a hole, or to the end; tells which whole batches were dropped.
+        """Advance the log start to ``offset``, or past the hole that contains it. Return the dropped batches.
 
-        The last block stays, for its times, though all of it be dropped.
+        The last block is kept for its timestamps, even if all its entries are dropped.
         """
         if offset <= self.start or not self.count:
             return []
@@ -358,10 +364,10 @@ class PartitionLog:
         return dropped
 
     def replace(self, slot: Slot, changes: Sequence[Change]) -> list[Dropped]:
-        """Have these batches, in the order of their offsets and each in the index, lie in the value of ``slot`` or
-        nowhere from now on; tells what was dropped. The newest batch is none of them.
+        """Move batches into the value of ``slot`` or delete them, and return their old entries.
 
-        The blocks that hold them, and the one before, are made anew: blocks that a snapshot looks at stay as they are.
+        The changes must be in offset order and name indexed batches other than the newest. The affected blocks and the
+        one before them are rebuilt, so blocks that a snapshot is reading do not change.
         """
         numbers = [self.find(change.base_offset) for change in changes]
         first = max(0, bisect_right(self._starts, numbers[0]) - 2)
@@ -397,7 +403,7 @@ class PartitionLog:
         return [Dropped(gone, 0, len(changes))]
 
     def close(self) -> list[Dropped]:
-        """The partition is deleted: nothing is appended or read any more."""
+        """Close the partition for appends and reads, and return all its batches."""
         dropped = self.held()
         self.open = False
         self._number(0)
@@ -408,14 +414,14 @@ class PartitionLog:
         return dropped
 
     def held(self) -> list[Dropped]:
-        """All batches that the index names, by block."""
+        """Return all indexed batches, by block."""
         found = [Dropped(block, 0, len(block.times)) for block in self._blocks]
         if found:
             found[0] = found[0]._replace(start=-self._starts[0])
         return found
 
     def within(self, slots: set[Slot]) -> list[tuple[Offset, Offset]]:
-        """First and last offset of what lies in the values of these slots, batches that follow each other as one."""
+        """Return the first and last offset of each run of consecutive batches stored in these slots."""
         found: list[tuple[Offset, Offset]] = []
         for number, (block, start, stop) in enumerate(self.held()):
             if start == stop:
@@ -432,8 +438,10 @@ class PartitionLog:
         return found
 
     def freeze(self) -> FrozenLog:
-        """The partition as it is now, safe from what is appended later. Costs little: full blocks are shared, and
-        producers, which the state replaces instead of changing them while a snapshot is taken."""
+        """Return the current state, unaffected by later changes.
+
+        This is cheap. Full blocks are shared, and so are producers, which are copied on write during a snapshot.
+        """
         blocks = self._blocks[:]
         if self._tail is not None:
             blocks[-1] = self._tail.copy()
@@ -445,7 +453,7 @@ class PartitionLog:
         )  # fmt: skip
 
     def become(self, frozen: FrozenLog) -> None:
-        """Hold what ``frozen`` holds, which is used up by this."""
+        """Adopt the state in ``frozen``, which must not be used afterwards."""
         self.start, self.end, self.epoch = frozen.start, frozen.end, frozen.epoch
         self.version, self.batch_bytes_max, self.config = frozen.version, frozen.batch_bytes_max, frozen.config
         self.count, self.cleaned = frozen.batches, frozen.cleaned
@@ -459,7 +467,7 @@ class PartitionLog:
             self._sealed_bytes -= sum(self._blocks[0].lengths[: frozen.skip])
 
     def _place(self, i: int) -> tuple[Block, int]:
-        """The block and the place in it of entry ``i``."""
+        """Return the block of entry ``i``, and the entry's index in it."""
         if i >= self._tail_start and self._tail is not None:
             return self._tail, i - self._tail_start
         number = bisect_right(self._starts, i) - 1
@@ -470,7 +478,7 @@ class PartitionLog:
         return block.offset + block.offsets[j]
 
     def _number(self, start: int) -> None:
-        """Count the entries of all blocks anew, from ``start`` on."""
+        """Renumber the entries of all blocks, beginning with ``start``."""
         self._starts = []
         for block in self._blocks:
             self._starts.append(start)

@@ -1,12 +1,12 @@
-"""One group's replicated state machine. ``apply`` walks the commands of a chosen value: duplicates, guards, appends.
+"""The replicated state machine of one Paxos group. ``apply`` deduplicates, checks and executes a value's commands.
 
-It reads the value and this group's state, nothing else; so replicas that applied the same slots are equal, which
-``digest`` tells. Nothing in a value makes it raise: what cannot be read or has no rule is refused, alike everywhere.
+It reads only the value and this group's state, so replicas that have applied the same slots are equal. ``digest``
+verifies that. No value makes it raise: a command that is malformed or has no rule is refused on every replica.
 
-A DATA command with guards, records or FLAG_ATOMIC is all or nothing. Without them its batches are independent: one
-client request has one command per group, and a gap in one partition is no reason to refuse the others.
+A DATA command with guards, records or FLAG_ATOMIC is atomic. Otherwise its batches are independent. A client request
+has one command per Paxos group, and a sequence gap in one partition must not fail the other partitions.
 
-Invariant: a refused command leaves its outcome behind and nothing else.
+Invariant: a refused command changes nothing, except that its outcome is recorded.
 """
 
 from __future__ import annotations
@@ -41,18 +41,18 @@ from corgi.state.transaction_rules import apply_marker
 
 __all__ = ["AppendResult", "Machine", "Outcome"]
 
-_SINGLE = struct.Struct(">HHIIII")  # a DATA body's header and table when it holds one batch
+_SINGLE = struct.Struct(">HHIIII")  # the header and table of a DATA body with one batch
 _SINGLE_BYTES = _SINGLE.size
 _DATA = int(CommandKind.DATA)
-_DIGEST_START = 0xCBF2_9CE4_8422_2325  # FNV-1a with 64 bits, a number at a time
+_DIGEST_START = 0xCBF2_9CE4_8422_2325  # 64-bit FNV-1a, over numbers instead of bytes
 _DIGEST_FACTOR = 0x0000_0100_0000_01B3
 _DIGEST_MASK = 0xFFFF_FFFF_FFFF_FFFF
 
 
 class Machine(GroupState):
-    """The state of one group and how values change it.
+    """A Paxos group's state, and the application of values to it.
 
-    ``digest``: 64 bits over every value applied and every outcome, equal on replicas that applied the same slots.
+    ``digest`` is a 64-bit hash of all applied values and their outcomes.
     """
 
     def __init__(self, group: GroupId, groups: int) -> None:
@@ -61,7 +61,7 @@ class Machine(GroupState):
         self.digest = _DIGEST_START
 
     def take_appended(self) -> list[PartitionLog]:
-        """The partitions whose end moved, or that were closed (``open`` is False then), since last asked."""
+        """Return the partitions that changed or were closed since the previous call."""
         moved = self._moved
         if moved:
             self._moved = []
@@ -70,29 +70,29 @@ class Machine(GroupState):
         return moved
 
     def take_dropped(self) -> list[Dropped]:
-        """What no index names any more since last asked."""
+        """Return the batches that were removed from an index since the previous call."""
         dropped = self.dropped
         if dropped:
             self.dropped = []
         return dropped
 
     def take_topic_changes(self) -> list[str]:
-        """Names of topics created, changed or deleted since last asked; always empty outside group 0."""
+        """Return the topics created, altered or deleted since the previous call. Only Paxos group 0 has any."""
         names = list(dict.fromkeys(self._topic_changes.values()))
         self._topic_changes.clear()
         return names
 
     def take_opened(self) -> list[TopicId]:
-        """Topics with partitions that were opened, changed or closed in this group since last asked."""
+        """Return the topics whose partitions were opened, changed or closed here since the previous call."""
         topics = list(self._opened)
         self._opened.clear()
         return topics
 
     def apply(self, slot: Slot, value: Buffer) -> list[Outcome]:
-        """Apply the next slot's value; one outcome per command, in order. A duplicate gives the first outcome.
+        """Apply the next slot's value, and return one outcome per command. A duplicate returns its first outcome.
 
-        A value that is cut wrong is passed over from there on: its proposer was at fault, for the CRC is checked
-        where values enter the node. Raises InvariantError when ``slot`` is not the next one.
+        If the lengths in a value are inconsistent, the rest of it is skipped. That can only be the proposer's fault,
+        because the CRC is checked when a value enters the node. Raises InvariantError if ``slot`` is not the next.
         """
         check(slot == self.applied + 1, f"slot {slot} is applied after {self.applied}")
         self.applied = slot
@@ -130,7 +130,7 @@ class Machine(GroupState):
         return outcomes
 
     def knows(self, origin: Origin, counter: int) -> bool:
-        """Whether the command was applied, or was given up by its origin."""
+        """Return whether the command was applied, or was abandoned by its origin."""
         window = self.windows.get(origin >> 48)
         if window is None or window.origin < origin:
             return False
@@ -139,14 +139,14 @@ class Machine(GroupState):
     def _command(
         self, value: Buffer, at: int, end: int, header: tuple[int, int, int, int, Origin, int, int]
     ) -> Outcome:
-        """The outcome of the command with the body ``value[at:end]``: the first one if it was applied before."""
+        """Apply the command with the body ``value[at:end]``, or return its first outcome if it is a duplicate."""
         version, kind, flags, _, origin, counter, settled = header
         window = self.windows.get(origin >> 48)
         if window is None or window.origin != origin:
             window = admit(self.windows, origin)
         if window is None or counter < window.settled:
             return self._refused(
-                origin, counter, errors.UNSETTLED, "the command was given up, or its node has restarted"
+                origin, counter, errors.UNSETTLED, "the command was abandoned, or its node has restarted"
             )
         if settled > window.settled:
             if settled > counter:
@@ -194,7 +194,7 @@ class Machine(GroupState):
         return self._independent(value, at + DATA_HEADER.size, count, end, origin, counter)
 
     def _independent(self, value: Buffer, at: int, count: int, end: int, origin: Origin, counter: int) -> Outcome:
-        """Any number of batches, each with a result of its own."""
+        """Append any number of batches, each with its own result."""
         batch_at = at + count * APPEND_ENTRY.size
         if batch_at > end:
             return self._refused(origin, counter, rules.MALFORMED, "a data command ends inside its table")

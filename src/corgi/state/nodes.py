@@ -1,10 +1,10 @@
-"""The nodes of the cluster, who may join it, and where its groups are wanted: records of `__meta/0` beside the topics.
+"""The cluster's nodes, join tokens and desired replica placements. They are records in `__meta/0`, beside the topics.
 
-A record's key is NUL, a kind, and what it is of; its value a msgpack array, or null. Nobody is recorded as long as the
-cluster has only the nodes that its configuration lists.
+A record's key is a NUL byte, a kind and a subject. Its value is a msgpack array, or null. Nothing is recorded while the
+cluster has only the nodes in its configuration.
 
-Invariants: a node id is given once, for ever; a word lets no more nodes in than it was made for; what was decided from
-one version of the records is refused behind another.
+Invariants: a node id is never reused. A join token admits no more nodes than it was issued for. A change that was
+planned from one version of the records is refused under any other.
 """
 
 from __future__ import annotations
@@ -32,9 +32,16 @@ _Nodes = tuple[Annotated[NodeId, Meta(ge=1, le=65535)], ...]
 
 
 class NodeRecord(msgspec.Struct, frozen=True, array_like=True):
-    """One node. ``host`` and ``port``: where the others reach it; ``advertised``: where clients do, also Kafka's by the
-    names of their listeners; ``incarnation`` names its disk. ``leaving``: it is to hold nothing any more;
-    ``replaced``: and is removed then."""
+    """One node.
+
+    Attributes:
+        host: With ``port``, the address for other nodes.
+        advertised: The address for native clients.
+        incarnation: The identity of the node's disk.
+        kafka: The addresses for Kafka clients, by listener name.
+        leaving: The node's replicas are being moved away.
+        replaced: The node is removed when that is complete.
+    """
 
     host: _Text
     port: _Port
@@ -47,8 +54,10 @@ class NodeRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Invite(msgspec.Struct, frozen=True, array_like=True):
-    """A word that lets ``count`` more nodes in, known by its hash, until log time ``until_ms``. ``replaces``: the node
-    that leaves when one comes."""
+    """A join token, identified by its hash. It admits ``count`` more nodes until log time ``until_ms``.
+
+    ``replaces`` is the node that leaves when a new one joins with it.
+    """
 
     until_ms: Annotated[int, Meta(ge=0, le=2**63 - 1)]
     count: Annotated[int, Meta(ge=1, le=65535)] = 1
@@ -56,35 +65,36 @@ class Invite(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Place(msgspec.Struct, frozen=True, array_like=True):
-    """The ``nodes`` on which a group is wanted now, of which the first prefers to lead it. ``goal``: where it is to lie
-    in the end, if these are a step on the way."""
+    """The desired replicas of a Paxos group. The first of ``nodes`` is the preferred leader.
+
+    If ``nodes`` is an intermediate step of a move, ``goal`` is the final set.
+    """
 
     nodes: Annotated[_Nodes, Meta(min_length=1, max_length=REPLICAS_MAX)]
     goal: Annotated[_Nodes, Meta(max_length=REPLICAS_MAX)] = ()
 
 
 class Policy(msgspec.Struct, frozen=True, array_like=True):
-    """What the operator wants of placement: ``replicas`` of each group (0: nobody has said); ``paused``: no move
-    begins."""
+    """The operator's placement policy: ``replicas`` per Paxos group (0 if unset), and whether moves are paused."""
 
     replicas: Annotated[int, Meta(ge=0, le=REPLICAS_MAX - 1)] = 0
     paused: bool = False
 
 
 Value = NodeRecord | Invite | Place | Policy
-Change = tuple[str, str, Value | None]  # kind, of what, and what is true of it from here on
+Change = tuple[str, str, Value | None]  # kind, subject, new value
 
 
 class View(NamedTuple):
-    """What a batch changes."""
+    """All node records at one version."""
 
     nodes: dict[NodeId, NodeRecord]
     invites: dict[str, Invite]
     places: dict[GroupId, Place]
     highest: NodeId
     policy: Policy = Policy()
-    version: int = 0  # how many batches have changed it
-    further: tuple[Place, ...] = ()  # the founders of the groups that were made later: so many replicas each has
+    version: int = 0  # the number of batches applied
+    further: tuple[Place, ...] = ()  # the initial replicas of the Paxos groups created after the bootstrap
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -114,17 +124,17 @@ def policy_change(policy: Policy) -> Change:
 
 
 def unchanged_since(view: View) -> Change:
-    """Has its batch refused as "unsettled" if anything has changed behind this view."""
+    """Return a guard that refuses its batch as "unsettled" if anything has changed since this view."""
     return _VERSION, str(view.version), None
 
 
 def further_change(index: int, founders: Place) -> Change:
-    """Another group; ``index`` counts those that were made after the bootstrap."""
+    """Return the change that adds a Paxos group. ``index`` counts the groups created after the bootstrap."""
     return _FURTHER, str(index), founders
 
 
 def encode_changes(changes: list[Change], timestamp_ms: int) -> bytes:
-    """The batch to append to `__meta/0`; all of it holds, or nothing."""
+    """Return the batch to append to `__meta/0`. It is applied atomically."""
     return encode_batch(
         [
             (_MARK + f"{kind}/{what}".encode(), None if value is None else _encode(value), (), timestamp_ms)
@@ -134,7 +144,7 @@ def encode_changes(changes: list[Change], timestamp_ms: int) -> bytes:
 
 
 def is_of_nodes(batch: Buffer) -> bool:
-    """Whether a batch of `__meta` tells of nodes, not of topics, whose names have no NUL. Raises "corrupt-batch"."""
+    """Return whether a batch of `__meta` has node records; topic names contain no NUL. Raises "corrupt-batch"."""
     if parse_header(batch).attributes & ATTRIBUTE_CODEC:
         return False
     records = decode_batch(batch)
@@ -142,7 +152,7 @@ def is_of_nodes(batch: Buffer) -> bool:
 
 
 class Nodes:
-    """All of it. ``view`` is another object whenever something of it has changed."""
+    """Holds the current view. Each change replaces ``view`` with a new object."""
 
     __slots__ = ("view",)
 
@@ -150,7 +160,7 @@ class Nodes:
         self.view = View({}, {}, {}, NodeId(0))
 
     def stage(self, batch: Buffer) -> View:
-        """What is true behind a batch. Raises CorgiError, the same on every replica."""
+        """Return the view that a batch would produce. Raises CorgiError, the same on every replica."""
         nodes, invites, places = dict(self.view.nodes), dict(self.view.invites), dict(self.view.places)
         view = self.view._replace(nodes=nodes, invites=invites, places=places, version=self.view.version + 1)
         for record in decode_batch(batch):
@@ -165,13 +175,13 @@ class Nodes:
                 view = view._replace(policy=value if isinstance(value, Policy) else Policy())
             elif kind == _VERSION:
                 if int(what) != self.view.version:
-                    raise CorgiError("unsettled", "nodes or places have changed meanwhile")
+                    raise CorgiError("unsettled", "the nodes or placements were changed concurrently")
             else:
                 _change_place(view, GroupId(int(what)), value)
         return view
 
     def commit(self, view: View) -> View:
-        """Make it true; returns what was before."""
+        """Make a staged view current, and return the previous one."""
         before, self.view = self.view, view
         return before
 
@@ -194,12 +204,12 @@ def _change_node(view: View, node: NodeId, record: object) -> View:
         if present is None:
             raise CorgiError("invalid-argument", f"there is no node {node}")
         if any(node in place.nodes for place in view.places.values()):
-            raise CorgiError("invalid-argument", f"groups are wanted on node {node}")
+            raise CorgiError("invalid-argument", f"replicas are still assigned to node {node}")
         del view.nodes[node]
         return view
     assert isinstance(record, NodeRecord)
     if present is None and not view.highest < node <= 65535:
-        raise CorgiError("unsettled", f"the node id {node} was given before")
+        raise CorgiError("unsettled", f"the node id {node} was used before")
     if present is None and len(view.nodes) >= NODES_MAX:
         raise CorgiError("invalid-argument", f"a cluster has at most {NODES_MAX} nodes")
     view.nodes[node] = record
@@ -208,20 +218,20 @@ def _change_node(view: View, node: NodeId, record: object) -> View:
 
 def _add_group(view: View, index: int, founders: object) -> View:
     if not isinstance(founders, Place) or len(set(founders.nodes)) != len(founders.nodes) or index >= GROUPS_MAX:
-        raise CorgiError("invalid-argument", "a group names each founder once, and stays for ever")
+        raise CorgiError("invalid-argument", "a Paxos group needs distinct initial replicas, and cannot be deleted")
     if index != len(view.further) or not view.nodes.keys() >= set(founders.nodes):
-        raise CorgiError("unsettled", "groups or nodes have changed meanwhile")
+        raise CorgiError("unsettled", "the Paxos groups or nodes were changed concurrently")
     return view._replace(further=(*view.further, founders))
 
 
 def _change_invite(view: View, digest: str, invite: object) -> None:
     if invite is None:
         if view.invites.pop(digest, None) is None:
-            raise CorgiError("authentication-failed", "nobody was invited by this word, or somebody has used it")
+            raise CorgiError("authentication-failed", "the join token is unknown, or was already used")
         return
     assert isinstance(invite, Invite)
     if digest not in view.invites and len(view.invites) >= INVITES_MAX:
-        raise CorgiError("invalid-argument", f"{INVITES_MAX} words are waiting for nodes")
+        raise CorgiError("invalid-argument", f"{INVITES_MAX} join tokens are unused, which is the limit")
     view.invites[digest] = invite
 
 
@@ -231,5 +241,5 @@ def _change_place(view: View, group: GroupId, place: object) -> None:
         return
     assert isinstance(place, Place)
     if group >= GROUPS_MAX or len(set(place.nodes)) != len(place.nodes):
-        raise CorgiError("invalid-argument", "a place names each node once, and a group")
+        raise CorgiError("invalid-argument", "a placement needs a valid Paxos group and distinct nodes")
     view.places[group] = place

@@ -1,10 +1,10 @@
-"""What became of each command, remembered until its origin has settled it: exact duplicate detection.
+"""The outcomes of recent commands, for exact duplicate detection.
 
-An origin is one start of one node. It counts its commands per group and promises with ``settled`` that every counter
-below has its outcome and is never submitted again; so the outcomes held are those in flight, not those of a history.
-A later start of the same node ends all earlier ones.
+An origin is one run of one node. It numbers its commands per Paxos group. With ``settled`` it promises that it has the
+outcome of every lower number and will not submit those again. So only the outcomes of in-flight commands are kept. A
+restart of the node ends its earlier origins.
 
-Invariant: of one (origin, counter) at most one command is ever applied in a group.
+Invariant: a Paxos group applies at most one command per origin and counter.
 """
 
 from __future__ import annotations
@@ -15,19 +15,21 @@ from corgi.base.ids import Offset, Origin
 
 
 class AppendResult(NamedTuple):
-    """What became of one record batch. ``error`` 0: stored, and a duplicate is told with its first offset."""
+    """The result of appending one batch. An ``error`` of 0 means stored; a duplicate has its original offset."""
 
     error: int
     base_offset: Offset
 
 
 class Outcome(NamedTuple):
-    """What became of one command, alike on every replica.
+    """The result of one command.
 
-    ``error`` is not 0 exactly when the command left nothing behind; it is then the reason, or the first append's.
-    ``appends`` has one entry per batch in the command's order, and none when the command could not be read or its
-    guards failed. With several independent batches ``error`` may be 0 while some entries carry an error of their own.
-    ``timestamp_ms`` is the log time at which the command was applied.
+    Attributes:
+        error: Non-zero exactly if the command had no effect. It is then the reason, or the first append's error.
+        appends: One entry per batch, in order. It is empty if the command was malformed or a guard failed. With
+            independent batches, entries may have errors although ``error`` is 0.
+        timestamp_ms: The log time at which the command was applied.
+        detail: Text for people. It may differ between releases, and is not part of the digest.
     """
 
     origin: Origin
@@ -39,7 +41,7 @@ class Outcome(NamedTuple):
 
 
 class Window:
-    """The outcomes of one node's latest start, from ``settled`` on."""
+    """The outcomes of a node's latest run, from counter ``settled`` on."""
 
     __slots__ = ("origin", "outcomes", "settled")
 
@@ -49,20 +51,20 @@ class Window:
         self.outcomes: dict[int, Outcome] = {}
 
     def settle(self, settled: int) -> None:
-        """Forget the outcomes below ``settled``, which is above the present mark."""
+        """Forget the outcomes below ``settled``, which must be above the current value."""
         outcomes = self.outcomes
         if settled - self.settled <= len(outcomes):
             for counter in range(self.settled, settled):
                 outcomes.pop(counter, None)
         else:
-            # The numbers have holes, or jump: look at what is there instead of counting through.
+            # The counters have gaps, so visiting the stored ones is faster than counting through the range.
             for counter in [counter for counter in outcomes if counter < settled]:
                 del outcomes[counter]
         self.settled = settled
 
 
 def admit(windows: dict[int, Window], origin: Origin) -> Window | None:
-    """The window of an origin that is not at hand; None when a later start of its node was seen already."""
+    """Return an origin's window, creating it if necessary. Return None if its node has restarted since."""
     node = origin >> 48
     present = windows.get(node)
     if present is not None and present.origin >= origin:

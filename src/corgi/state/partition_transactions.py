@@ -1,6 +1,6 @@
-"""Transactions as the readers of one partition meet them: where it is undecided, and what was aborted.
+"""The open and aborted transactions of one partition, as its readers need them.
 
-Invariant: aborted ranges of one producer do not overlap and stand in the order of their offsets.
+Invariant: a producer's aborted ranges are in offset order and do not overlap.
 """
 
 from __future__ import annotations
@@ -13,7 +13,7 @@ from corgi.base.ids import Offset
 
 
 class Aborted(NamedTuple):
-    """An aborted transaction in one partition: its batches lie from ``first`` to before ``last``, its control batch."""
+    """An aborted transaction in one partition. Its batches start at ``first``, and its marker is at ``last``."""
 
     producer_id: int
     first: Offset
@@ -21,7 +21,7 @@ class Aborted(NamedTuple):
 
 
 class PartitionTransactions:
-    """What readers of one partition have to know. ``open``: first offset by producer, in the order of the offsets."""
+    """The transactions of one partition. ``open`` maps producer ids to first offsets, in offset order."""
 
     __slots__ = ("_aborted", "_markers", "open")
 
@@ -33,13 +33,13 @@ class PartitionTransactions:
             self.abort(*one)
 
     def stable_end(self, end: Offset) -> Offset:
-        """The last stable offset of a partition that ends at ``end``: below it nothing is undecided."""
+        """Return the last stable offset of a partition that ends at ``end``. All transactions below it have ended."""
         for first in self.open.values():
             return first
         return end
 
     def hides(self, producer_id: int, offset: Offset) -> bool:
-        """Whether the transactional batch of this producer at ``offset`` was aborted."""
+        """Return whether this producer's transactional batch at ``offset`` was aborted."""
         ranges = self._aborted.get(producer_id)
         if ranges is None:
             return False
@@ -51,7 +51,7 @@ class PartitionTransactions:
         return offset in self._markers
 
     def aborted(self, start: Offset = Offset(0), end: Offset | None = None) -> list[Aborted]:  # noqa: B008 (a number)
-        """Those that overlap [start, end), by their first offset."""
+        """Return the aborted transactions that overlap ``start:end``, ordered by first offset."""
         found = [
             Aborted(producer_id, first, last)
             for producer_id, ranges in self._aborted.items()
@@ -65,7 +65,7 @@ class PartitionTransactions:
         self._markers[last] = None
 
     def trim(self, start: Offset) -> None:
-        """What ended below the log start is forgotten."""
+        """Forget the transactions that ended below the log start."""
         if not self._markers:
             return
         for producer_id, ranges in list(self._aborted.items()):

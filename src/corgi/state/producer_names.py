@@ -1,9 +1,9 @@
-"""Who the producers are: a view of `__events/0`, made of nothing but the batches appended there.
+"""The names of producers. This state is derived only from the batches in `__events/0`.
 
-Messages carry the id and the epoch of their producer. A record here tells once for each of them under which name people
-know the client, so a message needs no room for it.
+Messages carry their producer's id and epoch. One record maps those to the client's name, so that the messages need not
+repeat it.
 
-Invariant: the newest NAMES_MAX producers have their names here, the same ones on every replica.
+Invariant: every replica has the names of the same, newest NAMES_MAX producers.
 """
 
 from __future__ import annotations
@@ -27,12 +27,12 @@ def key_of(producer_id: int, epoch: int) -> bytes:
 
 
 def encode_name(producer_id: int, epoch: int, name: str, timestamp_ms: int) -> bytes:
-    """The batch to append to `__events/0`; of a long name it keeps the beginning."""
+    """Return the batch to append to `__events/0`. A long name is truncated."""
     return encode_batch([(key_of(producer_id, epoch), name[:NAME_CHARS_MAX].encode(), (), timestamp_ms)])
 
 
 class ProducerNames:
-    """Names by the keys of their records, the oldest first."""
+    """Producer names by record key, oldest first."""
 
     __slots__ = ("by_producer",)
 
@@ -40,23 +40,23 @@ class ProducerNames:
         self.by_producer: dict[bytes, str] = {}
 
     def find(self, producer_id: int, epoch: int) -> str:
-        """Empty if nobody has told it, or too many others came since."""
+        """Return the producer's name, or "" if it was never recorded or has been evicted."""
         return self.by_producer.get(key_of(producer_id, epoch), "") if producer_id >= 0 else ""
 
     def take(self, batch: Buffer) -> None:
-        """What a batch tells. Raises CorgiError, alike on every replica, and then changes nothing."""
+        """Apply a batch. Raises CorgiError, the same on every replica, and then changes nothing."""
         if parse_header(batch).attributes & ATTRIBUTE_CODEC:
-            raise CorgiError("corrupt-batch", "batches of __events are not compressed")
+            raise CorgiError("corrupt-batch", "batches of __events must not be compressed")
         try:
             told = [(record.key or b"", (record.value or b"").decode()) for record in decode_batch(batch)]
         except (CorgiError, UnicodeDecodeError):
             raise CorgiError("corrupt-batch", "a batch of __events does not decode") from None
         if not all(len(key) == _KEY.size and 0 < len(name) <= NAME_CHARS_MAX for key, name in told):
-            raise CorgiError("invalid-argument", "a record of __events names no producer")
+            raise CorgiError("invalid-argument", "a record of __events has an invalid producer id or name")
         self.put(told)
 
     def put(self, names: Iterable[tuple[bytes, str]]) -> None:
-        """Those that came first go where there are too many."""
+        """Add names, and evict the oldest ones beyond NAMES_MAX."""
         self.by_producer.update(names)
         while len(self.by_producer) > NAMES_MAX:
             del self.by_producer[next(iter(self.by_producer))]

@@ -1,7 +1,7 @@
 """Idempotent producers (KIP-98): the last five batches of each producer in a partition, as replicated state.
 
-Invariant: of one (producer id, epoch, sequence) at most one batch is stored, in sequence order and without a gap,
-unless it was spooled; a batch that is refused changes nothing here.
+Invariant: at most one batch is stored per producer id, epoch and sequence. Batches are stored in sequence order and
+without gaps, unless they were spooled. A refused batch changes nothing here.
 """
 
 from __future__ import annotations
@@ -25,11 +25,11 @@ _WINDOW_CELLS = 2 * PRODUCER_WINDOW
 class Producer:
     """One producer in one partition.
 
-    ``window`` holds (first sequence, base offset) of the last batches, oldest first. They follow each other without a
-    gap, so a batch ends where the next begins, and the last one before ``next_sequence``.
-
-    ``holes``: ranges of sequences below that, (first, after the last), which are not known to be stored: they may yet
-    come from a spool (``spooled``).
+    Attributes:
+        window: The first sequence and base offset of each recent batch, oldest first. The batches are consecutive, so
+            each ends where the next starts, and the last ends at ``next_sequence``.
+        holes: Ranges of lower sequences (first, end) that are not known to be stored. They may still arrive from a
+            spool; see ``spooled``.
     """
 
     __slots__ = ("epoch", "holes", "log_time_ms", "next_sequence", "window")
@@ -37,12 +37,12 @@ class Producer:
     def __init__(self, epoch: int) -> None:
         self.epoch = epoch
         self.next_sequence = 0
-        self.log_time_ms = 0  # log time of its last batch: who is silent for long may be forgotten
+        self.log_time_ms = 0  # of its last batch; an idle producer is eventually forgotten
         self.window: array[int] = array("q")
         self.holes: tuple[tuple[int, int], ...] = ()
 
     def remember(self, first: int, delta: int, base_offset: Offset, log_time_ms: int) -> None:
-        """A batch of sequences ``first`` to ``first + delta`` was stored at ``base_offset``."""
+        """Record that the sequences ``first`` to ``first + delta`` were stored at ``base_offset``."""
         window = self.window
         window.append(first)
         window.append(base_offset)
@@ -52,7 +52,7 @@ class Producer:
         self.log_time_ms = log_time_ms
 
     def offset_of(self, first: int, delta: int) -> Offset | None:
-        """Where exactly this batch was stored, if it is one of those remembered."""
+        """Return the base offset of exactly this batch, or None if it is not in the window."""
         window = self.window
         end = self.next_sequence
         after = (first + delta + 1) & SEQUENCE_MASK
@@ -74,9 +74,9 @@ class Producer:
 def judge(
     known: Producer | None, epoch: int, first: int, delta: int, *, expired: bool
 ) -> tuple[AppendResult | None, Producer | None]:
-    """What to do with a batch of a producer: (answer, _) when it is not appended, else (None, the state to grow).
+    """Check a batch's sequence. Return (result, None) if it is not to be appended, or else (None, state to update).
 
-    ``expired``: the producer id lies below the mark of expired producers, so that having no state means nothing.
+    ``expired`` means that the producer's state may have been forgotten, so any first sequence is accepted.
     """
     if epoch < 0 or first < 0:
         return UNNUMBERED, None

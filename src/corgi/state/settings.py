@@ -1,6 +1,6 @@
-"""What can be set per topic: the known keys, their form and range. Values are text, as they travel and are stored.
+"""Topic settings: the known keys, their validation, and accessors. Values are text, on the wire and on disk.
 
-Invariant: what `__meta` holds has passed ``check_settings``, so readers of a stored value need no second opinion.
+Invariant: everything in `__meta` has passed ``check_settings``, so readers need not validate it again.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from corgi.base.replica_sets import REPLICAS_MAX
 UNLIMITED = -1
 _INT64_MAX = 2**63 - 1
 _NAME_CHARACTERS = frozenset("ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789._-")
-# By these Kafka lays out its files and packs its batches. They have no effect here; who has set them finds them again.
+# Kafka's settings for file layout and compression. They are stored and reported, but have no effect.
 KAFKA_HINTS = frozenset(
     (
         "compression.type", "compression.gzip.level", "compression.lz4.level", "compression.zstd.level",
@@ -33,7 +33,7 @@ KAFKA_HINTS = frozenset(
 )  # fmt: skip
 _HINT_CHARACTERS_MAX = 100
 QUEUE_LIMITS = ("queue_messages_max", "queue_age_ms")
-# The first feature level has none of these.
+# These need feature level 2.
 _SECOND_LEVEL = ("availability", "queues", "delays", "queue_dead_letters", *QUEUE_LIMITS)
 _CLEANUPS = ("delete", "compact", "compact,delete", "settled")
 CLEANUP_GROUPS_MAX = 64
@@ -44,52 +44,55 @@ _RATIO_DIGITS_MAX = 6
 
 
 def check_topic_name(name: str, level: Level = levels.NEWEST) -> None:
-    """Raises CorgiError "invalid-topic-name"."""
+    """Raise CorgiError "invalid-topic-name" unless a new topic may have this name."""
     if not name or len(name) > TOPIC_NAME_MAX:
-        raise CorgiError("invalid-topic-name", f"a topic's name has 1 to {TOPIC_NAME_MAX} characters, not {len(name)}")
+        raise CorgiError(
+            "invalid-topic-name", f"a topic name must have 1 to {TOPIC_NAME_MAX} characters, not {len(name)}"
+        )
     strange = [character for character in name if character not in _NAME_CHARACTERS]
     if strange:
-        raise CorgiError("invalid-topic-name", f"a topic's name cannot hold {strange[0]!r}")
+        raise CorgiError("invalid-topic-name", f"a topic name cannot contain {strange[0]!r}")
     if name in RESERVED_NAMES:
-        raise CorgiError("invalid-topic-name", f"{name!r} is a topic of the system's own")
+        raise CorgiError("invalid-topic-name", f"{name!r} is reserved for a system topic")
     if level == levels.FIRST and name.startswith("__"):
         hint = "see: corgi cluster level"
-        raise CorgiError("invalid-topic-name", "names can start with '__' when the cluster is upgraded", hint=hint)
+        raise CorgiError("invalid-topic-name", "topic names that start with '__' need feature level 2", hint=hint)
     if name in {".", ".."}:
-        raise CorgiError("invalid-topic-name", f"{name!r} is not a name")
+        raise CorgiError("invalid-topic-name", f"{name!r} is not a valid topic name")
 
 
 def check_partition_count(partitions: int) -> None:
-    """Raises CorgiError "invalid-argument"."""
+    """Raise CorgiError "invalid-argument" if the number of partitions is out of range."""
     if not 1 <= partitions <= PARTITIONS_MAX:
-        raise CorgiError("invalid-argument", f"a topic has 1 to {PARTITIONS_MAX} partitions, not {partitions}")
+        raise CorgiError("invalid-argument", f"a topic must have 1 to {PARTITIONS_MAX} partitions, not {partitions}")
 
 
 def check_settings(config: Mapping[str, str] | Mapping[str, str | None]) -> None:
-    """Raises CorgiError "invalid-argument" that names the key, and for an unknown one those that are known.
-
-    None stands for the default.
-    """
+    """Raise CorgiError "invalid-argument" for an unknown key or an invalid value. None selects the default."""
     for key, value in config.items():
         check_setting = _KEYS.get(key)
         if check_setting is None:
             known = ", ".join(sorted(_KEYS.keys() - KAFKA_HINTS))
-            raise CorgiError("invalid-argument", f"a topic has no setting {key!r}, only {known}")
+            raise CorgiError("invalid-argument", f"a topic has no setting {key!r}; the settings are {known}")
         if value is not None:
             check_setting(key, value)
 
 
 def check_together(config: Mapping[str, str]) -> None:
-    """Raises CorgiError "invalid-argument" for settings of one topic that exclude each other."""
+    """Raise CorgiError "invalid-argument" if a topic's settings conflict with each other."""
     if has_queues(config) and compacted(config):
-        raise CorgiError("invalid-argument", "a topic with queues is not compacted: of a queue every message counts")
+        raise CorgiError(
+            "invalid-argument", "a topic with queues cannot be compacted; use cleanup=settled to free space"
+        )
     _check_settled_cleanup(config)
     if in_memory(config) and own_replicas(config):
-        raise CorgiError("invalid-argument", "a topic with durability memory has as many replicas as the cluster")
+        raise CorgiError("invalid-argument", "replicas cannot be set for a topic with durability=memory")
     if is_available(config) and (in_memory(config) or has_delays(config)):
-        raise CorgiError("invalid-argument", "availability=available goes with neither durability=memory nor delays")
+        raise CorgiError(
+            "invalid-argument", "availability=available cannot be combined with durability=memory or delays"
+        )
     if not has_queues(config) and queue_limits(config) != (UNLIMITED, UNLIMITED):
-        raise CorgiError("invalid-argument", f"{' and '.join(QUEUE_LIMITS)} are for topics with queues")
+        raise CorgiError("invalid-argument", f"{' and '.join(QUEUE_LIMITS)} need a topic with queues")
 
 
 def _check_settled_cleanup(config: Mapping[str, str]) -> None:
@@ -105,7 +108,7 @@ def _check_settled_cleanup(config: Mapping[str, str]) -> None:
 
 
 def check_level(config: Mapping[str, str] | Mapping[str, str | None], level: Level) -> None:
-    """Raises CorgiError "unsupported-version" for a setting that releases of this feature level do not know."""
+    """Raise CorgiError "unsupported-version" for a setting that needs a higher feature level."""
     if level < levels.LARGE_DEAD_LETTERS and _integer(config.get("max_batch_bytes") or "") == LETTER_BYTES_MAX:
         text = f"max_batch_bytes is at most {BATCH_BYTES_MAX} until the cluster is upgraded"
         raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
@@ -116,7 +119,9 @@ def check_level(config: Mapping[str, str] | Mapping[str, str | None], level: Lev
         for key, value in config.items():
             if (key in KAFKA_HINTS or key in _SECOND_LEVEL or key == "replicas") and value is not None:
                 hint = "see: corgi cluster level"
-                raise CorgiError("unsupported-version", f"{key!r} can be set when the cluster is upgraded", hint=hint)
+                raise CorgiError(
+                    "unsupported-version", f"{key!r} cannot be set until the cluster is upgraded", hint=hint
+                )
 
 
 def check_letter_limit(name: str, config: Mapping[str, str]) -> None:
@@ -126,7 +131,7 @@ def check_letter_limit(name: str, config: Mapping[str, str]) -> None:
 
 
 def batch_bytes_max(config: Mapping[str, str]) -> int:
-    """The largest batch that a topic takes; the default when nothing valid is set."""
+    """Return the size of the largest batch that the topic accepts."""
     value = _integer(config.get("max_batch_bytes", ""))
     if value is None or not (HEADER_BYTES <= value <= BATCH_BYTES_MAX or value == LETTER_BYTES_MAX):
         return BATCH_BYTES_DEFAULT
@@ -134,8 +139,7 @@ def batch_bytes_max(config: Mapping[str, str]) -> int:
 
 
 def retention(config: Mapping[str, str]) -> tuple[int, int]:
-    """How long (ms) and how much (bytes) a partition keeps; UNLIMITED when nothing valid is set, or when it is only
-    compacted."""
+    """Return the retention time in ms and size in bytes. Each is UNLIMITED if unset, or with cleanup=compact."""
     if config.get("cleanup") == "compact":
         return UNLIMITED, UNLIMITED
     limits = [_integer(config[key]) if key in config else None for key in ("retention_ms", "retention_bytes")]
@@ -144,7 +148,7 @@ def retention(config: Mapping[str, str]) -> tuple[int, int]:
 
 
 def compacted(config: Mapping[str, str]) -> bool:
-    """Whether of the records with one key only the newest is sure to stay."""
+    """Return whether the topic is compacted by key."""
     return "compact" in config.get("cleanup", "")
 
 
@@ -172,56 +176,56 @@ def _check_group_names(key: str, text: str) -> None:
 
 
 def has_queues(config: Mapping[str, str]) -> bool:
-    """Whether all messages with one key are a queue, and are settled one by one."""
+    """Return whether the messages of each key form a queue and are settled individually."""
     return config.get("queues") == "true"
 
 
 def queue_limits(config: Mapping[str, str]) -> tuple[int, int]:
-    """How many messages of a queue may wait, and for how long (ms); UNLIMITED when nothing valid is set."""
+    """Return the maximum length of a queue and the maximum age in ms. Each is UNLIMITED if unset."""
     limits = [_integer(config[key]) if key in config else None for key in QUEUE_LIMITS]
     most, age_ms = (UNLIMITED if limit is None or limit < 1 else limit for limit in limits)
     return most, age_ms
 
 
 def keeps_expired(config: Mapping[str, str]) -> bool:
-    """Whether what is beyond the limits of a queue goes to the dead letters."""
+    """Return whether messages that exceed a queue's limits are dead-lettered."""
     return config.get("queue_dead_letters") == "true"
 
 
 def has_delays(config: Mapping[str, str]) -> bool:
-    """Whether headers of a message tell when it is to be published."""
+    """Return whether headers can delay the topic's messages."""
     return config.get("delays") == "true"
 
 
 def is_available(config: Mapping[str, str]) -> bool:
-    """Whether a node takes messages without a majority, and keeps them in its spool until there is one."""
+    """Return whether a node without a majority accepts messages and spools them."""
     return config.get("availability") == "available"
 
 
 def in_memory(config: Mapping[str, str]) -> bool:
-    """Whether a message counts as stored once a majority has written it, without waiting for their disks."""
+    """Return whether a message is acknowledged once a majority has written it, without waiting for fsync."""
     return config.get("durability") == "memory"
 
 
 def own_replicas(config: Mapping[str, str]) -> int:
-    """On how many nodes each partition lies; 0: as the cluster has it."""
+    """Return the topic's own replica count, or 0 if it uses the cluster's."""
     return _integer(config.get("replicas", "")) or 0
 
 
 def delete_retention_ms(config: Mapping[str, str]) -> int:
-    """How long a tombstone stays after what it deletes is gone."""
+    """Return how long a tombstone is kept after the records it deletes are gone."""
     value = _integer(config.get("delete_retention_ms", ""))
     return DELETE_RETENTION_MS_DEFAULT if value is None or value < 0 else value
 
 
 def min_compaction_lag_ms(config: Mapping[str, str]) -> int:
-    """How old a record is at least before compaction looks at it."""
+    """Return the minimum age of a record that is compacted."""
     value = _integer(config.get("min_compaction_lag_ms", ""))
     return 0 if value is None or value < 0 else value
 
 
 def min_cleanable_dirty_ratio(config: Mapping[str, str]) -> float:
-    """The share of a partition's bytes that compaction has not seen, from which on it begins."""
+    """Return the dirty share at which a partition is compacted, or a partly settled batch is rewritten."""
     value = _ratio(config.get("min_cleanable_dirty_ratio", ""))
     return DIRTY_RATIO_DEFAULT if value is None else value
 
@@ -240,7 +244,7 @@ def _are_digits(text: str) -> bool:
 
 def _check_ratio(key: str, text: str) -> None:
     if _ratio(text) is None:
-        raise CorgiError("invalid-argument", f"{key} is a number from 0 to 1 like 0.25, not {text!r}")
+        raise CorgiError("invalid-argument", f"{key} must be a number from 0 to 1, such as 0.25, not {text!r}")
 
 
 def _integer(text: str) -> int | None:
@@ -256,7 +260,7 @@ def _within(low: int, high: int, *, unlimited: bool) -> Callable[[str, str], Non
         if value is not None and (low <= value <= high or (unlimited and value == UNLIMITED)):
             return
         also = f", or {UNLIMITED} for no limit" if unlimited else ""
-        raise CorgiError("invalid-argument", f"{key} is a whole number from {low} to {high}{also}, not {text!r}")
+        raise CorgiError("invalid-argument", f"{key} must be a whole number from {low} to {high}{also}, not {text!r}")
 
     return check_setting
 
@@ -269,14 +273,14 @@ def _check_batch_bytes(key: str, text: str) -> None:
 def _one_of(*words: str) -> Callable[[str, str], None]:
     def check_setting(key: str, text: str) -> None:
         if text not in words:
-            raise CorgiError("invalid-argument", f"{key} is {', '.join(words[:-1])} or {words[-1]}, not {text!r}")
+            raise CorgiError("invalid-argument", f"{key} must be {', '.join(words[:-1])} or {words[-1]}, not {text!r}")
 
     return check_setting
 
 
 def _any_text(key: str, text: str) -> None:
     if len(text) > _HINT_CHARACTERS_MAX:
-        raise CorgiError("invalid-argument", f"{key} has at most {_HINT_CHARACTERS_MAX} characters")
+        raise CorgiError("invalid-argument", f"{key} must have at most {_HINT_CHARACTERS_MAX} characters")
 
 
 _KEYS: dict[str, Callable[[str, str], None]] = {

@@ -1,11 +1,12 @@
-"""SPOOLED: batches that a node took without a majority are stored, each once, in whatever order their copies come.
+"""The SPOOLED command: stores batches that a node accepted without a majority, each once and in any order.
 
-A producer's batches may lie in the spools of several nodes, some in more than one, and some in the partition already.
-None of them waits for another, for that node may never come back. As a story: (1) node A spools batches 7 and 8, the
-answer to 8 is lost, and A stops; (2) the client hands 8 to node B, which stores it: the sequences of 7 are noted as a
-hole of the producer; (3) A is back: 7 fills the hole, and 8, which lies in none, was stored before.
+A producer's batches may be in the spools of several nodes, some in more than one, and some already in the partition. No
+batch waits for an earlier one, because the node that has it may never return:
+1. Node A spools batches 7 and 8. The reply for 8 is lost, and A stops.
+2. The client sends 8 to node B, which stores it. The sequences of 7 are recorded as a hole of the producer.
+3. A returns. Batch 7 fills the hole. Batch 8 is in no hole, so it is a duplicate.
 
-Invariant: a batch is passed over only if the partition remembers that it stored it. Forgetting never loses one.
+Invariant: a batch is skipped only if the partition remembers storing it. Forgetting never loses a batch.
 """
 
 from __future__ import annotations
@@ -20,22 +21,22 @@ from corgi.state.outcomes import AppendResult
 from corgi.state.producers import FENCED, SEQUENCE_MASK, Producer
 from corgi.state.rules import MALFORMED, UNSUPPORTED
 
-HOLES_MAX = 64  # of one producer in one partition; each is a change of nodes while a spool is out of reach
+HOLES_MAX = 64  # per producer and partition; one arises when a client switches nodes while a spool is unreachable
 
 _NOWHERE = Offset(-1)
 
 
 def may_be_spooled(header: BatchHeader) -> bool:
-    """Whether a batch is no part of a transaction, and has sequences by which its copies are known."""
+    """Return whether a batch is non-transactional and has the sequence numbers needed to deduplicate it."""
     numbered = min(header.producer_id, header.producer_epoch, header.base_sequence, header.last_offset_delta) >= 0
     wraps = header.base_sequence + header.record_count > SEQUENCE_MASK
     return numbered and not wraps and not header.attributes & ~ATTRIBUTE_CODEC
 
 
 def apply_spooled(state: GroupState, value: Buffer, at: int, end: int) -> tuple[int, tuple[AppendResult, ...]]:
-    """Apply the body ``value[at:end]``, which is laid out as DATA's: the command's error, and each batch's result.
+    """Apply the body ``value[at:end]``, which has the layout of DATA. Return the error and each batch's result.
 
-    The offset of a batch that was stored before is -1 if it is no longer remembered.
+    A duplicate's offset is -1 if it is no longer remembered.
     """
     if state.level < levels.SPOOLS:
         return UNSUPPORTED, ()
@@ -49,7 +50,7 @@ def apply_spooled(state: GroupState, value: Buffer, at: int, end: int) -> tuple[
 
 
 def was_stored(producer: Producer, first: int, after: int) -> bool:
-    """Whether the partition has the sequences from ``first`` to before ``after``."""
+    """Return whether the partition has stored the sequences ``first:after``."""
     return first < producer.next_sequence and not any(low <= first and after <= high for low, high in producer.holes)
 
 
@@ -62,7 +63,7 @@ def _is_sound(value: Buffer, append: Append) -> bool:
 
 
 def _store(state: GroupState, value: Buffer, append: Append) -> AppendResult:
-    """The topic's limits are not looked at: those held under which the batch was acknowledged."""
+    """Store one batch. The topic's limits are not checked again, because the batch was already acknowledged."""
     log = state.partitions.get((append.topic, append.partition))
     if log is None:
         return AppendResult(errors.PARTITION_NOT_OPEN, _NOWHERE)
@@ -85,13 +86,13 @@ def _store(state: GroupState, value: Buffer, append: Append) -> AppendResult:
 
 
 def _grown(known: Producer, first: int, after: int, offset: Offset, log_time_ms: int) -> Producer:
-    """The producer with these sequences stored; a copy, for a snapshot may have the old one."""
+    """Return a copy of the producer with these sequences stored. A snapshot may refer to the original."""
     producer = known.copy()
     producer.log_time_ms = log_time_ms
     holes = list(known.holes)
     if first > known.next_sequence:
         holes.append((known.next_sequence, first))
-        del producer.window[:]  # its batches follow each other without a gap
+        del producer.window[:]  # the window may contain only consecutive batches
     if first >= known.next_sequence:
         producer.remember(first, after - first - 1, offset, log_time_ms)
     parts = [part for low, high in holes for part in ((low, min(high, first)), (max(low, after), high))]

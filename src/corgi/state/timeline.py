@@ -1,10 +1,9 @@
-"""By what log time the slots of a group were decided: how old a message is at least, whatever it says of itself.
+"""A sparse map from slots to log times. It gives a message's minimum age, whatever its own timestamp says.
 
-Few marks do, because the older they are, the further apart they may be. Only who decides about retention asks for them,
-and they need not be the same on every replica: one that began from a snapshot of the first feature level knows no more
-than the log time of that snapshot.
+Few marks are needed, because older ones may be further apart. Only retention and compaction read them, and they need
+not be equal on all replicas. A replica restored from a level 1 snapshot knows only that snapshot's log time.
 
-Invariant: slots and times both rise from mark to mark.
+Invariant: both slots and times increase from mark to mark.
 """
 
 from __future__ import annotations
@@ -16,14 +15,14 @@ from itertools import pairwise
 from corgi.base.ids import Slot
 from corgi.base.limits import CLOCK_HOLD_S, CLOCK_STEP_MS
 
-MARK_MS = 1_000  # between two marks at least
+MARK_MS = 1_000  # the minimum time between two marks
 MARKS_MAX = 1_024
 _HOLD_MS = int(CLOCK_HOLD_S * 1000)
-PART = 32  # two marks are no further apart than this part of their age; a century takes 700 of them
+PART = 32  # the gap between marks is at most their age divided by this; a century needs 700 marks
 
 
 class Timeline:
-    """``next_ms``: from this log time on another mark is worth its place."""
+    """The marks of one Paxos group. ``next_ms`` is the earliest log time for the next mark."""
 
     __slots__ = ("_slots", "_times", "next_ms")
 
@@ -35,7 +34,7 @@ class Timeline:
             self.mark(Slot(slot), log_time_ms)
 
     def mark(self, slot: Slot, log_time_ms: int) -> None:
-        """Everything up to ``slot`` was decided by ``log_time_ms``, which is ``next_ms`` or later."""
+        """Record that all slots up to ``slot`` were chosen by ``log_time_ms``, which is at least ``next_ms``."""
         if len(self._slots) == MARKS_MAX:
             self._thin(log_time_ms)
         self._slots.append(slot)
@@ -43,26 +42,28 @@ class Timeline:
         self.next_ms = log_time_ms + MARK_MS
 
     def marks(self) -> list[tuple[int, int]]:
-        """(slot, log time) of each, to make another like it."""
+        """Return each mark as (slot, log time), in the form that the constructor takes."""
         return list(zip(self._slots, self._times, strict=True))
 
     def correct(self, wrong_since_ms: int, slot: Slot, log_time_ms: int) -> None:
-        """The marks from ``wrong_since_ms`` on were wrong: all up to ``slot`` was decided by ``log_time_ms``."""
+        """Replace the marks from ``wrong_since_ms`` on: all slots up to ``slot`` were chosen by ``log_time_ms``."""
         right = bisect_left(self._times, wrong_since_ms)
         del self._slots[right:]
         del self._times[right:]
         self.mark(slot, log_time_ms)
 
     def since(self, log_time_ms: int) -> Slot:
-        """The first slot that may have been decided at this log time or later."""
+        """Return the first slot that may have been chosen at or after this log time."""
         older = bisect_left(self._times, log_time_ms)
         return Slot(self._slots[older - 1] + 1) if older else Slot(0)
 
     def held_ms(self) -> int:
-        """Log time without the steps ahead that it took within its last CLOCK_HOLD_S; 0 if that is not known.
+        """Return log time without the forward jumps of its last CLOCK_HOLD_S, or 0 if that is unknown.
 
-        A clock that was wrong moved it so as well as a pause did. (1) The only node starts with a clock a year ahead,
-        (2) stores a message, and (3) starts once more: by now the log says next year, too.
+        A jump may be a pause, but also a wrong clock:
+        1. The only node starts with a clock that is a year ahead.
+        2. It stores a message.
+        3. It restarts. Log time now confirms the wrong year.
         """
         steady_ms = steps_ms = 0
         for after, before in pairwise(reversed(self._times)):
@@ -72,11 +73,11 @@ class Timeline:
                 steady_ms += after - before
             if steady_ms >= _HOLD_MS:
                 return self._times[-1] - steps_ms
-        begins = self._slots[:1] == [1]  # else the marks do not reach back to the first value
+        begins = self._slots[:1] == [1]  # otherwise the marks do not reach back to the first value
         return self._times[-1] - steps_ms if begins else 0
 
     def _thin(self, now_ms: int) -> None:
-        """Drop each mark without which its neighbours are still close enough."""
+        """Drop each mark whose neighbours are close enough without it."""
         times = self._times
         kept = [0]
         for i in range(1, len(times) - 1):
@@ -87,4 +88,4 @@ class Timeline:
         self._times = [times[i] for i in kept]
 
 
-UNKNOWN = Timeline()  # nobody knows when anything was decided
+UNKNOWN = Timeline()  # a timeline without marks

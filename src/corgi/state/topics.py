@@ -1,10 +1,10 @@
-"""The topics of the cluster: a view of `__meta/0`, made of nothing but the record batches appended there.
+"""The cluster's topics. This state is derived only from the batches in `__meta/0`.
 
-A record's key is the topic's name, its value a msgpack array (``TopicRecord``), or null: the topic is deleted. A
-topic's id follows from the offset of the record that created it, so an id is never used twice, and whoever has applied
-`__meta/0` up to some offset can tell of an id whether its topic was deleted or is not known to him yet.
+A record's key is the topic's name. Its value is a ``TopicRecord``, or null to delete the topic. A topic's id follows
+from the offset of the record that created it. Ids are therefore never reused, and a node can tell a deleted topic from
+one that it has not heard of yet.
 
-Invariant: `__meta/0` holds only records that were a valid change of the view when they were appended.
+Invariant: `__meta/0` contains only records that were valid changes when they were appended.
 """
 
 from __future__ import annotations
@@ -37,8 +37,8 @@ _ANCHOR_END = 2**31
 class TopicRecord(msgspec.Struct, frozen=True, array_like=True):
     """The value of a record in `__meta/0`.
 
-    ``topic`` 0 creates a topic; otherwise it is the id of the topic to change, whose ``anchor``, ``groups`` and
-    ``first`` stay.
+    A ``topic`` of 0 creates a topic. Otherwise it is the id of the topic to alter, whose ``anchor``, ``groups`` and
+    ``first`` must not change.
     """
 
     topic: Unsigned32
@@ -50,10 +50,10 @@ class TopicRecord(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Topic(msgspec.Struct, frozen=True):
-    """One topic. ``version`` is the offset in `__meta/0` that last changed it.
+    """One topic. ``version`` is the offset in `__meta/0` of its last change.
 
-    ``groups`` is the number of groups that it was created under, for ever, and ``first`` the first of them: memory
-    groups lie behind the first ones, and behind those the groups of topics with their own number of replicas.
+    Its partitions are spread over ``groups`` Paxos groups, starting with group ``first``; both are fixed at creation.
+    The default groups come first, then the memory groups, then those for topics with their own replica count.
     """
 
     name: str
@@ -69,36 +69,36 @@ class Topic(msgspec.Struct, frozen=True):
         return GroupId(self.first + (self.anchor + partition) % self.groups)
 
     def partitions_in(self, group: GroupId) -> range:
-        """The partitions of this topic that live in a group, ascending."""
+        """Return this topic's partitions in a Paxos group, in ascending order."""
         if not self.first <= group < self.first + self.groups:
             return range(0)
         return range((group - self.first - self.anchor) % self.groups, self.partitions, self.groups)
 
 
-Changes = dict[str, Topic | None]  # what each name means from here on; None: no topic
+Changes = dict[str, Topic | None]  # the new topic for each name; None deletes it
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(TopicRecord).decode
 
 
 def default_anchor(name: str, groups: int) -> int:
-    """Where the partition 0 of a topic lies when nobody chose: the same for ever and everywhere."""
+    """Return the default position of a topic's partition 0. The result must be the same in every release."""
     return crc32c.crc32c(name.encode()) % groups
 
 
 def created_id(version: Offset) -> TopicId:
-    """The id of the topic that the record at this offset of `__meta/0` created."""
+    """Return the id of the topic created by the record at this offset of `__meta/0`."""
     return TopicId(FIRST_USER_TOPIC + version)
 
 
 def encode_topic_record(name: str, record: TopicRecord | None, timestamp_ms: int) -> bytes:
-    """The batch to append to `__meta/0`; None deletes the topic."""
+    """Return the batch to append to `__meta/0`. None deletes the topic."""
     value = None if record is None else _encode(record)
     return encode_batch([(name.encode(), value, (), timestamp_ms)])
 
 
 class Topics:
-    """All topics by name and id. ``end`` is the end offset of `__meta/0` that this view has seen."""
+    """All topics, by name and by id. ``end`` is the offset in `__meta/0` up to which this view is current."""
 
     __slots__ = ("_watches", "by_id", "by_name", "end", "groups")
 
@@ -113,15 +113,15 @@ class Topics:
         return self.by_name.get(name)
 
     def any_in(self, group: int) -> bool:
-        """Does a topic lie in the groups that begin with this one?"""
+        """Return whether any topic uses the range of Paxos groups that starts with this one."""
         return any(topic.first == group for topic in self.by_id.values())
 
     def deleted(self, topic: TopicId) -> bool:
-        """Did this id name a topic that is gone? False also for an id that this view does not know yet."""
+        """Return whether the topic with this id was deleted. An id that this view has not reached yet gives False."""
         return topic not in self.by_id and FIRST_USER_TOPIC <= topic < FIRST_USER_TOPIC + self.end
 
     def group_of(self, topic: TopicId, partition: int) -> GroupId:
-        """The group of a partition, also of system topics. Raises "unknown-topic", "unknown-partition"."""
+        """Return the Paxos group of a user or system partition. Raises "unknown-topic" or "unknown-partition"."""
         found = self.by_id.get(topic)
         if found is None:
             if topic not in SYSTEM_TOPIC_NAMES:
@@ -136,18 +136,18 @@ class Topics:
         return found.group_of(partition)
 
     def watch(self) -> dict[TopicId, str]:
-        """A dictionary that gains (id, name) of every topic that changes or ends; its owner empties it."""
+        """Return a dictionary that collects the id and name of each changed or deleted topic. The caller clears it."""
         changed: dict[TopicId, str] = {}
         self._watches.append(changed)
         return changed
 
     def stage(self, batch: Buffer, base_offset: Offset, level: Level = levels.NEWEST) -> tuple[Changes, Offset]:
-        """What a batch appended at ``base_offset`` would change by the rules of this feature level, and where it ends.
+        """Return the changes that a batch would make at this feature level, and the batch's end offset.
 
         Raises CorgiError, the same on every replica.
         """
         if parse_header(batch).attributes & ATTRIBUTE_CODEC:
-            raise CorgiError("corrupt-batch", "batches of __meta are not compressed")
+            raise CorgiError("corrupt-batch", "batches of __meta must not be compressed")
         try:
             records = decode_batch(batch)
         except CorgiError:
@@ -164,7 +164,7 @@ class Topics:
         return changes, Offset(base_offset + len(records))
 
     def commit(self, changes: Changes, end: Offset) -> Changes:
-        """Make ``changes`` true; returns those that take them back."""
+        """Apply staged changes, and return the changes that undo them."""
         before: Changes = {}
         for name, topic in changes.items():
             present = before[name] = self.by_name.get(name)
@@ -188,7 +188,7 @@ class Topics:
 def _changed(
     name: str, present: Topic | None, record: TopicRecord | None, offset: Offset, level: Level
 ) -> Topic | None:
-    """The topic after one record; raises CorgiError when the record is no valid change of ``present``."""
+    """Return the topic after one record. Raises CorgiError if the record is not a valid change of ``present``."""
     if record is None:
         if present is None:
             raise CorgiError("unknown-topic", f"there is no topic {name!r}")
@@ -200,14 +200,14 @@ def _changed(
     if record.topic == 0:
         return _created(name, present, record, offset)
     if present is None or present.topic != record.topic:
-        raise CorgiError("unknown-topic", f"{name!r} is not the topic {record.topic}")
+        raise CorgiError("unknown-topic", f"the topic {name!r} does not have the id {record.topic}")
     if (record.anchor, record.groups, record.first) != (present.anchor, present.groups, present.first):
-        raise CorgiError("invalid-argument", "where a topic's partitions lie never changes")
+        raise CorgiError("invalid-argument", "the Paxos groups of a topic cannot be changed")
     if in_memory(record.config) != in_memory(present.config):
-        raise CorgiError("invalid-argument", f"the durability of {name!r} was decided when it was created")
+        raise CorgiError("invalid-argument", f"the durability of {name!r} cannot be changed after its creation")
     if record.partitions < present.partitions:
         raise CorgiError(
-            "invalid-argument", f"{name!r} has {present.partitions} partitions; their number never shrinks"
+            "invalid-argument", f"{name!r} has {present.partitions} partitions, and that number cannot be reduced"
         )
     where = (present.anchor, present.groups)
     return Topic(name, present.topic, record.partitions, *where, record.config, offset, present.first)
@@ -215,11 +215,13 @@ def _changed(
 
 def _created(name: str, present: Topic | None, record: TopicRecord, offset: Offset) -> Topic:
     if present is not None:
-        raise CorgiError("topic-exists", f"there is a topic {name!r} already")
+        raise CorgiError("topic-exists", f"the topic {name!r} already exists")
     if not 1 <= record.groups <= GROUPS_MAX or record.first > GROUPS_MAX or record.anchor >= _ANCHOR_END:
-        raise CorgiError("invalid-argument", f"anchor {record.anchor} and {record.groups} groups place no partition")
+        raise CorgiError(
+            "invalid-argument", f"anchor {record.anchor} with {record.groups} Paxos groups is out of range"
+        )
     if (in_memory(record.config) or own_replicas(record.config) > 0) != (record.first > 0):
-        raise CorgiError("invalid-argument", "topics in memory lie in memory groups, others do not")
+        raise CorgiError("invalid-argument", "the topic's Paxos groups do not match its durability and replicas")
     topic = created_id(offset)
     if topic >= TOPIC_ID_END:
         raise CorgiError("invalid-argument", "all topic ids are used up")

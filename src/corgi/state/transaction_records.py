@@ -1,10 +1,10 @@
-"""What was decided about transactions: a view of `__transactions/i`, made of nothing but the batches appended there.
+"""The coordinators' records of transactions. This state is derived only from the batches in `__transactions`.
 
-A record's key is a kind and a name; its value is what the node that drives it wrote, whole; null ends it. Apply keeps
-the bytes, with the record's offset as the version that the next writer has to name (RECORD_AT): so any node may drive
-any transaction, and of two that try at once one is refused and looks again.
+A record's key is a kind and a name. Its value is the coordinator's complete state, or null to delete it. The state
+machine does not interpret the value. The record's offset is the version that the next writer must name in a RECORD_AT
+guard. So any node can coordinate any transaction: of two concurrent writers, one is refused and reads again.
 
-Invariant: what a Paxos group keeps here is bounded in number and in bytes.
+Invariant: the number and total size of the records in a Paxos group are bounded.
 """
 
 from __future__ import annotations
@@ -18,17 +18,17 @@ from corgi.base.ids import Offset
 from corgi.base.limits import BATCH_BYTES_MAX, KIB, MIB
 from corgi.base.records import decode_batch, encode_batch
 
-TRANSACTION = b"t"  # the first byte of a key: a transactional name
-PREPARED = b"p"  # … or a prepared message
+TRANSACTION = b"t"  # first byte of the key of a transactional id
+PREPARED = b"p"  # first byte of the key of a prepared message
 NAME_BYTES_MAX = 1_000
 BODY_BYTES_MAX = BATCH_BYTES_MAX - 64 * KIB
-RECORDS_MAX = 100_000  # in one Paxos group
-BYTES_MAX = 64 * MIB  # of all records of one Paxos group: prepared messages are held in memory
-ABSENT = -1  # the version of what is not there
+RECORDS_MAX = 100_000  # per Paxos group
+BYTES_MAX = 64 * MIB  # per Paxos group, because prepared messages are held in memory
+ABSENT = -1  # the version of a record that does not exist
 
 
 class StoredRecord(NamedTuple):
-    """``log_time_ms``: when it was written."""
+    """A record with its version and the log time at which it was written."""
 
     version: Offset
     log_time_ms: int
@@ -39,12 +39,12 @@ Changes = dict[bytes, StoredRecord | None]
 
 
 def encode_record(key: bytes, body: bytes | None, timestamp_ms: int) -> bytes:
-    """The batch to append to `__transactions/i`; None ends what has this key."""
+    """Return the batch to append to `__transactions`. A body of None deletes the record."""
     return encode_batch([(key, body, (), timestamp_ms)])
 
 
 class TransactionRecords:
-    """The records of one Paxos group by key. ``changed``: keys written since somebody looked."""
+    """The records of one Paxos group. ``changed`` collects written keys until a service clears it."""
 
     __slots__ = ("by_key", "bytes", "changed")
 
@@ -58,9 +58,9 @@ class TransactionRecords:
         return ABSENT if found is None else found.version
 
     def stage(self, batch: Buffer, base_offset: Offset, log_time_ms: int) -> Changes:
-        """What a batch would change. Raises CorgiError, alike on every replica."""
+        """Return the changes that a batch would make. Raises CorgiError, the same on every replica."""
         if parse_header(batch).attributes & ATTRIBUTE_CODEC:
-            raise CorgiError("corrupt-batch", "batches of __transactions are not compressed")
+            raise CorgiError("corrupt-batch", "batches of __transactions must not be compressed")
         try:
             records = decode_batch(batch)
         except CorgiError:
@@ -70,7 +70,7 @@ class TransactionRecords:
         for offset, record in enumerate(records, base_offset):
             key, body = record.key or b"", record.value
             if key[:1] not in (TRANSACTION, PREPARED) or not 2 <= len(key) <= NAME_BYTES_MAX:
-                raise CorgiError("invalid-argument", "a record of __transactions names nothing")
+                raise CorgiError("invalid-argument", "a record of __transactions has an invalid key")
             if body is None:
                 changes[key] = None
                 continue
@@ -81,11 +81,11 @@ class TransactionRecords:
             added += present is None
             changes[key] = StoredRecord(Offset(offset), log_time_ms, body)
         if grown > 0 and (self.bytes + grown > BYTES_MAX or (added and len(self.by_key) + added > RECORDS_MAX)):
-            raise CorgiError("overloaded", "too many transactions and prepared messages are kept in this group")
+            raise CorgiError("overloaded", "this Paxos group holds too many transactions and prepared messages")
         return changes
 
     def commit(self, changes: Changes) -> Changes:
-        """Make ``changes`` true; returns those that take them back."""
+        """Apply staged changes, and return the changes that undo them."""
         before: Changes = {}
         for key, record in changes.items():
             present = before[key] = self.by_key.pop(key, None)

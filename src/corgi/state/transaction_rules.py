@@ -1,9 +1,9 @@
-"""TRANSACTION_OPEN and MARKER: the bodies of these commands, and what they do in one Paxos group.
+"""The TRANSACTION_OPEN and MARKER commands: their bodies, and their effect in one Paxos group.
 
     TRANSACTION_OPEN   msgpack, see ``TransactionOpen``
     MARKER             length u32 | msgpack, see ``Marker`` | control batch
 
-The control batch lies in the command once; every partition that the transaction has batches in names these bytes.
+The control batch is stored once. The index of every partition with batches of the transaction refers to those bytes.
 """
 
 from __future__ import annotations
@@ -44,8 +44,8 @@ if TYPE_CHECKING:
     from corgi.state.group_state import GroupState
     from corgi.state.transactions import Fence
 
-EPOCH_MAX = 2**15 - 1  # a producer epoch has 16 bits with a sign
-CHECKPOINTS_MAX = 1_000  # moved by one transaction
+EPOCH_MAX = 2**15 - 1  # a producer epoch is a signed 16-bit number
+CHECKPOINTS_MAX = 1_000  # per transaction
 _LENGTH = struct.Struct(">I")
 _CONTROL_KEY = struct.Struct(">hh")  # version 0, type: 0 abort, 1 commit
 _CONTROL_VALUE = struct.Struct(">hi")  # version 0, coordinator epoch
@@ -58,8 +58,11 @@ _Epoch = Annotated[int, Meta(ge=0, le=EPOCH_MAX)]
 
 
 class StagedCheckpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """A checkpoint that moves when the transaction commits. ``version``: that of the cursor it replaces, -1: any.
-    ``reset``: it may go back. ``beyond``: it may lie beyond the end."""
+    """A checkpoint that takes effect when the transaction commits.
+
+    ``version`` is that of the cursor it replaces, or -1 for any. ``reset`` lets the offset decrease, and ``beyond``
+    lets it exceed the end of the partition.
+    """
 
     group: Annotated[str, Meta(min_length=1, max_length=249)]
     topic: Unsigned32
@@ -77,7 +80,7 @@ class StagedCheckpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class TransactionOpen(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """This producer may append to these partitions in its transaction ``number``, and moves these checkpoints."""
+    """Lets a producer append to these partitions in its transaction ``number``, and stages these checkpoints."""
 
     producer_id: Natural
     epoch: _Epoch
@@ -87,10 +90,10 @@ class TransactionOpen(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Marker(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The transaction ``number``, and all older ones of the producer, are over in this group.
+    """Ends the producer's transaction ``number``, and all its older ones, in this Paxos group.
 
-    ``unless_whole``: only if the part that the epoch before sent is not all here; otherwise "transaction-ended", and
-    nothing changes.
+    With ``unless_whole``, the marker is refused as "transaction-ended" if everything that the previous epoch was to
+    send here has been stored.
     """
 
     producer_id: Natural
@@ -124,7 +127,7 @@ def encode_marker(
 
 
 def control_batch(producer_id: int, epoch: int, timestamp_ms: int, *, commit: bool) -> bytes:
-    """The batch that ends a transaction in a partition (KIP-98)."""
+    """Return the batch that ends a transaction in a partition (KIP-98)."""
     record = (_CONTROL_KEY.pack(0, commit), _CONTROL_VALUE.pack(0, 0), (), timestamp_ms)
     plain = encode_batch([record], producer_id=producer_id, producer_epoch=epoch, base_sequence=-1)
     out = bytearray(plain)
@@ -134,11 +137,11 @@ def control_batch(producer_id: int, epoch: int, timestamp_ms: int, *, commit: bo
 
 
 def apply_open(state: GroupState, body: Buffer) -> Verdict:
-    """TRANSACTION_OPEN, whole or not at all."""
+    """Apply TRANSACTION_OPEN, completely or not at all."""
     try:
         wanted = _open(body)
     except (msgspec.DecodeError, UnicodeDecodeError):
-        return errors.INVALID_ARGUMENT, "a transaction's opening does not decode"
+        return errors.INVALID_ARGUMENT, "the command that opens a transaction does not decode"
     partitions = [(TopicId(topic), partition) for topic, partition in wanted.partitions]
     try:
         fence = state.transactions.fences.get(wanted.producer_id)
@@ -159,7 +162,7 @@ def apply_open(state: GroupState, body: Buffer) -> Verdict:
 
 
 def _stage(state: GroupState, producer_id: int, wanted: StagedCheckpoint) -> tuple[CursorKey, Cursor]:
-    """Where the checkpoint will be. Raises CorgiError when it may not move there."""
+    """Return the cursor as it will be after the commit. Raises CorgiError if the move is not allowed."""
     key = CursorKey(wanted.group, TopicId(wanted.topic), wanted.partition, wanted.slice)
     check_ranges(wanted.offset, wanted.ranges)
     log = state.partitions.get((key.topic, key.partition))
@@ -181,7 +184,7 @@ def _stage(state: GroupState, producer_id: int, wanted: StagedCheckpoint) -> tup
 
 
 def _to_end(state: GroupState, wanted: Marker) -> Fence | None:
-    """The open transaction that a marker ends. Raises CorgiError if it may not."""
+    """Return the open transaction that a marker ends, if any. Raises CorgiError if the marker is not allowed."""
     transactions = state.transactions
     if wanted.unless_whole and state.level >= levels.STAGED_TRANSACTIONS:
         transactions.check_incomplete(wanted.producer_id, wanted.epoch - 1, wanted.number)
@@ -189,7 +192,7 @@ def _to_end(state: GroupState, wanted: Marker) -> Fence | None:
 
 
 def apply_marker(state: GroupState, value: Buffer, at: int, end: int) -> Verdict:
-    """MARKER with the body ``value[at:end]``. Repeating it changes nothing."""
+    """Apply the MARKER whose body is ``value[at:end]``. Repeating it has no effect."""
     if end - at < _LENGTH.size:
         return errors.INVALID_ARGUMENT, "a marker does not decode"
     (length,) = _LENGTH.unpack_from(value, at)
@@ -206,7 +209,7 @@ def apply_marker(state: GroupState, value: Buffer, at: int, end: int) -> Verdict
         or (header.magic, header.attributes, header.last_offset_delta, header.record_count) != (MAGIC, _CONTROL, 0, 1)
         or (header.producer_id, header.producer_epoch) != (wanted.producer_id, wanted.epoch)
     ):
-        return errors.INVALID_ARGUMENT, "a marker's control batch is not one"
+        return errors.INVALID_ARGUMENT, "a marker has an invalid control batch"
     try:
         fence = _to_end(state, wanted)
     except CorgiError as error:

@@ -1,13 +1,13 @@
-"""Transactions in one Paxos group: who may append in which, what is open where, and what became of those that ended.
+"""The transactions in one Paxos group: which are open, in which partitions, and which producers are fenced.
 
-Data is appended at once with the transactional bit; a control batch in each partition ends it (KIP-98). Until then the
-partition's last stable offset stays before its first batch. A checkpoint that is moved in a transaction is staged when
-the transaction is opened here: it holds its cursor fast, so that at the end it can only succeed.
+Data is appended immediately, with the transactional bit, and a control batch in each partition ends it (KIP-98). Until
+then the partition's last stable offset stays at the transaction's first batch. A checkpoint is staged when the
+transaction is opened here. That locks its cursor, so the commit cannot fail.
 
-A producer's **fence** is its newest (epoch, number) here. The number counts its transactions: an opening that arrives
-after its transaction was ended is refused (the gap that KIP-890 closes), and an epoch below the fence is a zombie's.
+A producer's **fence** is its newest epoch and transaction number. An open request that arrives after its transaction
+has ended is refused, which closes the gap described in KIP-890. An epoch below the fence belongs to a zombie.
 
-Invariant: a fence never falls; of each producer at most one transaction is open here; what was ended stays as it is.
+Invariant: a fence never decreases, a producer has at most one open transaction here, and an outcome never changes.
 """
 
 from __future__ import annotations
@@ -21,15 +21,15 @@ from corgi.state.cursors import Cursor, CursorKey, Cursors
 from corgi.state.index import PartitionLog
 from corgi.state.partition_transactions import PartitionTransactions
 
-OPEN_MAX = 10_000  # transactions open at a time in one Paxos group
-PARTITIONS_MAX = 1_000  # of one transaction
+OPEN_MAX = 10_000  # open transactions per Paxos group
+PARTITIONS_MAX = 1_000  # per transaction
 NOTHING_YET = Offset(-1)
 
 Partition = tuple[TopicId, int]
 
 
 class Fence:
-    """The newest transaction of one producer here. ``parts``: first offset (-1: nothing yet) by partition."""
+    """A producer's newest transaction here. ``parts`` has its first offset in each partition, or -1."""
 
     __slots__ = ("epoch", "log_time_ms", "number", "open", "parts", "staged")
 
@@ -43,7 +43,7 @@ class Fence:
 
     @property
     def whole(self) -> bool:
-        """Whether each of its partitions has a batch of it."""
+        """Whether the transaction has a batch in each of its partitions."""
         return all(first >= 0 for first in self.parts.values())
 
 
@@ -54,16 +54,16 @@ class Transactions:
 
     def __init__(self) -> None:
         self.fences: dict[int, Fence] = {}  # by producer id
-        self.running: dict[int, Fence] = {}  # those of them whose transaction is open
+        self.running: dict[int, Fence] = {}  # the fences whose transaction is open
 
     # -- rules ----------------------------------------------------------------------------------------------------
 
     def check_open(self, producer_id: int, epoch: int, number: int, parts: int) -> None:
-        """Raises CorgiError unless this transaction may be opened, or opened further, here."""
+        """Raise CorgiError unless this transaction may be opened here, or extended by ``parts`` partitions."""
         fence = self.fences.get(producer_id)
         if fence is not None:
             if epoch < fence.epoch:
-                raise CorgiError("transaction-fenced", f"epoch {epoch} of producer {producer_id} is over")
+                raise CorgiError("transaction-fenced", f"epoch {epoch} of producer {producer_id} is fenced")
             if number < fence.number or (number == fence.number and not fence.open):
                 raise CorgiError("transaction-ended", f"transaction {number} of producer {producer_id} has ended")
             if fence.open and number > fence.number:
@@ -73,7 +73,7 @@ class Transactions:
         if parts > PARTITIONS_MAX:
             raise CorgiError("invalid-argument", f"a transaction has at most {PARTITIONS_MAX} partitions")
         if (fence is None or not fence.open) and len(self.running) >= OPEN_MAX:
-            raise CorgiError("overloaded", f"{OPEN_MAX} transactions are open in this group")
+            raise CorgiError("overloaded", f"{OPEN_MAX} transactions are open in this Paxos group")
 
     def open(
         self,
@@ -85,7 +85,7 @@ class Transactions:
         cursors: Cursors,
         log_time_ms: int,
     ) -> None:
-        """Open it here; what it opened before stays. ``check_open`` has passed."""
+        """Open or extend a transaction. ``check_open`` must have passed."""
         fence = self.fences.get(producer_id)
         if fence is None or not fence.open:
             fence = Fence(epoch, number, log_time_ms, is_open=True)
@@ -98,7 +98,7 @@ class Transactions:
             cursors.hold(key, producer_id)
 
     def admits(self, producer_id: int, epoch: int, log: PartitionLog) -> str:
-        """Whether a transactional batch may be appended: "" or why not, as the code of an error."""
+        """Return "" if a transactional batch may be appended, or else the error code."""
         fence = self.fences.get(producer_id)
         if fence is None:
             return "transaction-ended"
@@ -109,7 +109,7 @@ class Transactions:
         return ""
 
     def appended(self, producer_id: int, log: PartitionLog, base_offset: Offset) -> None:
-        """A transactional batch is appended at ``base_offset``."""
+        """Record that a transactional batch is appended at ``base_offset``."""
         parts = self.fences[producer_id].parts
         if parts[log.topic, log.partition] < 0:
             parts[log.topic, log.partition] = base_offset
@@ -118,17 +118,21 @@ class Transactions:
             log.transactions.open[producer_id] = base_offset
 
     def check_incomplete(self, producer_id: int, epoch: int, number: int) -> None:
-        """Raises "transaction-ended" if all that a transaction was to have here is stored, or was committed already:
-        then nobody may abort it for being incomplete."""
+        """Raise "transaction-ended" if the transaction cannot be aborted as incomplete.
+
+        That is the case if all its batches for this Paxos group are stored, or if it has already committed.
+        """
         fence = self.fences.get(producer_id)
         if fence is None or fence.number < number:
             return
         if fence.number > number or (fence.epoch == epoch and (fence.whole or not fence.open)):
-            raise CorgiError("transaction-ended", f"transaction {number} of producer {producer_id} is whole here")
+            raise CorgiError("transaction-ended", f"transaction {number} of producer {producer_id} is complete here")
 
     def check_end(self, producer_id: int, epoch: int, number: int) -> Fence | None:
-        """The open transaction that a marker ends; None if there is nothing to end here. Raises
-        "transaction-in-progress" for a marker of a later one: its opening would have been refused."""
+        """Return the open transaction that a marker ends, or None if there is nothing to end.
+
+        Raises "transaction-in-progress" for the marker of a later transaction, which cannot have been opened here.
+        """
         fence = self.fences.get(producer_id)
         if fence is None or not fence.open or number < fence.number or epoch < fence.epoch:
             return None
@@ -137,7 +141,7 @@ class Transactions:
         return fence
 
     def end(self, producer_id: int, epoch: int, number: int, log_time_ms: int) -> None:
-        """From here on this transaction, and whatever is older, is over in this group."""
+        """Record that this transaction and all older ones of the producer have ended in this Paxos group."""
         fence = self.fences.get(producer_id)
         if fence is None:
             self.fences[producer_id] = Fence(epoch, number, log_time_ms, is_open=False)
@@ -148,7 +152,7 @@ class Transactions:
         self.fences[producer_id] = Fence(max(epoch, fence.epoch), max(number, fence.number), log_time_ms, is_open=False)
 
     def close(self, partitions: Collection[Partition]) -> None:
-        """These are gone, and with them what was open there."""
+        """Remove closed partitions from the open transactions."""
         for fence in self.running.values():
             for partition in [partition for partition in fence.parts if partition in partitions]:
                 del fence.parts[partition]
@@ -156,7 +160,7 @@ class Transactions:
                 del fence.staged[key]
 
     def expire(self, below: int, idle_since_ms: int) -> None:
-        """Producers below a mark that did nothing for long are forgotten, as in the partitions."""
+        """Forget the fences of idle producers with ids under ``below``, as the partitions do."""
         for producer_id in [
             producer_id
             for producer_id, fence in self.fences.items()
@@ -165,7 +169,7 @@ class Transactions:
             del self.fences[producer_id]
 
     def attach(self, partitions: Mapping[Partition, PartitionLog], cursors: Cursors) -> None:
-        """Tell partitions and cursors, which a snapshot told of by themselves, what is open."""
+        """Register the open transactions with partitions and cursors that were restored from a snapshot."""
         begun = [
             (first, producer_id, partition)
             for producer_id, fence in self.fences.items()
@@ -178,7 +182,7 @@ class Transactions:
                 log.transactions = PartitionTransactions()
             log.transactions.open[producer_id] = first
         for producer_id, fence in self.fences.items():
-            # Snapshots of release 0.1.0 name checkpoints of partitions that were closed meanwhile: nobody holds these.
+            # Snapshots of release 0.1.0 may have staged checkpoints for closed partitions.
             fence.staged = {key: to for key, to in fence.staged.items() if (key.topic, key.partition) in partitions}
             for key in fence.staged:
                 cursors.hold(key, producer_id)
@@ -203,7 +207,7 @@ class Transactions:
 
 
 class StoredFence(NamedTuple):
-    """A fence as a snapshot tells it."""
+    """A fence as stored in a snapshot."""
 
     producer_id: int
     epoch: int

@@ -1,1 +1,1 @@
-"""Topics: made, changed and deleted, and what their partitions keep."""
+"""Topic administration, metadata and offsets, and the cleanup of partitions."""

@@ -1,10 +1,10 @@
-"""Topics, asked for by clients: validated here, decided by the log of group 0, opened in every group involved.
+"""Creating, altering and deleting topics.
 
-A request becomes a DATA command in group 0: a guard on what this node believes of the topic, and a record for `__meta`.
-The guard, not this node's view, decides; a view that is behind costs one more round, never a wrong answer. The caller
-is answered when the partitions are as wanted in all groups, as far as this node has applied them.
+A request is validated here and becomes a DATA command in Paxos group 0: a record for `__meta`, guarded by this node's
+view of the topic. The guard decides, so an outdated view costs one more round but never gives a wrong result. The
+caller gets its reply when the change has reached the topic's partitions in all Paxos groups.
 
-Invariant: ``done`` of a request is called exactly once, at the latest shortly after its time is up.
+Invariant: a request's ``done`` is called exactly once, at the latest shortly after its timeout.
 """
 
 from __future__ import annotations
@@ -41,26 +41,26 @@ from corgi.state.settings import (
 from corgi.state.topics import Topic, TopicRecord, Topics, created_id, default_anchor, encode_topic_record
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic, TopicInfo
 
-Done = Callable[[int, str, TopicInfo | None], None]  # error number (0 ok), message, the topic unless it is gone
+Done = Callable[[int, str, TopicInfo | None], None]  # error number or 0, message, the topic if it exists
 
 TIMEOUT_S_MAX = 600.0
-ROUNDS_MAX = 8  # how often a change is tried again because the topic changed meanwhile
+ROUNDS_MAX = 8  # retries after concurrent changes to the topic
 ANCHOR_MAX = 2**31 - 1
 MEMORY_PATIENCE_S = 5.0
-ASK_AGAIN_S = 0.02  # what other nodes have of a topic
-ASKED_S = 1.0  # … and for so long each time
-RISING_LOOK_S = 0.05  # how often it is seen whether the cluster has risen
+ASK_AGAIN_S = 0.02  # between queries to Paxos groups hosted elsewhere
+ASKED_S = 1.0  # the timeout of each such query
+RISING_LOOK_S = 0.05  # between checks of the feature level while it is being raised
 
 _META_GROUP = GroupId(0)
 _STANDING = (
-    "the groups of topics with durability memory do not answer, so no such topic can be made; if a majority of the "
-    "nodes lost its power, start each of these once with --accept-loss memory"
+    "the memory groups do not respond, so a topic with durability=memory cannot be created; if a majority of the "
+    "nodes lost power, start each of those once with --accept-loss memory"
 )
 _SYSTEM_TOPICS = {name: topic for topic, name in SYSTEM_TOPIC_NAMES.items()}
 
 
 class Opened(NamedTuple):
-    """A partition that is open, by a change of this version."""
+    """An open partition, and the version of its settings."""
 
     partition: int
     version: int
@@ -75,7 +75,7 @@ OPENED = Kind(12, TopicId, Opened, _opened)
 
 
 class _Request:
-    """One request under way. ``attempt`` makes its command from the present view and submits it."""
+    """A request in progress. ``attempt`` builds its command from the current view and submits it."""
 
     __slots__ = ("attempt", "deadline", "done", "rounds")
 
@@ -87,10 +87,10 @@ class _Request:
 
 
 class _Waiting:
-    """A decided request whose partitions are not yet as wanted everywhere.
+    """A committed request whose change has not reached all partitions yet.
 
-    ``left`` holds per group the partitions not yet seen so; ``version`` is the change that they have to know of, None
-    if they are to be closed.
+    ``left`` has the remaining partitions of each Paxos group. ``version`` is the change that they must reflect, or None
+    if they must be closed.
     """
 
     __slots__ = ("left", "request", "topic", "version")
@@ -102,7 +102,7 @@ class _Waiting:
         self.left = {group: some for group in range(groups) if (some := list(topic.partitions_in(GroupId(group))))}
 
     def look(self, group: PaxosGroup) -> bool:
-        """Strike out what is as wanted in ``group``; True when nothing is left in any group."""
+        """Remove the finished partitions of a local Paxos group. Return whether all partitions are finished."""
         if not group.held:
             return not self.left
         partitions = group.machine.partitions
@@ -111,7 +111,7 @@ class _Waiting:
         return self.told(group.id, found)
 
     def told(self, group: GroupId, versions: Mapping[int, int]) -> bool:
-        """The same from what is said of the group: the versions of its partitions that are open."""
+        """Remove a Paxos group's finished partitions, given the open ones' versions. Return whether all are finished."""
         left = self.left.get(group)
         while left:
             version = versions.get(left[-1])
@@ -134,28 +134,31 @@ class Administration(Service):
         memory_groups: int = 0,
         rising_to: Callable[[], Level] = lambda: levels.FIRST,
     ) -> None:
-        """``memory_groups``: so many of the node's groups, the last ones; ``rising_to``: the feature level that the
-        cluster is about to have."""
+        """The node's last ``memory_groups`` Paxos groups are memory groups.
+
+        ``rising_to`` returns the feature level to which the cluster is being raised.
+        """
         self._rising_to = rising_to
         self._host = host
-        self._groups, self._memory_groups = len(host.groups) - memory_groups, memory_groups  # of the bootstrap
-        self.when_opened: Callable[[Collection[str]], None] = _nothing  # partitions of these topics changed in a group
-        self.groups_for: Callable[[int], tuple[int, bytes]] = lambda _: (0, b"")  # as ``Membership.groups_for``
+        self._groups, self._memory_groups = len(host.groups) - memory_groups, memory_groups  # as bootstrapped
+        self.when_opened: Callable[[Collection[str]], None] = _nothing  # called when these topics' partitions change
+        self.groups_for: Callable[[int], tuple[int, bytes]] = lambda _: (0, b"")  # see ``Membership.groups_for``
         self._reconciler = PartitionReconciler(host)
         self._changed = self._topics.watch()
         self._waiting: dict[TopicId, list[_Waiting]] = {}
-        self._infos: dict[TopicId, tuple[Topic, TopicInfo]] = {}  # of topics that are open everywhere
-        self._rising: list[tuple[float, CreateTopic, Done]] = []  # wait for the cluster's feature level, and since when
+        self._infos: dict[TopicId, tuple[Topic, TopicInfo]] = {}  # cache of fully open topics
+        self._rising: list[tuple[float, CreateTopic, Done]] = []  # waiting for the feature level, since a time
         self._questions = questions
-        self._asking: list[_Waiting] = []  # of groups that do not lie here, …
-        self._ask_at = 0.0  # … then
+        self._asking: list[_Waiting] = []  # waiting for Paxos groups hosted elsewhere
+        self._ask_at = 0.0  # when to query those groups again
 
     # -- requests -------------------------------------------------------------------------------------------------
 
     def create(self, message: CreateTopic, done: Done) -> None:
-        """Create a topic; answers "topic-exists", "invalid-topic-name", "invalid-argument", "unknown-topic"…
+        """Create a topic. Errors include "topic-exists", "invalid-topic-name" and "invalid-argument".
 
-        With ``colocate_with`` partition p lies in the group of that topic's partition p; both have as many partitions.
+        With ``colocate_with``, each partition shares a Paxos group with the same partition of that topic. Both topics
+        must have the same number of partitions.
         """
         try:
             check_topic_name(message.name, self._host.meta.level)
@@ -166,12 +169,12 @@ class Administration(Service):
             self._check_level(message.config)
             if not -1 <= message.anchor <= ANCHOR_MAX:
                 raise CorgiError(
-                    "invalid-argument", f"anchor is -1 (chosen) or 0 to {ANCHOR_MAX}, not {message.anchor}"
+                    "invalid-argument", f"anchor must be -1 (automatic) or 0 to {ANCHOR_MAX}, not {message.anchor}"
                 )
             if message.colocate_with and own_replicas(message.config):
-                raise CorgiError("invalid-argument", "colocate_with already decides the replicas; give one of them")
+                raise CorgiError("invalid-argument", "colocate_with determines the replicas; set only one of the two")
             if message.colocate_with and message.anchor != -1:
-                raise CorgiError("invalid-argument", "colocate_with already decides the anchor; give one of them")
+                raise CorgiError("invalid-argument", "colocate_with determines the anchor; set only one of the two")
         except CorgiError as error:
             if error.code == "unsettled" and message.timeout_ms > RISING_LOOK_S * 1000:
                 self._rising.append((self._host.clock.now(), message, done))
@@ -181,15 +184,15 @@ class Administration(Service):
         self._start(done, message.timeout_ms, lambda request: self._try_create(request, message))
 
     def alter(self, message: AlterTopic, done: Done) -> None:
-        """Change settings and add partitions; answers "unknown-topic", "invalid-argument"…"""
+        """Change settings and add partitions. Errors include "unknown-topic" and "invalid-argument"."""
         self._start(done, message.timeout_ms, lambda request: self._try_alter(request, message))
 
     def delete(self, message: DeleteTopic, done: Done) -> None:
-        """Delete a topic with all that it holds; answers "unknown-topic"…"""
+        """Delete a topic and its messages. Errors include "unknown-topic"."""
         self._start(done, message.timeout_ms, lambda request: self._try_delete(request, message))
 
     def topic_info(self, name: str) -> TopicInfo:
-        """The topic as this node knows it; ``error`` is "unknown-topic" if it does not. Also of system topics."""
+        """Return this node's view of a user or system topic. Its ``error`` is "unknown-topic" if there is none."""
         topic = self._topics.get(name)
         if topic is not None:
             return self._info(topic)
@@ -200,13 +203,12 @@ class Administration(Service):
         return TopicInfo(name, system, tuple(range(groups)), {})
 
     def topic_infos(self) -> list[TopicInfo]:
-        """All user topics, in the order of their creation."""
+        """Return all user topics, in order of creation."""
         return [self._info(topic) for topic in self._topics.by_name.values()]
 
     # -- facts ----------------------------------------------------------------------------------------------------
 
     def applied(self, group: PaxosGroup) -> None:
-        """Values were applied in ``group``; called once per turn for each such group."""
         if group.id == _META_GROUP and self._changed:
             changed = list(self._changed)
             self._changed.clear()
@@ -225,11 +227,9 @@ class Administration(Service):
         self._reconciler.drive(group, self._host.clock.now())
 
     def leader_changed(self, group: PaxosGroup) -> None:
-        """Another node, or this one, leads ``group`` from now on."""
         self._reconciler.leader_changed(group)
 
     def next_deadline(self) -> float | None:
-        """When ``advance`` must be called at the latest (monotonic seconds)."""
         deadline = self._reconciler.next_deadline()
         if self._asking:
             deadline = self._ask_at if deadline is None else min(deadline, self._ask_at)
@@ -243,7 +243,6 @@ class Administration(Service):
         return deadline
 
     def advance(self, now: float) -> None:
-        """Run what is due."""
         if self._asking and now >= self._ask_at:
             asking, self._asking = self._asking, []
             for one in asking:
@@ -255,7 +254,11 @@ class Administration(Service):
                 self.create(replace(message, timeout_ms=max(left_ms, 1)), done)
         for topic in list(self._waiting):
             for waiting in [one for one in self._waiting[topic] if now >= one.request.deadline]:
-                self._finish(waiting, errors.TIMEOUT, "decided, but not yet so in all groups when the time was up")
+                self._finish(
+                    waiting,
+                    errors.TIMEOUT,
+                    "the change was committed, but had not reached all partitions at the timeout",
+                )
         self._reconciler.drive_all(now)
 
     # -- one round ------------------------------------------------------------------------------------------------
@@ -265,12 +268,12 @@ class Administration(Service):
         attempt(_Request(done, self._host.clock.now() + timeout_s, attempt))
 
     def _check_level(self, config: Mapping[str, str] | Mapping[str, str | None]) -> None:
-        """Raises "unsupported-version"; "unsettled", to be tried again, if that is about to change."""
+        """Raise "unsupported-version" if a setting needs a higher level, or "unsettled" if that is being raised."""
         try:
             check_level(config, self._host.meta.level)
         except CorgiError:
             check_level(config, self._rising_to())
-            raise CorgiError("unsettled", "the cluster is rising to the feature level that this needs") from None
+            raise CorgiError("unsettled", "the cluster is being raised to the feature level that this needs") from None
 
     def _try_create(self, request: _Request, message: CreateTopic) -> None:
         groups, first = self._groups, 0
@@ -278,7 +281,7 @@ class Administration(Service):
         if in_memory(message.config):
             groups, first = self._memory_groups, groups
             if not groups:
-                what = "this cluster has no memory groups, so no topic with durability memory"
+                what = "this cluster has no memory groups, which durability=memory needs"
                 hint = "memory_groups is fixed when the cluster is bootstrapped"
                 request.done(errors.INVALID_ARGUMENT, f"{what}; {hint}", None)
                 return
@@ -309,13 +312,18 @@ class Administration(Service):
             self._submit(request, message.name, record, guards, None)
 
     def _groups_of_its_own(self, request: _Request, replicas: int) -> int | None:
-        """The first group of those with so many replicas. None: they are made first, or the request is refused."""
+        """Return the first Paxos group with this replica count.
+
+        Return None if the request was refused, or will be attempted again after such groups are created.
+        """
 
         def made(outcome: Outcome) -> None:
             if outcome.error in (errors.OK, errors.UNSETTLED) and self._host.clock.now() < request.deadline:
                 request.attempt(request)
             else:
-                request.done(outcome.error or errors.TIMEOUT, f"groups with {replicas} replicas were not made", None)
+                request.done(
+                    outcome.error or errors.TIMEOUT, f"Paxos groups with {replicas} replicas could not be created", None
+                )
 
         try:
             first, batch = self.groups_for(replicas)
@@ -329,7 +337,7 @@ class Administration(Service):
         return None
 
     def _when_memory_goes(self, request: _Request, then: Callable[[], None]) -> None:
-        """Nobody can open a topic in memory groups that stand still, and other requests would wait for it."""
+        """Call ``then`` if all memory groups respond. A topic that cannot be opened would block other requests."""
         left = set(range(self._groups, self._groups + self._memory_groups))
 
         def passed(group: int, outcome: Outcome) -> None:
@@ -361,21 +369,24 @@ class Administration(Service):
             check_settings(message.config)
             self._check_level(message.config)
             if in_memory(config) != in_memory(topic.config):
-                what = f"the durability of {topic.name!r} was decided when it was created"
+                what = f"the durability of {topic.name!r} cannot be changed after its creation"
                 raise CorgiError("invalid-argument", what)
             if own_replicas(config) != own_replicas(topic.config):
-                what = f"how many replicas {topic.name!r} has was decided when it was created"
-                raise CorgiError("invalid-argument", f"{what}; for topics without a number: corgi cluster replicas")
+                what = f"the replica count of {topic.name!r} cannot be changed after its creation"
+                raise CorgiError("invalid-argument", f"{what}; to change the default: corgi cluster replicas")
             if has_queues(config) != has_queues(topic.config):
-                raise CorgiError("invalid-argument", f"whether {topic.name!r} has queues was decided at its creation")
+                raise CorgiError(
+                    "invalid-argument", f"the queues setting of {topic.name!r} cannot be changed after its creation"
+                )
             check_together(config)
             check_letter_limit(topic.name, config)
             if has_queues(config) and partitions != topic.partitions:
-                what = f"{topic.name!r} has queues, which would move: it keeps its {topic.partitions} partitions"
+                what = f"{topic.name!r} must keep its {topic.partitions} partitions, because its queues would move"
                 raise CorgiError("invalid-argument", what)
             if partitions < topic.partitions:
                 raise CorgiError(
-                    "invalid-argument", f"{topic.name!r} has {topic.partitions} partitions; their number never shrinks"
+                    "invalid-argument",
+                    f"{topic.name!r} has {topic.partitions} partitions, and that number cannot be reduced",
                 )
         except CorgiError as error:
             request.done(error.kind.number, error.message, None)
@@ -391,7 +402,7 @@ class Administration(Service):
             self._submit(request, topic.name, None, [guard], topic)
 
     def _found(self, request: _Request, name: str) -> Topic | None:
-        """The topic; if it is not known here, first catch up with the log once, then answer "unknown-topic"."""
+        """Return the topic. If it is unknown here, catch up with the log once before replying "unknown-topic"."""
         topic = self._topics.get(name)
         if topic is not None:
             return topic
@@ -432,7 +443,7 @@ class Administration(Service):
         batch = encode_topic_record(name, record, self._host.wall_ms())
         body = encode_data([(META, 0, batch)], guards)
         left_s = self._left_s(request)
-        makes_room = deleted is not None or bool(record and record.topic)  # creating a topic does not
+        makes_room = deleted is not None or bool(record and record.topic)  # only creation is refused on a full disk
         self._host.submit(_META_GROUP, CommandKind.DATA, body, decided, timeout_s=left_s, makes_room=makes_room)
 
     def _again(self, request: _Request) -> None:
@@ -450,7 +461,7 @@ class Administration(Service):
     def _await_opening(self, request: _Request, topic: TopicId, version: int) -> None:
         present = self._topics.by_id.get(topic)
         if present is None:
-            request.done(errors.UNKNOWN_TOPIC, "the topic was deleted at once by somebody else", None)
+            request.done(errors.UNKNOWN_TOPIC, "the topic was deleted concurrently", None)
         else:
             self._wait(_Waiting(request, present, version, len(self._host.groups)))
 
@@ -459,7 +470,7 @@ class Administration(Service):
         self._ask(waiting)
 
     def _ask(self, waiting: _Waiting) -> None:
-        """Look what has become of the topic, and ask groups that do not lie here; again and again, as groups move."""
+        """Check local Paxos groups for the change and query the others. This repeats, because groups can move."""
         groups, topic = self._host.groups, waiting.topic.topic
         if waiting not in self._waiting.get(topic, ()):
             return
@@ -493,7 +504,7 @@ class Administration(Service):
         if topic not in self._topics.by_id:
             for waiting in list(self._waiting.get(topic, ())):
                 if waiting.version is not None:
-                    self._finish(waiting, errors.UNKNOWN_TOPIC, f"{waiting.topic.name!r} was deleted meanwhile")
+                    self._finish(waiting, errors.UNKNOWN_TOPIC, f"{waiting.topic.name!r} was deleted concurrently")
 
     def _finish(self, waiting: _Waiting, error: int, message: str) -> None:
         topic = waiting.topic.topic
@@ -525,14 +536,14 @@ class Administration(Service):
 
 
 def _unlike(beside: Topic, message: CreateTopic) -> str:
-    """Why the topic cannot lie beside this one, or nothing."""
+    """Return why the new topic cannot be colocated with ``beside``, or ""."""
     if beside.partitions != message.partitions:
         has = f"{beside.name!r} has {beside.partitions} partitions"
-        return f"{has}; a topic beside it needs as many, not {message.partitions}"
+        return f"{has}; a colocated topic needs as many, not {message.partitions}"
     if in_memory(beside.config) != in_memory(message.config):
-        return f"{beside.name!r} has another durability; a topic beside it needs the same"
+        return f"{beside.name!r} has a different durability; a colocated topic needs the same"
     return ""
 
 
 def _nothing(_names: Collection[str]) -> None:
-    """Nobody wants to know."""
+    """Do nothing. This is the default callback."""

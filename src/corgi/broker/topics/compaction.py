@@ -1,17 +1,19 @@
-"""Compaction by key: whoever leads a group has of its compacted partitions what newer records supersede removed.
+"""The driver of compaction by key, for the Paxos groups that this node leads.
 
-A pass over one partition, as a story: (1) enough of it is new since the last pass, or its tombstones may go; (2) the
-new part is read, up to what is too young or what the memory for keys allows, and the newest offset of each key noted;
-(3) everything up to there is read, and what is left of each batch that is not left whole is proposed, piece by piece,
-the next one when the last was applied; (4) the last command says how far the pass went. If anything goes wrong (another
-node leads, somebody else compacted, a value cannot be read), the pass ends where it is: what was applied holds, and a
-later pass begins anew.
+A pass over one partition has four steps:
+1. It starts when enough of the partition is new since the last pass, or when tombstones have expired.
+2. It reads the new part and notes each key's newest offset, up to the compaction lag or the memory limit.
+3. It reads everything up to that point and proposes replacements, one command at a time.
+4. Its last command records how far the pass went.
+A pass is abandoned if the leader changes, another node has compacted, or a value cannot be read. What it has applied
+holds, and a later pass starts again.
 
-Messages that are to be published later outlive their neighbours in the log, and a value is kept as long as anything in
-it. So a pass over them also moves those that are new to it: what is far off lies together, away from what is soon gone.
+`__delay` is compacted too, and skips step 2 because the timer table has the offsets. Timers outlive the messages that
+share their Paxos values, and would keep those values on disk. So a pass also moves the timers that are new to it, which
+stores long-lived timers together.
 
-Invariant: one pass at a time; at most so many bytes read per second, STEP_BYTES between two turns of the loop, one
-command on its way.
+Invariant: one pass runs at a time, with one command in flight. It reads at most ``compaction_bytes_per_s``, and
+processes at most STEP_BYTES per event loop iteration.
 """
 
 from __future__ import annotations
@@ -43,18 +45,18 @@ from corgi.state.settings import compacted, min_cleanable_dirty_ratio, min_compa
 from corgi.state.timeline import UNKNOWN, Timeline
 
 PARTITIONS_PER_LOOK = 200
-STEP_BYTES = 48 * KIB  # of batches: with small records about a millisecond
+STEP_BYTES = 48 * KIB  # about a millisecond of work with small records
 STEP_BATCHES = 200
-TIMERS_BYTES_MIN = 256 * KIB  # of new timers, each of which may keep a whole value
-TIMER_BYTES = KIB  # what one counts for: it is small, and takes as long as larger batches
-TIMERS_CHANGED_MAX = 128  # by one command: what is due waits meanwhile
+TIMERS_BYTES_MIN = 256 * KIB  # of new timers before a pass; each may keep a whole value on disk
+TIMER_BYTES = KIB  # the budget charged per timer batch, which is small but takes as long as a larger one
+TIMERS_CHANGED_MAX = 128  # per command, because due timers wait while it is applied
 SUBMIT_TIMEOUT_S = 10.0
-REST_S = 5.0  # after a pass that was given up
-VALUE_S = 60.0  # for a value, which may have to come from a peer
+REST_S = 5.0  # the pause after an abandoned pass
+VALUE_S = 60.0  # the timeout for reading a value, which may have to come from a peer
 
 
 class Work(NamedTuple):
-    """What is to be done in a partition: everything below ``to``, tombstones below ``horizon`` as well."""
+    """The plan of a pass: compact below ``to``, and drop the tombstones below ``horizon``."""
 
     to: Offset
     horizon: Offset
@@ -62,7 +64,7 @@ class Work(NamedTuple):
 
 
 class _Pass:
-    """One pass. ``position``: the next offset to look at, in the new part first (``noting``), then in all of it."""
+    """The state of a pass. ``position`` is the next offset to read; ``noting`` is true during step 2."""
 
     __slots__ = (
         "before",
@@ -94,7 +96,7 @@ class _Pass:
         self.position = log.start if timers else max(log.cleaned.to, log.start)
         self.moved_from = max(log.cleaned.to, log.start) if timers else log.end
         self.before = log.cleaned.commands
-        self.left = False  # tombstones
+        self.left = False  # whether tombstones remain
         self.changes: list[tuple[Offset, Buffer | None]] = []
         self.size = 0
         self.entries = 0
@@ -106,24 +108,24 @@ class _Pass:
 
 
 class Compaction:
-    """Drives the partitions of the groups that this node leads."""
+    """Runs compaction passes."""
 
     def __init__(self, host: ServiceHost, read: ReadValue) -> None:
         self._host = host
         self._read = read
         self._pass: _Pass | None = None
-        self._round: Iterator[tuple[PaxosGroup, PartitionLog]] = iter(())  # partitions that are still to be looked at
+        self._round: Iterator[tuple[PaxosGroup, PartitionLog]] = iter(())  # partitions still to be checked
         self._retired: NewestOffsets | None = None
         self._budget = 0.0
         self._since = host.clock.now()
-        self.look_at = host.clock.now()  # when it looks for something to do, if it has nothing
+        self.look_at = host.clock.now()  # when to check the partitions again
 
     @property
     def busy(self) -> bool:
         return self._pass is not None
 
     def advance(self, now: float) -> None:
-        """Time has passed: there is budget to read, or something to look for."""
+        """Add to the read budget, enforce timeouts, and start a pass if one is due."""
         per_second = self._host.options.compaction_bytes_per_s
         self._budget = min(self._budget + (now - self._since) * per_second, per_second / 4)
         self._since = now
@@ -136,7 +138,7 @@ class Compaction:
             self._look(now)
 
     def step(self) -> bool:
-        """At the end of a turn: do a piece of the pass; True if more could be done at once."""
+        """Run a slice of the pass at the end of an event loop iteration. Return whether more work is ready."""
         if self._retired is not None and not self._retired.free():
             self._retired = None
         found = self._pass
@@ -151,7 +153,7 @@ class Compaction:
         return self._retired is not None
 
     def _look(self, now: float) -> None:
-        """Look for a partition in which something is to be done."""
+        """Check some partitions, and start a pass on the first that needs one."""
         room = PARTITIONS_PER_LOOK
         now_ms = self._host.wall_ms()
         for group, log in self._round:
@@ -174,7 +176,7 @@ class Compaction:
                     yield group, log
 
     def _one_batch(self, found: _Pass) -> int:
-        """Take the next batch, or what comes when there is none; the bytes that it had."""
+        """Process the next batch and return its size. After the last one, go to the next step."""
         log, to = found.log, found.work.to
         if not log.open or log.cleaned.commands != found.before:
             self._give_up()
@@ -219,7 +221,7 @@ class Compaction:
         return entry.length
 
     def _value(self, found: _Pass, slot: Slot) -> Buffer | None:
-        """The value of a slot, or None: it is being read, or the pass was given up."""
+        """Return a slot's value, or None if it is being read or the pass was abandoned."""
         if slot == found.slot:
             return found.value
         self._budget -= found.group.slots.length(slot)
@@ -243,7 +245,7 @@ class Compaction:
         return value
 
     def _submit(self, found: _Pass, done_to: Offset) -> None:
-        """Propose what was found, and go on when it is applied."""
+        """Propose the collected changes. The pass continues when they are applied."""
         body = encode_compacted(
             Compacted(
                 found.log.topic,
@@ -291,7 +293,7 @@ class Compaction:
 
 
 def due(log: PartitionLog, now_ms: int, bytes_min: int, timeline: Timeline = UNKNOWN) -> Work | None:
-    """What compaction has to do in a partition at ``now_ms`` by its settings, if anything."""
+    """Return the pass that a partition needs at ``now_ms``, or None."""
     if not log.open or log.count < 2 or not compacted(log.config):
         return None
     if log.topic < FIRST_USER_TOPIC:
@@ -299,7 +301,7 @@ def due(log: PartitionLog, now_ms: int, bytes_min: int, timeline: Timeline = UNK
             return None
         bytes_min = min(bytes_min, TIMERS_BYTES_MIN)
     cleaned = log.cleaned
-    until = log.count - 1  # the newest batch is never touched
+    until = log.count - 1  # the newest batch is never compacted
     lag_ms = min_compaction_lag_ms(log.config)
     if lag_ms:
         until = min(until, log.find_since(now_ms - lag_ms + 1, now_ms, timeline))
@@ -316,6 +318,6 @@ def due(log: PartitionLog, now_ms: int, bytes_min: int, timeline: Timeline = UNK
 
 
 def dirty_ratio(log: PartitionLog) -> float:
-    """The share of a partition's bytes that compaction has not seen."""
+    """Return the share of a partition's bytes that compaction has not seen."""
     size = log.bytes
     return log.bytes_from(log.find(log.cleaned.to), log.count) / size if size else 0.0

@@ -1,7 +1,7 @@
-"""DeleteRecords: the log start of partitions is moved because somebody asks for it, as retention moves it by itself.
+"""DeleteRecords: moving the log start of partitions on request.
 
-The end is asked for first, so a start is never moved beyond what exists: that is refused, as is going back quietly
-taken for done. Answered with the log start that is in force when the command is applied.
+The end offsets are queried first, and an offset past the end is refused. An offset below the current start succeeds
+without effect. The reply has the log start after the command was applied.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ NO_OFFSET = Offset(-1)
 
 
 class Deletions(Service):
-    """Requests that forget the beginning of partitions."""
+    """Handles DeleteRecords."""
 
     __slots__ = ("_host", "_offsets", "_router")
 
@@ -38,7 +38,7 @@ class Deletions(Service):
         return {DeleteRecords: plain(self.received)}
 
     def received(self, client: ClientSession, correlation: int, message: DeleteRecords) -> None:
-        """Raises CorgiError "invalid-argument", "overloaded"."""
+        """Start a deletion. Raises CorgiError "invalid-argument" or "overloaded"."""
         patience_s = timeout_s(message.timeout_ms)
         check_count("partitions", len(message.partitions), REQUEST_PARTITIONS_MAX)
         wanted: list[Wanted] = []
@@ -71,14 +71,14 @@ class _Deletion:
         self._wanted = message.partitions
         self._until = host.clock.now() + patience_s
         self._errors = [OK] * len(message.partitions)
-        self._least = [NO_OFFSET] * len(message.partitions)  # of the starts: a replica that lags may tell less
+        self._least = [NO_OFFSET] * len(message.partitions)  # lower bounds for the reply, because a replica may lag
         self._waiting = 1
 
     def _left_s(self) -> float:
         return max(self._until - self._host.clock.now(), 0.001)
 
     def begin(self, found: Mapping[Wanted, Answer]) -> None:
-        """Where the partitions begin and end is known."""
+        """Propose the new log starts, given the partitions' current start and end offsets."""
         starts: dict[GroupId, list[tuple[int, tuple[TopicId, int, Offset]]]] = {}
         for i, (topic, partition, offset) in enumerate(self._wanted):
             error, end, _ = found.get((topic, partition, END), (UNKNOWN_TOPIC, NO_OFFSET, 0))

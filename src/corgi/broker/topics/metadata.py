@@ -1,8 +1,8 @@
-"""Metadata: nodes, groups with their leaders, topics; and telling those who watch what changed, once per loop turn.
+"""Metadata requests for nodes, leaders and topics, and change notifications once per event loop iteration.
 
-A topic that is asked for by name and not known here is looked for behind the log of group 0 before it is called
-unknown, for it may just have been created through another node. One that is known may be deleted by now: who must not
-be told of that one asks to ``confirm``. That nodes or replica sets have changed is told as a change of `__meta`.
+Before a named topic is reported as unknown, the node catches up with Paxos group 0: another node may have just created
+it. A known topic may already be deleted; a client that needs certainty sets ``confirm``. Changes of nodes and replica
+sets are reported as a change of `__meta`.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ META_GROUP = GroupId(0)
 
 
 class _News:
-    """What a watcher has yet to hear: groups whose leader changed, names of topics."""
+    """A watcher's pending notifications: Paxos groups with a new leader, and changed topics."""
 
     __slots__ = ("groups", "topics")
 
@@ -44,7 +44,7 @@ class _News:
 
 
 class MetadataQueries(Service):
-    """Answers Metadata and keeps the watchers."""
+    """Answers Metadata requests and notifies watchers."""
 
     __slots__ = (
         "_administration",
@@ -63,17 +63,17 @@ class MetadataQueries(Service):
         self._administration = administration
         self._barriers = barriers
         self._watchers: dict[ClientSession, _News] = {}
-        self._waiting: dict[ClientSession, None] = {}  # watchers with news, too slow to be told
+        self._waiting: dict[ClientSession, None] = {}  # watchers whose connections are congested
         self._leaders: dict[GroupId, None] = {}
         self._names: dict[str, None] = {}
-        self._options = host.options  # as watchers know them, …
-        self._replicas = {group.id: replicas_of(group) for group in host.groups}  # … and these
+        self._options = host.options  # as last reported to watchers
+        self._replicas = {group.id: replicas_of(group) for group in host.groups}  # likewise
 
     def handlers(self) -> Mapping[type, Handler]:
         return {Metadata: plain(self.received)}
 
     def received(self, client: ClientSession, correlation: int, message: Metadata) -> None:
-        """Raises CorgiError "invalid-argument", "overloaded"."""
+        """Answer a Metadata request. Raises CorgiError "invalid-argument" or "overloaded"."""
         if message.topics:
             check_count("topics", len(message.topics), REQUEST_PARTITIONS_MAX)
         if message.watch:
@@ -101,7 +101,7 @@ class MetadataQueries(Service):
         self._waiting.pop(client, None)
 
     def client_drained(self, client: ClientSession) -> None:
-        """A slow watcher can be told now what it missed."""
+        """Send a congested watcher its pending notifications."""
         if client in self._waiting:
             del self._waiting[client]
             self._tell(client, self._watchers[client])
@@ -116,7 +116,7 @@ class MetadataQueries(Service):
         self._names.update(dict.fromkeys(names))
 
     def flush(self) -> None:
-        """Tell the watchers what changed in this turn."""
+        """Notify the watchers of the changes in this event loop iteration."""
         if self._host.options is not self._options:
             self._look_at_nodes()
         if not (self._leaders or self._names):
@@ -129,7 +129,7 @@ class MetadataQueries(Service):
         self._names.clear()
 
     def _look_at_nodes(self) -> None:
-        """Clients of release 0.1.0 ask again only for topics that they use, so all topics are named."""
+        """Report changed nodes as a change of all topics, because 0.1.0 clients refresh only the topics they use."""
         before, now = self._options, self._host.options
         self._options = now
         if (before.addresses, before.all_groups) != (now.addresses, now.all_groups):
@@ -172,7 +172,7 @@ class MetadataQueries(Service):
         )
 
     def _topic(self, name: str, error: int) -> TopicInfo:
-        """``error``: why it could not be confirmed that an unknown topic does not exist."""
+        """Describe a topic. ``error`` replaces "unknown-topic" if the topic's absence could not be confirmed."""
         info = self._administration.topic_info(name)
         if info.error == UNKNOWN_TOPIC and error:
             return TopicInfo(name, TopicId(0), (), {}, error, open=False)

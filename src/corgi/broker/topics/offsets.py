@@ -1,9 +1,8 @@
-"""ListOffsets: the start, the end, how far compaction has come, or the place of a time in each partition.
+"""ListOffsets: a partition's start, end, compaction progress, or offset for a timestamp.
 
-Any node answers, with what the leaders of the Paxos groups tell. What is said of the end contains all that was
-acknowledged before the question; a time for which there is no batch is such a statement too. The start needs no
-certainty, nor does how far compaction has come: they only ever move up, and an offset below the start is refused
-wherever it is read.
+Any node answers, by querying the leaders. The end offset is linearizable: it includes everything acknowledged before
+the request. So is a lookup by time, since it may find no batch. The start and the compaction progress may be stale.
+They only increase, and a read below the start is refused anyway.
 """
 
 from __future__ import annotations
@@ -33,7 +32,7 @@ MOVES_UP = (START, COMPACTED)
 NO_OFFSET = Offset(-1)
 NO_TIME = -1
 
-Wanted = tuple[TopicId, int, int]  # topic, partition, and a time or one of the above
+Wanted = tuple[TopicId, int, int]  # topic, partition, and a timestamp or one of the constants above
 Answer = tuple[int, Offset, int]  # error, offset, time
 
 
@@ -42,7 +41,7 @@ class PlacesIn(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 class Place(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """What was found for one that was ``wanted``; ``error`` if the partition is not open."""
+    """The result of one lookup. ``error`` is set if the partition is not open."""
 
     wanted: Wanted
     error: int = OK
@@ -76,7 +75,7 @@ PLACES = Kind(4, PlacesIn, Place, _router)
 
 
 class OffsetQueries(Service):
-    """Questions about where a partition begins and ends."""
+    """Handles ListOffsets, and offset lookups for other services."""
 
     __slots__ = ("_host", "_questions", "_router")
 
@@ -89,7 +88,7 @@ class OffsetQueries(Service):
         return {ListOffsets: plain(self.received)}
 
     def received(self, client: ClientSession, correlation: int, message: ListOffsets) -> None:
-        """Raises CorgiError "invalid-argument", "overloaded"."""
+        """Answer a ListOffsets request. Raises CorgiError "invalid-argument" or "overloaded"."""
         patience_s = timeout_s(message.timeout_ms)
         check_count("partitions", len(message.partitions), REQUEST_PARTITIONS_MAX)
         for _, _, timestamp in message.partitions:
@@ -107,7 +106,7 @@ class OffsetQueries(Service):
         patience_s: float,
         then: Callable[[Mapping[Wanted, Answer]], None],
     ) -> None:
-        """Tell the place of each. Raises CorgiError "overloaded"."""
+        """Look up the offsets and pass them to ``then``. Raises CorgiError "overloaded"."""
         until = self._host.clock.now() + patience_s
         found: dict[Wanted, Answer] = {}
         certain: dict[GroupId, list[Wanted]] = {}
@@ -137,7 +136,7 @@ class OffsetQueries(Service):
         self._questions.ask(client, PLACES, _asked(moving), patience_s, with_moving, current=False)
 
     def _known(self, place: Place) -> Answer:
-        """Its topic may be deleted by now."""
+        """Return a lookup's answer, or an error if the topic has been deleted since."""
         try:
             self._router.group_to_read(*place.wanted[:2])
         except CorgiError as gone:

@@ -1,10 +1,10 @@
-"""Keeps the partitions that each group holds as `__meta` says: opens new ones, tells new settings, closes old ones.
+"""Reconciliation of each Paxos group's partitions with `__meta`: opening, updating and closing them.
 
-Apply in a group may read nothing but that group, so what `__meta` says has to be written into it. Whoever leads the
-group does so, with commands that may be repeated at will: each carries the end of `__meta/0` that its sender knew, and
-the group refuses what is older than what it knows.
+Applying a command may read only that group's state, so the metadata must be copied into each group. The leader does
+that with idempotent commands. Each carries the end offset of `__meta/0` that its sender knew, and the group refuses a
+command that is older than what it has.
 
-Invariant: at most one command per topic and group is in flight from here, and a turn does a bounded amount of work.
+Invariant: at most one command per topic and Paxos group is in flight, and work per event loop iteration is bounded.
 """
 
 from __future__ import annotations
@@ -19,15 +19,15 @@ from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_partition_close,
 from corgi.state.outcomes import Outcome
 from corgi.state.topics import Topics
 
-COMMANDS_IN_FLIGHT = 8  # per group
-PARTITIONS_PER_TURN = 2_000  # looked at per group before the loop does something else
+COMMANDS_IN_FLIGHT = 8  # per Paxos group
+PARTITIONS_PER_TURN = 2_000  # checked per Paxos group in one event loop iteration
 SUBMIT_TIMEOUT_S = 5.0
 RETRY_S = 0.100
 SWEEP_DELAY_S = 0.050  # a new leader first serves the writes that waited for it
 
 
 class _Work:
-    """What may have to be done in one group. ``sweep_at``: when everything is to be looked at (None: no need)."""
+    """The pending work of one Paxos group. ``sweep_at`` is when to check all topics, or None."""
 
     __slots__ = ("busy", "doubtful", "not_before", "sweep_at")
 
@@ -39,21 +39,21 @@ class _Work:
 
 
 class PartitionReconciler:
-    """Drives every group that this node leads towards what this node knows of `__meta`."""
+    """Reconciles the Paxos groups that this node leads with its view of `__meta`."""
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
-        self._work: dict[GroupId, _Work] = {}  # groups with something to do
+        self._work: dict[GroupId, _Work] = {}  # only groups with pending work
 
     def topics_changed(self, topics: Iterable[TopicId]) -> None:
-        """`__meta` says something new of these topics."""
+        """Schedule a check of topics that changed in `__meta`."""
         ids = dict.fromkeys(topics)
         for group in self._host.groups:
             if group.replica.leading:
                 self._of(group).doubtful.update(ids)
 
     def partitions_changed(self, group: PaxosGroup, topics: Iterable[TopicId]) -> None:
-        """Partitions of these topics were opened or closed in ``group``, perhaps by somebody who knew less."""
+        """Schedule a check of topics whose partitions changed in ``group``, perhaps from an outdated view."""
         if group.replica.leading:
             self._of(group).doubtful.update(dict.fromkeys(topics))
 
@@ -61,7 +61,7 @@ class PartitionReconciler:
         self._of(group).sweep_at = self._host.clock.now() + SWEEP_DELAY_S
 
     def next_deadline(self) -> float | None:
-        """When ``drive`` has something to do."""
+        """Return when ``drive`` must be called next."""
         deadlines = []
         for group, work in self._work.items():
             if self._host.groups[group].replica.leading:
@@ -76,12 +76,12 @@ class PartitionReconciler:
             self.drive(self._host.groups[group], now)
 
     def drive(self, group: PaxosGroup, now: float) -> None:
-        """Submit what is due in one group."""
+        """Submit the due commands of one Paxos group."""
         work = self._work.get(group.id)
         if work is None:
             return
         if not group.replica.leading:
-            work.doubtful.clear()  # the next leader looks at everything
+            work.doubtful.clear()  # the next leader checks everything
             work.sweep_at = None
         elif work.sweep_at is not None and now >= work.sweep_at:
             work.sweep_at = None
@@ -95,13 +95,13 @@ class PartitionReconciler:
             and looked_at < PARTITIONS_PER_TURN
         ):
             topic, _ = work.doubtful.popitem()
-            if topic not in work.busy:  # else it is looked at again when the answer comes
+            if topic not in work.busy:  # a busy topic is checked again when its outcome arrives
                 looked_at += self._look(group, work, topic)
         if not (work.doubtful or work.busy or work.sweep_at):
             del self._work[group.id]
 
     def _look(self, group: PaxosGroup, work: _Work, topic: TopicId) -> int:
-        """Compare one topic with the group and submit the next command; returns the number of partitions seen."""
+        """Submit the next command for one topic, if it needs one. Return the number of partitions checked."""
         topics = self._topics()
         partitions = group.machine.partitions
         wanted = topics.by_id.get(topic)

@@ -1,4 +1,4 @@
-"""CreateTopic, AlterTopic, DeleteTopic: checked for form here, done by the administration."""
+"""The CreateTopic, AlterTopic and DeleteTopic handlers. They check ranges and pass the request to ``administration``."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic, TopicInfo,
 
 
 class TopicRequests(Service):
-    """Requests that change topics."""
+    """Handles the requests that change topics. Each handler raises CorgiError "invalid-argument" for a bad range."""
 
     __slots__ = ("_administration",)
 
@@ -24,19 +24,16 @@ class TopicRequests(Service):
         return {CreateTopic: plain(self.create), AlterTopic: plain(self.alter), DeleteTopic: plain(self.delete)}
 
     def create(self, client: ClientSession, correlation: int, message: CreateTopic) -> None:
-        """Raises CorgiError "invalid-argument"."""
         timeout_s(message.timeout_ms)
         check_range("partitions", message.partitions, 1, PARTITIONS_MAX)
         self._administration.create(message, _answer(client, correlation))
 
     def alter(self, client: ClientSession, correlation: int, message: AlterTopic) -> None:
-        """Raises CorgiError "invalid-argument"."""
         timeout_s(message.timeout_ms)
         check_range("partitions", message.partitions, 0, PARTITIONS_MAX)
         self._administration.alter(message, _answer(client, correlation))
 
     def delete(self, client: ClientSession, correlation: int, message: DeleteTopic) -> None:
-        """Raises CorgiError "invalid-argument"."""
         timeout_s(message.timeout_ms)
         self._administration.delete(message, _answer(client, correlation))
 
