@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING
 
-from cyclopts import App, Parameter
+from cyclopts import App
 
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json, print_table
+from corgi.cli.output import LimitOption, OutputOption, print_json, print_table
 from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
     from corgi.client.timers import TimerList
-
-LIMIT_DEFAULT = 20
 
 app = App(
     name="timer",
@@ -33,8 +31,7 @@ def list_(
     topic: str | None = None,
     /,
     *,
-    limit: int = LIMIT_DEFAULT,
-    most: Annotated[int | None, Parameter(show=False)] = None,
+    limit: LimitOption = 20,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -54,7 +51,7 @@ def list_(
 
     async def work() -> TimerList:
         async with connected(cluster) as mq:
-            return await mq.timers.list(topic, limit=limit if most is None else most)
+            return await mq.timers.list(topic, limit=limit)
 
     found = run(work())
     if output == "json":

@@ -66,6 +66,21 @@ class World:
         return found
 
 
+def test_a_message_that_arrives_after_its_time_does_not_overtake_those_waiting_for_it() -> None:
+    world = World()
+    due_ms = world.node.wall_ms() + 1_000
+
+    def send(value: bytes, when_ms: int) -> int:
+        return world.send(encode_batch([(b"k", value, [("corgi-deliver-at", b"%d" % when_ms)], 5)]))[1]
+
+    send(b"first", due_ms)
+    world.node.time += 1.002  # the timer is due, but has not fired yet
+    send(b"second", due_ms)
+    world.node.wait(1.0)
+    assert world.published() == [b"first", b"second"]
+    assert send(b"third", due_ms - 1) == 2, "no timer had this time"
+
+
 @pytest.mark.parametrize("codec", ["none", "zstd"])
 def test_of_a_batch_of_mixed_times_what_is_due_is_stored_and_the_rest_comes_later(codec: str) -> None:
     world = World()

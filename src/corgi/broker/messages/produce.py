@@ -15,6 +15,7 @@ with ``pause`` and ``resume``, if the session supports them.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from math import inf
 from typing import Protocol, cast, runtime_checkable
 
 from corgi.base import levels
@@ -37,7 +38,7 @@ from corgi.broker.service.bounds import (
     check_range,
     timeout_s,
 )
-from corgi.broker.service.delay_headers import Append, divide
+from corgi.broker.service.delay_headers import Append, DelayedTimes, divide
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.recent import Recent
 from corgi.broker.service.router import PartitionRouter
@@ -159,7 +160,7 @@ class _DividedPart(_Part):
 class Produces(Service):
     """All unfinished produce requests of a node."""
 
-    __slots__ = ("_host", "_known", "_router", "_silent", "bytes_in_flight", "counters", "gaps")
+    __slots__ = ("_delayed", "_host", "_known", "_router", "_silent", "bytes_in_flight", "counters", "gaps")
 
     def __init__(self, host: ServiceHost, router: PartitionRouter) -> None:
         self._host = host
@@ -168,6 +169,7 @@ class Produces(Service):
         self.gaps = SequenceGaps()
         # Producers with a batch stored in a partition so recently that their state cannot have expired.
         self._known: Recent[tuple[TopicId, int, int], bool] = Recent(host.clock, host.options.producer_idle_s / 2)
+        self._delayed = DelayedTimes(host.clock, inf)
         self.bytes_in_flight = 0
         self.counters = ProduceCounters()
 
@@ -335,7 +337,15 @@ class Produces(Service):
             records = check_writable(route, batch, placed=request.message.placed, later=True)
             group = self._host.groups[route.group]
             if route.delays is not None:
-                parts = divide(batch, header, (route.group, topic, partition), route.delays(), self._timer_id, records)
+                parts = divide(
+                    batch,
+                    header,
+                    (route.group, topic, partition),
+                    route.delays(),
+                    self._timer_id,
+                    self._delayed,
+                    records,
+                )
                 if parts is not None:
                     self._keep_divided(request, i, route.group, parts)
             if not group.held:

@@ -21,6 +21,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
 from corgi.base.records import Header, encode_batch, encode_claim, read_batch
+from corgi.broker.service.recent import Recent
 from corgi.state.timers import timer_record
 
 DELIVER_AT = "corgi-deliver-at"
@@ -31,7 +32,10 @@ _MARK = b"corgi-del"  # the common prefix of both names
 _DIGITS_MAX = 15  # enough for any representable date
 _DELAY_MS_MAX = 10 * 366 * 24 * 3600 * 1000
 
+OVERDUE_MS = 60_000  # how long after their due time timers are assumed to be possibly pending
+
 Append = tuple[TopicId, int, Buffer]
+DelayedTimes = Recent[tuple[TopicId, int, int], bool]  # the due times of the timers that this node made, by partition
 
 
 def due_ms(headers: Iterable[Header], now_ms: int) -> int:
@@ -87,6 +91,7 @@ def divide(
     place: tuple[GroupId, TopicId, int],
     now_ms: int,
     new_id: Callable[[], bytes],
+    delayed: DelayedTimes,
     records: list[DecodedRecord] | None = None,
 ) -> list[Append] | None:
     """Return the appends that replace a verified batch, or None if all its records are due.
@@ -99,10 +104,12 @@ def divide(
     if header.attributes & ATTRIBUTE_TRANSACTIONAL:
         check_undelayed(batch, header, now_ms, records)
         return None
+    group, topic, partition = place
     by_time: dict[int, list[tuple[bytes | None, bytes | None, Sequence[Header], int]]] = {}
     for record in records or read_batch(batch, checked=True):
         due, headers = due_ms(record.headers, now_ms), record.headers
-        if due <= now_ms:
+        # A record that arrives just after its due time must not overtake earlier ones that wait for the same time.
+        if due <= now_ms and (due < now_ms - OVERDUE_MS or not delayed.get((topic, partition, due))):
             due = 0
         else:
             headers = [one for one in headers if one[0] not in (DELIVER_AT, DELAY_MS)]
@@ -117,7 +124,8 @@ def divide(
             f" smaller batches (librdkafka: batch.num.messages={TIMES_MAX})",
         )
     codec = CODEC_NAMES[header.attributes & ATTRIBUTE_CODEC]
-    group, topic, partition = place
+    for due in by_time:
+        delayed.put((topic, partition, due), True)
     appends: list[Append] = []
     if header.producer_id >= 0:
         appends.append((topic, partition, encode_claim(header)))

@@ -111,7 +111,7 @@ class _Waiting:
         return self.told(group.id, found)
 
     def told(self, group: GroupId, versions: Mapping[int, int]) -> bool:
-        """Remove a Paxos group's finished partitions, given the open ones' versions. Return whether all are finished."""
+        """As ``look``, given the versions of the Paxos group's open partitions."""
         left = self.left.get(group)
         while left:
             version = versions.get(left[-1])

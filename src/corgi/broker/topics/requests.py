@@ -1,4 +1,4 @@
-"""The CreateTopic, AlterTopic and DeleteTopic handlers. They check ranges and pass the request to ``administration``."""
+"""The CreateTopic, AlterTopic and DeleteTopic handlers. They check ranges and call ``administration``."""
 
 from __future__ import annotations
 
