@@ -46,7 +46,7 @@ async def test_durability_is_told_and_never_changes(cluster: LocalCluster, made:
     assert (found["corgi.durability"], found["flush.messages"]) == ("memory", str(2**63 - 1))
     async with connect(cluster.native) as mq:
         assert (await mq.topics.describe(made)).config == {"durability": "memory"}
-    with pytest.raises(KafkaException, match="decided when it was created"):
+    with pytest.raises(KafkaException, match="cannot be changed after its creation"):
         change(admin, made, "corgi.durability", "fsync")
     change(admin, made, "corgi.durability", "memory")
     change(admin, made, "retention.ms", "60000")

@@ -7,7 +7,7 @@ import pytest
 from corgi.broker.service import steps
 from corgi.broker.topics import compaction
 from corgi.sim import limits
-from corgi.state import snapshot, timer_table
+from corgi.state import settled, snapshot
 
 
 def test_every_listed_limit_exists() -> None:
@@ -30,6 +30,6 @@ def test_a_limit_is_shrunk_in_importing_modules_and_restored(monkeypatch: pytest
 
 
 def test_another_constant_of_the_same_name_is_left_alone() -> None:
-    before = timer_table.PIECE
+    before = settled.PIECE
     with limits.shrunk({("state.snapshot", "PIECE"): 1}):
-        assert (1, before) == (snapshot.PIECE, timer_table.PIECE)
+        assert (1, before) == (snapshot.PIECE, settled.PIECE)

@@ -232,7 +232,7 @@ def test_a_command_that_comes_too_late_changes_nothing() -> None:
     assert world.compact(plan._replace(done_to=Offset(0), changes=plan.changes[:1])).error == errors.OK
     state = fingerprint(world.machine)
     outcome = world.compact(plan)
-    assert (outcome.error, outcome.detail) == (errors.UNSETTLED, "the partition has changed meanwhile")
+    assert (outcome.error, outcome.detail) == (errors.UNSETTLED, "the partition has changed since it was read")
     plan = world.plan()
     world.run(CommandKind.LOG_START, encode_log_start([(TOPIC, 3, Offset(2))]))
     outcome = world.compact(plan)
@@ -266,7 +266,7 @@ def test_nonsense_is_refused() -> None:
     batch = made(("a", "1"), ("b", "1"))
     for body in _wrong(encode_compacted(plan)):
         outcome = world.run(CommandKind.COMPACTED, body)
-        assert (outcome.error, outcome.detail) == (errors.INVALID_ARGUMENT, "a compaction does not decode")
+        assert (outcome.error, outcome.detail) == (errors.INVALID_ARGUMENT, "the compaction command does not decode")
     wrong: list[tuple[int, list[tuple[Offset, Buffer | None]]]] = [
         (errors.INVALID_ARGUMENT, [(Offset(2), None), (Offset(0), None)]),
         (errors.INVALID_ARGUMENT, [(Offset(0), None), (Offset(0), None)]),

@@ -268,7 +268,7 @@ def test_settings(key: str, value: str, good: bool) -> None:
 def test_an_unknown_setting_is_told_the_known_ones() -> None:
     with pytest.raises(
         CorgiError,
-        match="only availability, cleanup, delays, delete_retention_ms, durability, max_batch_bytes, min_cleanable",
+        match="are availability, cleanup, cleanup_groups, delays, delete_retention_ms, durability",
     ):
         check_settings({"color": "red"})
     check_settings({"cleanup": None})

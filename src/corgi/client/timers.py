@@ -83,12 +83,12 @@ class Timers:
         self._lanes = Lanes()
         self._last_due_ms: dict[tuple[TopicId, int, int], int] = {}  # by topic, partition and delay
 
-    async def list(self, topic: str | None = None, *, limit: int = LIMIT_DEFAULT, most: int | None = None) -> TimerList:
+    async def list(self, topic: str | None = None, *, limit: int | None = None, most: int = LIMIT_DEFAULT) -> TimerList:
         """List the pending timers that are due first.
 
         Args:
             topic: List only this topic's timers. By default, list those of all topics.
-            limit: The maximum number of timers to return, from 1 to 10,000.
+            limit: The maximum number of timers to return, from 1 to 10,000. The default is 100.
             most: The former name of `limit`.
 
         Returns:
@@ -97,9 +97,9 @@ class Timers:
         Raises:
             CorgiError: "unknown-topic" if the topic does not exist.
         """
-        if most is not None and limit not in (LIMIT_DEFAULT, most):
+        if limit is not None and most not in (LIMIT_DEFAULT, limit):
             raise CorgiError("invalid-argument", "most is the former name of limit; pass only limit")
-        limit = between(limit, "limit", 1, LISTED_MAX) if most is None else between(most, "most", 1, LISTED_MAX)
+        limit = between(most, "most", 1, LISTED_MAX) if limit is None else between(limit, "limit", 1, LISTED_MAX)
         if topic is None:
             names = {TopicId(one.id): one.name for one in await Topics(self._shell).list()}
         else:

@@ -57,7 +57,8 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
         "LETTERS_MAX": (2, 5),
     },
     "broker.queues.dead_letters": {"COMMAND_LETTERS_MAX": (1, 3), "COMMAND_BYTES": (100, 500)},
-    "broker.delays.release": {"TOGETHER_MAX": (1, 3), "READ_TOGETHER": (1, 2), "GATHERED": (1, 5)},
+    "broker.delays.release": {"TIMERS_PER_COMMAND": (1, 3), "READ_AHEAD_TIMERS": (1, 2), "VISITS_PER_TURN": (1, 5)},
+    "broker.delays.schedule": {"WINDOW_TIMERS": (1, 3)},
     "broker.delays.batches": {"TOGETHER_BYTES_MAX": (100, 300)},
     "broker.service.steps": {"STEPS_PER_TURN": (1, 2)},
     "broker.topics.compaction": {
@@ -71,9 +72,12 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
     "broker.trace.jobs": {"READ_BATCHES_MAX": (1, 3), "RECORDS_PER_STEP": (1, 5)},
     "state.settled": {"TRIES_MAX": (2, 8), "SHORT": (1, 4), "PIECE_BITS": (3, 5)},
     "state.snapshot": {"PIECE": (1, 4), "SETTLED_PIECES": (1, 2)},
-    "state.timer_table": {"FILLED": (1, 4), "LOOSE_MAX": (1, 5), "PIECE": (1, 4)},
     "client.consume.queue_partition": {"ENTRIES_MAX": (1, 3)},
     "client.consume.queue_source": {"READER_CREDIT": (1, 3)},
+    "state.packed_table": {"BUCKET_RECORDS": (1, 4), "RUN_BUCKETS": (1, 2)},
+    "state.timer_history": {"GENERATION_BYTES_MAX": (1, 40)},
+    "state.timer_snapshot": {"ITEMS_PER_SECTION": (1, 4)},
+    "state.timers": {"ADDED_MAX": (1, 4)},
 }
 
 Chosen = Mapping[tuple[str, str], int]  # (module, constant) -> value

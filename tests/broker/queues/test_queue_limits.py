@@ -196,7 +196,7 @@ def test_a_dead_letter_topic_with_a_small_limit_still_gets_the_expired_message()
 
 
 def test_only_topics_with_queues_have_them() -> None:
-    with pytest.raises(CorgiError, match="are for topics with queues"):
+    with pytest.raises(CorgiError, match="need a topic with queues"):
         check_together({"queue_age_ms": "1"})
     check_together({"queue_age_ms": "-1"})
     check_together({"queue_age_ms": "1", "queues": "true"})

@@ -124,7 +124,7 @@ class Timers:
         self._thread = thread
         self._timers = mq.timers
 
-    def list(self, topic: str | None = None, *, limit: int = 100, most: int | None = None) -> TimerList:
+    def list(self, topic: str | None = None, *, limit: int | None = None, most: int = 100) -> TimerList:
         found = self._thread.call(lambda: self._timers.list(topic, limit=limit, most=most))
         return TimerList(found.total, tuple([Timer(self._thread, one) for one in found.next]))
 
