@@ -27,8 +27,8 @@ from corgi.bench.requests import RequestsOptions, requests
 from corgi.bench.slow import SlowOptions, slow_beside_fast
 from corgi.bench.target import Target, TargetOptions, file_system, median_of, target
 from corgi.bench.throughput import ThroughputOptions, Via, throughput
-from corgi.bench.traces import TracesOptions, traces
 from corgi.bench.timer_list import TimerListOptions, timer_list
+from corgi.bench.traces import TracesOptions, traces
 from corgi.bench.values import SIZE_MIN, Stamps, make_values, read_stamp
 from corgi.cli.main import main
 

@@ -21,8 +21,8 @@ from corgi.cli.bench.comparisons import semantics, strategies, volume
 from corgi.cli.bench.consumers import backlog, rebalance
 from corgi.cli.bench.queues import delays, queues
 from corgi.cli.bench.scaling import growth
-from corgi.cli.bench.traces import traces
 from corgi.cli.bench.storage import reclaim, timer_list
+from corgi.cli.bench.traces import traces
 from corgi.cli.connection import run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
@@ -49,7 +49,19 @@ corgi bench gaps --faults stop,isolate,chain --repeat 5""",
     help_format="plaintext",
 )
 
-for measurement in (volume, semantics, strategies, backlog, rebalance, queues, delays, timer_list, reclaim, traces, growth):
+for measurement in (
+    volume,
+    semantics,
+    strategies,
+    backlog,
+    rebalance,
+    queues,
+    delays,
+    timer_list,
+    reclaim,
+    traces,
+    growth,
+):
     app.command(measurement, help_epilogue="")
 
 
