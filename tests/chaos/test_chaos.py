@@ -119,7 +119,7 @@ def test_a_broker_whose_quorum_is_too_small_is_found_out(tmp_path: Path) -> None
     [
         (["--faults", "fire"], "'fire' is no kind of fault"),
         (["--seconds", "0"], "seconds = 0"),
-        (["--seconds", "5", "--minutes", "5"], "both given"),
+        (["--seconds", "5", "--minutes", "5"], "mutually exclusive"),
         (["--nodes", "10"], "nodes = 10"),
         (["--seed", "-1"], "--seed -1"),
         (["--rate", "0"], "rate = 0"),
