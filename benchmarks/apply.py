@@ -1,6 +1,6 @@
-"""What applying costs: microseconds of processor time per command, and bytes of index per batch.
+"""The cost of apply: CPU microseconds per command, and index bytes per batch.
 
-Every node pays this for every batch. Run it alone: `.venv/bin/python benchmarks/apply.py`.
+Every replica pays this for every batch. Run it on an idle machine: `.venv/bin/python benchmarks/apply.py`.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ IN_FLIGHT = 64
 
 
 class Source:
-    """Commands of one origin for one machine, as a producer that keeps 64 in flight makes them."""
+    """Generates commands for one state machine, like a producer that keeps 64 in flight."""
 
     def __init__(self) -> None:
         self.machine = Machine(GroupId(3), 8)
@@ -49,13 +49,13 @@ class Source:
         return HEADER.pack(0, 49 + 1000, -1, 2, 0, 0, 9, 0, self.counter, *identity, 10) + bytes(1000)
 
     def append(self, batches: int, producer: int) -> bytes:
-        """One command with a batch for each of the first ``batches`` partitions."""
+        """Return a command with one batch for each of the first ``batches`` partitions."""
         appends = [(TOPIC, partition, self.batch(partition, producer)) for partition in PARTITIONS[:batches]]
         return self.command(CommandKind.DATA, encode_data(appends))
 
 
 def cost_us(commands_per_value: int, batches: int, producer: int) -> float:
-    """Processor microseconds per command, the best of several rounds."""
+    """Return the CPU microseconds per command, the best of several rounds."""
     source = Source()
     best = float("inf")
     for _ in range(ROUNDS):
@@ -74,7 +74,7 @@ def cost_us(commands_per_value: int, batches: int, producer: int) -> float:
 
 
 def index_bytes(batches: int) -> float:
-    """Bytes that a partition's index takes per batch."""
+    """Return the bytes per batch in a partition's index."""
     gc.collect()
     tracemalloc.start()
     log = PartitionLog(TOPIC, 0)

@@ -1,9 +1,9 @@
-"""No majority for a minute: is everything that was accepted meanwhile there afterwards, once and in order?
+"""Checks that messages accepted during a minute without a quorum are all stored afterwards, once and in order.
 
     python benchmarks/availability.py [--seconds 60] [--rate 5000]
 
-Three nodes, of which two are killed. One client publishes throughout, another connects during the outage. The third
-node is killed and started again in the middle of it, and once more when the others are back. Exit code 1: it is not so.
+Two of three nodes are killed. One client publishes throughout, and another connects during the outage. The third node
+is killed and restarted in the middle of the outage, and again when the others return. Exits with 1 if the check fails.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ VALUE_BYTES = 100
 
 @dataclass
 class Publisher:
-    """``receipts`` by value; ``waits``: how long each call took that was spooled, in seconds."""
+    """``receipts`` is keyed by value. ``waits`` holds the duration in seconds of each call that was spooled."""
 
     name: bytes
     receipts: dict[bytes, Receipt] = field(default_factory=dict)
@@ -111,7 +111,7 @@ def main() -> int:
     parser.add_argument("--seconds", type=float, default=60.0, help="without a majority; 5 at least")
     parser.add_argument("--rate", type=int, default=5000, help="messages a second")
     arguments = parser.parse_args()
-    logging.getLogger("corgi.client").setLevel(logging.ERROR)  # that nodes are away is no news
+    logging.getLogger("corgi.client").setLevel(logging.ERROR)  # unreachable nodes are expected
     with tempfile.TemporaryDirectory() as folder, LocalCluster(LocalOptions(Path(folder))) as cluster:
         return 0 if asyncio.run(measure(cluster, max(arguments.seconds, 5.0), arguments.rate)) else 1
 

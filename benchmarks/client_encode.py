@@ -1,9 +1,9 @@
-"""What the client costs per record, without brokers: publish_nowait, publish_many, encoding, decoding.
+"""The client's CPU cost per record, without brokers: publish_nowait, publish_many, encoding and decoding.
 
     python benchmarks/client_encode.py
 
-The client's own core and its public publishing functions run against a link that acknowledges every request in the
-next turn, so that everything but sockets is paid for. The best of five rounds counts: others use the machine too.
+The real client core and publishing API run against a fake link that acknowledges each request in the next loop
+iteration, so everything but the sockets is measured. The best of five rounds is reported, to reduce noise.
 """
 
 from __future__ import annotations
@@ -43,7 +43,7 @@ NOTHING = memoryview(b"")
 
 
 class AgreeableNode:
-    """A link whose node says yes to everything."""
+    """A fake link that accepts every request."""
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
@@ -87,7 +87,7 @@ async def per_record(name: str, records: int, work: Callable[[], Awaitable[None]
 
 
 async def connected() -> Publisher:
-    """A publisher that knows the topic "t"."""
+    """Return a publisher that has the metadata of topic "t"."""
     shell = Shell(ClientOptions(), [])
     shell.core.link_up(AgreeableNode(shell), HelloReply(1, "c", 1, 2**26), ADDRESS)  # type: ignore[arg-type]
     shell.core.need_topic("t")

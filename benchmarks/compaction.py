@@ -1,10 +1,9 @@
-"""What compaction by key leaves of a topic, how long it takes, and what writers feel of it meanwhile.
+"""Log compaction: how much of a topic remains, how long it takes, and its effect on publish latency.
 
     python benchmarks/compaction.py --records 1000000 --keys 10000
 
-Three processes of their own, one Paxos group, so that compaction and the writers whose latency is measured have the
-same leader. Records have random values of ``--size`` bytes; a paced writer publishes to another topic, first for a
-while without compaction and then during it.
+It starts three nodes with one Paxos group, so that compaction and the measured writer share a leader. Records have
+random values of ``--size`` bytes. The writer publishes to another topic at a fixed rate, before and during compaction.
 """
 
 import argparse
@@ -18,13 +17,13 @@ import corgi
 from corgi.bench.histogram import Histogram
 from corgi.bench.target import Target, TargetOptions, target
 
-RATE = 200.0  # publishes per second whose latency is measured
+RATE = 200.0  # measured publishes per second
 CALM_S = 8.0
 CHUNK = 20_000
 
 
 async def fill(mq: corgi.Corgi, topic: str, records: int, keys: int, size: int) -> float:
-    """Publish all records, each key in turn; how long it took (s)."""
+    """Publish all records, cycling through the keys. Return the duration in seconds."""
     began = time.perf_counter()
     names = [b"key-%09d" % key for key in range(keys)]
     for first in range(0, records, CHUNK):
@@ -36,7 +35,7 @@ async def fill(mq: corgi.Corgi, topic: str, records: int, keys: int, size: int) 
 
 
 async def paced(mq: corgi.Corgi, topic: str, latency: Histogram, done: asyncio.Event) -> None:
-    """Publish at RATE until ``done``; latency counts from when a publish was due."""
+    """Publish at RATE until ``done``, measuring latency from each due time."""
     loop = asyncio.get_running_loop()
     due = loop.time()
     flying: set[asyncio.Task[None]] = set()
@@ -55,7 +54,7 @@ async def paced(mq: corgi.Corgi, topic: str, latency: Histogram, done: asyncio.E
 
 
 async def held(mq: corgi.Corgi, topic: str, end: int) -> tuple[int, int]:
-    """Records, and bytes of their keys and values, from the beginning to the end of the one partition."""
+    """Return the number of records in the partition, and the size of their keys and values."""
     records = size = 0
     async for batch in mq.subscribe(topic, start="earliest").batches():
         records += len(batch)
@@ -66,7 +65,7 @@ async def held(mq: corgi.Corgi, topic: str, end: int) -> tuple[int, int]:
 
 
 async def compacted(mq: corgi.Corgi, topic: str, end: int) -> float:
-    """Wait until a pass has come to the newest batches; how long that took (s)."""
+    """Wait until compaction has reached the newest batches. Return the duration in seconds."""
     began = time.perf_counter()
     while True:
         [partition] = (await mq.topics.describe(topic)).partitions

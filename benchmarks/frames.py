@@ -1,8 +1,8 @@
-"""What a frame costs: encoding, receiving and decoding, without sockets, and requests per second with one.
+"""The cost of a frame: encoding, receiving and decoding without sockets, and requests per second over one.
 
     python benchmarks/frames.py
 
-Each figure is the best of several rounds, in µs a frame: the machine's noise only ever adds.
+Each figure is the best of several rounds, in µs per frame, since noise only adds time.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ FRAMES = 2000
 
 
 def best(work: Callable[[], object], frames: int = FRAMES) -> float:
-    """µs a frame."""
+    """Return the best time in µs per frame."""
     times = []
     for _ in range(ROUNDS):
         since = time.perf_counter()
@@ -42,7 +42,7 @@ def best(work: Callable[[], object], frames: int = FRAMES) -> float:
 
 
 def receive(receiver: Receiver, data: bytes, take: Callable[[Frame], object]) -> None:
-    """Hand on whatever the receiver makes of ``data``, read in pieces as large as it takes."""
+    """Feed ``data`` to the receiver in the largest reads that it accepts, passing each frame to ``take``."""
     view = memoryview(data)
     while view:
         buffer = receiver.get_buffer()
@@ -54,7 +54,7 @@ def receive(receiver: Receiver, data: bytes, take: Callable[[Frame], object]) ->
 
 
 def produce(payload_bytes: int) -> tuple[float, float]:
-    """(encoding in the client, receiving and decoding in the node) of a Produce with one batch."""
+    """Return the (client encode, node decode) cost of a Produce with one batch."""
     batch = b"x" * payload_bytes
     message = m.Produce(2, 1000, ((TopicId(16), 0, payload_bytes),))
     frames = max(50, min(FRAMES, 20_000_000 // payload_bytes))
@@ -77,7 +77,7 @@ def produce(payload_bytes: int) -> tuple[float, float]:
 
 
 def reply() -> tuple[float, float]:
-    """(encoding in the node, receiving and decoding in the client) of a ProduceReply."""
+    """Return the (node encode, client decode) cost of a ProduceReply."""
     message = m.ProduceReply(((0, Offset(123_456), 1_700_000_000_000),))
     session = ServerSession(bytes(16), NodeId(1))
 
@@ -102,7 +102,7 @@ def reply() -> tuple[float, float]:
 
 
 def accept(payload_bytes: int) -> float:
-    """Receiving and decoding an Accept with a value."""
+    """Return the cost of receiving and decoding an Accept with a value."""
     frames = max(50, min(FRAMES, 20_000_000 // payload_bytes))
     message = Accept(GroupId(1), Ballot(65537), Slot(1), Slot(0))
     one = encode_frame(68, message, 0, payload_bytes) + b"x" * payload_bytes
@@ -118,7 +118,7 @@ def accept(payload_bytes: int) -> float:
 
 
 class Answering:
-    """Stands for a node that answers at once."""
+    """A fake node that responds immediately."""
 
     def client_request(
         self, session: ClientSession, correlation: int, message: m.WireMessage, payload: memoryview
@@ -175,7 +175,7 @@ class Asking(asyncio.BufferedProtocol):
 
 
 async def over_sockets(count: int, window: int, payload_bytes: int) -> float:
-    """Requests per second over loopback, client and node sharing this process and its one core."""
+    """Return requests per second over the loopback, with client and node in this process."""
     loop = asyncio.get_running_loop()
     turn = Turn(loop, lambda: None)
     node = Answering()

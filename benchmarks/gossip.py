@@ -1,9 +1,9 @@
-"""What gossip among many members costs and how soon it tells of a death: simulated, so the same on every machine.
+"""Gossip bandwidth and failure detection time in a large cluster. It is simulated, so results are reproducible.
 
     python benchmarks/gossip.py [--nodes 200] [--deaths 50] [--minutes 10] [--seed 1]
 
-Members are the product's, links and time are simulated (``tests/gossip/gossip_world.py``). Bytes are all that a member
-sends, with the headers of TCP and IPv4.
+The members run the real code on simulated links and time (``tests/gossip/gossip_world.py``). Byte counts cover
+everything that a member sends, including TCP and IPv4 headers.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ sys.path.insert(0, str(Path(__file__).resolve().parent.parent / "tests" / "gossi
 
 from gossip_world import GossipWorld, Links
 
-REST_S = 10.0  # after which nobody has anything new to tell
+REST_S = 10.0  # long enough for all rumours to die down
 
 
 def deaths(world: GossipWorld, count: int) -> None:
@@ -49,7 +49,7 @@ def partition(world: GossipWorld) -> None:
 
 
 def calm(world: GossipWorld, minutes: int) -> None:
-    """With 5 % of all packets lost."""
+    """Measure a healthy cluster with 5 % packet loss."""
     world.links.loss = 0.05
     began = int(world.now)
     before = world.suspected

@@ -1,14 +1,14 @@
-"""What Kafka's most used client, librdkafka (confluent-kafka), gets from three nodes, all on this machine.
+"""Throughput of librdkafka (confluent-kafka) against three nodes on this machine.
 
     python benchmarks/kafka.py --repeat 5
-    python benchmarks/kafka.py connections      what many connections cost
-    python benchmarks/kafka.py cost --profile   what a request of 64 KiB costs the processor
+    python benchmarks/kafka.py connections      the cost of many connections
+    python benchmarks/kafka.py cost --profile   the CPU cost of a 64 KiB request
 
-A new cluster of three processes, a topic of three partitions for each measurement. Producing: acks=all, linger 5 ms,
-from the first call to the end of ``flush``; reading: a backlog of 1 KiB records, from the first that comes. A consumer
-of librdkafka whose queue (64 MB) is full stands still for fetch.queue.backoff.ms, by default a second: both are told.
-Metadata: 500 topics of three partitions, asked for on one connection, the second answer and later ones. Medians, and
-the least and the most of the runs.
+Each measurement uses a new topic with three partitions. Producing uses acks=all and a 5 ms linger, timed from the first
+call to the end of ``flush``. Reading is timed on a backlog of 1 KiB records, from the first record. A librdkafka
+consumer with a full queue (64 MB) pauses for fetch.queue.backoff.ms, so both 10 ms and the default of one second are
+measured. Metadata is timed for 500 topics of three partitions on one connection, excluding the first response. Results
+are medians, with the minimum and maximum.
 """
 
 import argparse

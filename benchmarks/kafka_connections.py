@@ -1,11 +1,11 @@
-"""What many Kafka connections cost one of three nodes: idle ones, and such that announce much and send little.
+"""The cost of many Kafka connections to one of three nodes: idle ones, and ones that declare large requests.
 
     python benchmarks/kafka.py connections
 
-Memory is the growth of the node's resident set while the connections are open. What others feel is the time from
-sending one record of 100 bytes to its acknowledgement, one after the other: seven pairs of windows, in turn without and
-with the idle connections. "Claimed" are connections of which each announces a request of 32 MiB, the largest that is
-taken, and sends 50 KB of it; who announces 2 GiB is closed at once.
+Memory is the growth of the node's resident set while the connections are open. The effect on other clients is the
+latency of sequential 100-byte produces, in seven pairs of windows without and with the idle connections. Each
+"claiming" connection declares a request of 32 MiB, the maximum, and sends only 50 KB. One that declares 2 GiB is closed
+at once.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ def answer(plug: socket.socket) -> bytes:
 
 
 def acknowledged(plug: socket.socket, request: bytes) -> None:
-    """Send what ``a_produce`` made, and demand that it is taken."""
+    """Send a request from ``a_produce``, and raise unless it is acknowledged."""
     plug.sendall(request)
     found = answer(plug)
     topic_bytes = int.from_bytes(found[8:10])
@@ -62,14 +62,14 @@ def framed(key: int, version: int, body: bytes) -> bytes:
 
 
 def a_produce(topic: str, batch: bytes) -> bytes:
-    """Version 3, acks all, to partition 0."""
+    """Build a Produce v3 request with acks=all for partition 0."""
     name = struct.pack(">h", len(topic)) + topic.encode()
     body = struct.pack(">hhii", -1, -1, 10_000, 1) + name + struct.pack(">iii", 1, 0, len(batch)) + batch
     return framed(0, 3, body)
 
 
 def a_metadata(topic: str) -> bytes:
-    """Version 4, which makes the topic."""
+    """Build a Metadata v4 request that auto-creates the topic."""
     name = struct.pack(">h", len(topic)) + topic.encode()
     return framed(3, 4, struct.pack(">i", 1) + name + b"\1")
 
@@ -130,7 +130,7 @@ def open_claiming(address: str) -> list[socket.socket]:
 
 
 def refused(address: str) -> int:
-    """How many of those that announce 2 GiB are closed."""
+    """Return how many connections that declare 2 GiB are closed."""
     plugs = [dial(address) for _ in range(CONNECTIONS)]
     for plug in plugs:
         plug.sendall(TOO_LARGE + bytes(1000))
@@ -171,7 +171,7 @@ def measure() -> None:
             plugs = open_claiming(node.kafka)
             with dial(node.kafka) as last:
                 last.sendall(ASK_VERSIONS)
-                answer(last)  # what was sent before has been read
+                answer(last)  # the node has now read the earlier data
             claimed = resident_mb(node.pid) - before
             print(f"{CONNECTIONS} that announce 32 MiB and send {DRIBBLE} bytes: {claimed:.1f} MB")
             close(plugs)

@@ -1,12 +1,11 @@
-"""What a Fetch and a Produce of 64 KiB cost the processor of a node, beyond replication.
+"""A node's CPU cost for a 64 KiB Fetch and Produce, excluding replication.
 
     python benchmarks/kafka.py cost [--profile]
 
-One node of its own process, with its log in memory where the machine has /dev/shm, and one connection to it from here.
-The figure is the node's own processor time, in the kernel and outside of it, for each request: sockets, the listener,
-the request, consensus of one, the log. ``--profile`` shows the shares of the broker's parts in the processor time of
-its loop, and the functions that take the most. Profiling makes calls dearer than they are, and the kernel's part
-cheaper.
+One node runs in its own process, with its log in /dev/shm if available, and serves one connection. The figure is its
+user plus system CPU time per request, covering sockets, the listener, request handling, single-node consensus and the
+log. ``--profile`` shows each package's share of the event loop's CPU time, and the most expensive functions. Profiling
+overstates the cost of calls and understates that of the kernel.
 """
 
 from __future__ import annotations
@@ -43,14 +42,14 @@ MEMORY = "/dev/shm" if Path("/dev/shm").is_dir() else None
 
 
 def a_fetch(offset: int, size: int) -> bytes:
-    """Version 4: one batch of partition 0."""
+    """Build a Fetch v4 request for one batch of partition 0."""
     name = struct.pack(">h", len(TOPIC)) + TOPIC.encode()
     body = struct.pack(">iiiib", -1, 500, 1, size, 0)
     return framed(1, 4, body + struct.pack(">i", 1) + name + struct.pack(">iiqi", 1, 0, offset, size))
 
 
 async def serve(profile: bool) -> None:
-    """The node: tells where it listens, then its processor time in microseconds at each line that it is sent."""
+    """Run the node. Print its address, and then its CPU time in microseconds for each line on stdin."""
     profiler = cProfile.Profile(time.thread_time_ns, 1e-9)
     with tempfile.TemporaryDirectory(dir=MEMORY) as folder:
         async with Broker(Path(folder) / "node", groups=1, kafka=True) as broker:
@@ -78,7 +77,7 @@ async def serve(profile: bool) -> None:
 
 
 def shares(stats: dict[Any, Any]) -> Counter[str]:
-    """Seconds by part of the broker; what is not Python is its caller's."""
+    """Return the seconds per part of the broker, charging native functions to their callers."""
     found: Counter[str] = Counter()
     for function, (_, _, took, _, callers) in stats.items():
         if function[0] != "~":
@@ -90,7 +89,7 @@ def shares(stats: dict[Any, Any]) -> Counter[str]:
 
 
 def part_of(path: str) -> str:
-    """A package of Corgi's, a module of its runtime, or "the loop"."""
+    """Map a source path to a Corgi package, a runtime module, or "the loop"."""
     found = re.search(r"/corgi/(runtime/\w+|\w+)", path)
     return found[1] if found else "the loop"
 
@@ -125,14 +124,14 @@ class Node:
 
 
 def fetched(plug: socket.socket, request: bytes, size: int) -> None:
-    """Send what ``a_fetch`` made, and demand so many bytes of records."""
+    """Send a request from ``a_fetch``, and raise unless the response has ``size`` bytes."""
     plug.sendall(request)
     if len(answer(plug)) < size:
         raise ValueError("a fetch was answered by less than the batch")
 
 
 def measure(*, profile: bool, only: str = "") -> None:
-    """Print the figures, of one API only."""
+    """Print the figures, for the API ``only`` if given."""
     values = [os.urandom(RECORD_BYTES) for _ in range(RECORDS)]
     batch = encode_batch([(None, value, (), 1_700_000_000_000) for value in values])
     produce = a_produce(TOPIC, batch)
@@ -148,7 +147,7 @@ def measure(*, profile: bool, only: str = "") -> None:
             "Fetch": lambda number: fetched(plug, fetches[number % WARM], len(batch)),
             "Produce": lambda _: acknowledged(plug, produce),
         }
-        for what, ask in asks.items():  # Fetch first, while what is fetched is in memory
+        for what, ask in asks.items():  # Fetch first, while its data is still cached
             if only not in ("", what):
                 continue
             took = []

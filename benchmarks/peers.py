@@ -1,16 +1,16 @@
-"""Corgi beside Kafka, NATS, Redis and RabbitMQ: three nodes of each on this machine, measured in turns.
+"""Compares Corgi with Kafka, NATS, Redis and RabbitMQ, using three nodes of each on this machine.
 
-    python benchmarks/peers.py --install                         fetch by name what is missing, and measure all
+    python benchmarks/peers.py --install                         install missing packages and measure all
     python benchmarks/peers.py --peers kafka,nats --rounds 1 --seconds 2 --tests throughput,latency
     python benchmarks/peers.py --json figures.json --write docs/reference/performance.md
 
-All clusters run at once and the clients take turns, so ratios hold where the machine is noisy; medians of the
-rounds are told. A peer that is not on this machine is left out, with a line that says how to get it. Data goes to a
-temporary folder; at the end, and on Ctrl-C, every process that was started is ended and the folder removed.
+All clusters run at once and the clients take turns, so the ratios hold on a noisy machine. Results are medians over the
+rounds. A broker that is not installed is skipped, with a note on how to get it. Data goes to a temporary folder. On
+exit, including Ctrl-C, all started processes are stopped and the folder is removed.
 
-throughput  publish for --seconds by one call a message, each acknowledged, then read all of it, at 100 B and 1 KiB
-latency     from a publish to its acknowledgement, one at a time
-gap         how long nothing is acknowledged when the leader is killed with -9, and whether anything is lost
+throughput  publish for --seconds with one acknowledged call per message, then read it all, at 100 B and 1 KiB
+latency     time from a publish to its acknowledgement, one at a time
+gap         the write outage when the leader is killed with SIGKILL, and whether anything is lost
 """
 
 from __future__ import annotations
@@ -52,7 +52,6 @@ PACKAGES = Path(__file__).resolve().parent.parent / "build" / "peers"
 
 
 def main() -> None:
-    """See the module."""
     options = arguments().parse_args()
     signal.signal(signal.SIGTERM, lambda *_: sys.exit(1))
     try:
@@ -72,7 +71,7 @@ def main() -> None:
 
 
 def arguments() -> argparse.ArgumentParser:
-    """The command line."""
+    """Build the argument parser."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--peers", type=names_of(PEERS), default=list(PEERS), help="of " + ",".join(PEERS))
     parser.add_argument("--tests", type=names_of(TESTS), default=list(TESTS), help="of " + ",".join(TESTS))
@@ -89,7 +88,7 @@ def arguments() -> argparse.ArgumentParser:
 
 
 def names_of(known: Sequence[str] | Mapping[str, object]) -> Any:
-    """A parser of names with commas between them."""
+    """Return a parser for a comma-separated list of known names."""
 
     def names(text: str) -> list[str]:
         chosen = [name for name in text.split(",") if name]
@@ -101,7 +100,7 @@ def names_of(known: Sequence[str] | Mapping[str, object]) -> Any:
 
 
 def measure(options: argparse.Namespace) -> dict[str, Any]:
-    """Start, measure, end: the document of figures."""
+    """Start the clusters, measure, stop them, and return the results document."""
     packages = Packages(options.packages.resolve())
     if options.install:
         packages.install(options.peers)
@@ -120,7 +119,7 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
 
 @contextlib.contextmanager
 def clusters_of(options: argparse.Namespace, packages: Packages) -> Iterator[tuple[list[Cluster], dict[str, str]]]:
-    """All that can take part, running; and why others do not."""
+    """Start all available clusters. Yield them, and the reasons why others were skipped."""
     folder = Path(tempfile.mkdtemp(prefix="corgi-peers-"))
     clusters: list[Cluster] = []
     left_out: dict[str, str] = {}
@@ -144,7 +143,7 @@ def clusters_of(options: argparse.Namespace, packages: Packages) -> Iterator[tup
 
 
 def started(cluster: Cluster) -> str:
-    """Empty, or why it is not."""
+    """Start a cluster. Return "" on success, else the error."""
     try:
         cluster.start()
     except PeerError as error:
@@ -154,7 +153,7 @@ def started(cluster: Cluster) -> str:
 
 
 def entries(cluster: Cluster, runs: Mapping[str, Runs]) -> Iterator[dict[str, Any]]:
-    """What is told of each of its clients."""
+    """Yield the report entry for each of a cluster's clients."""
     for way in cluster.ways:
         yield {
             "name": way.name,
@@ -167,7 +166,7 @@ def entries(cluster: Cluster, runs: Mapping[str, Runs]) -> Iterator[dict[str, An
 
 
 def machine(load: float) -> dict[str, Any]:
-    """What figures depend on. ``load``: of the minute before anything was started."""
+    """Describe the machine. ``load`` is the load average of the minute before the benchmark."""
     told = Path("/proc/cpuinfo").read_text(encoding="utf-8").splitlines()
     names = [line.partition(":")[2].strip() for line in told if line.startswith("model name")]
     memory = os.sysconf("SC_PAGE_SIZE") * os.sysconf("SC_PHYS_PAGES")
@@ -184,7 +183,7 @@ def machine(load: float) -> dict[str, Any]:
 
 
 def sync_ms() -> float:
-    """What the disk takes to keep 4 KiB more, the median: who syncs before it acknowledges is no faster."""
+    """Return the median time to append and sync 4 KiB, a lower bound for any broker that syncs."""
     taken = []
     with tempfile.TemporaryFile() as file:
         for _ in range(SYNCS):
@@ -197,7 +196,7 @@ def sync_ms() -> float:
 
 
 def tell(text: str) -> None:
-    """Progress, beside the data on stdout."""
+    """Print progress to stderr."""
     print(time.strftime("%H:%M:%S"), text, file=sys.stderr, flush=True)
 
 

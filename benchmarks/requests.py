@@ -1,4 +1,4 @@
-"""What one Produce and one pushed batch cost in the broker's request layer; no consensus, disk or socket.
+"""The cost of one Produce and one pushed batch in the broker's request layer, without consensus, disk or sockets.
 
 Run: python benchmarks/requests.py
 """
@@ -24,7 +24,7 @@ ROUNDS = 9
 
 
 class Sink:
-    """A session that counts."""
+    """A fake client session that counts replies and pushes."""
 
     closed = False
 
@@ -43,7 +43,7 @@ class Sink:
 
 
 def per_call_us(work: Callable[[], int]) -> float:
-    """Best of the rounds, µs per piece of work (other processes share the machine); ``work`` returns its pieces."""
+    """Return the best µs per item over the rounds. ``work`` returns its number of items."""
     work()
     taken = []
     for _ in range(ROUNDS):
@@ -54,7 +54,7 @@ def per_call_us(work: Callable[[], int]) -> float:
 
 
 def produce_cost(record_bytes: int, batches: int, count: int = 2000) -> tuple[float, float]:
-    """(µs per batch from request to reply, µs of check_batch alone)."""
+    """Return (µs per batch from request to reply, µs for check_batch alone)."""
     node = OneNode(groups=8)
     topic = node.create("t", 8)
     batch = a_batch(b"x" * record_bytes, producer_id=7, producer_epoch=0, base_sequence=0)
@@ -88,7 +88,7 @@ def produce_cost(record_bytes: int, batches: int, count: int = 2000) -> tuple[fl
 
 
 def tail_cost(subscribers: int, per_turn: int) -> float:
-    """µs per pushed batch when ``per_turn`` batches of one partition are applied and pushed in each turn."""
+    """Return the µs per pushed batch when each loop iteration applies and pushes ``per_turn`` batches."""
     node = OneNode(groups=1)
     topic = node.create("t", 1)
     clients = [Sink() for _ in range(subscribers)]
@@ -119,7 +119,7 @@ def tail_cost(subscribers: int, per_turn: int) -> float:
 
 
 def backlog_cost(record_bytes: int, count: int) -> tuple[float, float]:
-    """(µs per batch of a backlog in memory, longest turn in ms)."""
+    """Return (µs per batch of a cached backlog, longest loop iteration in ms)."""
     node = OneNode(groups=1)
     topic = node.create("t", 1)
     group = node.groups[0]

@@ -1,11 +1,11 @@
-"""How long a node with much stored takes from its start until it serves, and what it costs in memory and on disk.
+"""Restart time of a node with a lot of data, and its memory and disk use.
 
     python benchmarks/restart.py --megabytes 1024 --record 1024 --single --crash
     python benchmarks/restart.py --megabytes 2048 --record 4096 --retention 256
 
-A node of its own, filled through ``Node.submit`` (no client, no network), stopped by a crash or in good order, and
-started again. ``--single``: every record is a value of its own, the worst case for index and slot table.
-``--retention`` keeps only so many MB, written over and over: what the disk holds then is told at the end.
+A single node is filled through ``Node.submit``, without a client or network. It is then crashed or stopped gracefully,
+and restarted. ``--single`` puts each record in its own value, the worst case for the index and slot table.
+``--retention`` limits the topic to that many MB, and the final disk use is reported.
 """
 
 import argparse
@@ -41,7 +41,7 @@ def opened(path: Path, *, new: bool, single: bool) -> tuple[Folder, Driver]:
 
 
 async def fill(driver: Driver, topic: TopicId, total: int, record: int) -> None:
-    """Publish ``total`` bytes in records of ``record`` bytes, one batch each, over all groups."""
+    """Publish ``total`` bytes across all groups, in batches of one ``record``-byte record."""
     node, loop = driver.node, asyncio.get_running_loop()
     left, flying = total // record, 0
     done = loop.create_future()
@@ -117,12 +117,12 @@ async def measure(path: Path, arguments: argparse.Namespace) -> None:
 
 
 async def restart(path: Path, arguments: argparse.Namespace) -> None:
-    """Start a node that was filled before."""
+    """Restart a node that was filled earlier, and report how long it takes."""
     since = time.perf_counter()
     folder, driver = opened(path, new=False, single=arguments.single)
     await driver.start()
     node = driver.node
-    while not all(group.replica.leading for group in node.groups):  # noqa: ASYNC110 - nothing tells of it
+    while not all(group.replica.leading for group in node.groups):  # noqa: ASYNC110 - there is no event to wait for
         await asyncio.sleep(0.001)
     print(f"serves after {time.perf_counter() - since:.2f} s")
     print(f"memory: {resident_mb():.0f} MiB")

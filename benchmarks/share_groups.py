@@ -1,9 +1,9 @@
-"""How fast a share consumer of Kafka's Java client takes messages of queues, one of each queue at a time.
+"""Throughput of a share consumer of Kafka's Java client, which receives one message per queue at a time.
 
     make clients
     python benchmarks/share_groups.py --keys 50 --messages 20000
 
-Three nodes, the consumer and a topic with queues in one partition share this machine.
+Three nodes and the consumer share this machine. The topic has queues and one partition.
 """
 
 from __future__ import annotations

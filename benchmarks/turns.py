@@ -1,10 +1,10 @@
-"""The longest turn of a node's loop, with ten times as many topics, partitions, groups and producers as usual.
+"""A node's longest event loop iteration, with ten times the usual number of topics, partitions, groups and producers.
 
     python benchmarks/turns.py [--size 10000] [topics] [partitions] [groups] [producers]
 
-A whole node with its Paxos groups, its log and snapshots in memory; no sockets. A turn is what the node does about one
-thing that it hears, a request, the disk, the time, and the end of that turn: as long as it takes, everybody else waits.
-Figures are processor time of the thread, without the collector of garbage.
+It runs a complete node, with its log and snapshots in memory and no sockets. An iteration handles one event (a request,
+a disk completion or a timer) and flushes, and blocks all other work until it ends. Figures are the thread's CPU time,
+excluding garbage collection.
 """
 
 from __future__ import annotations

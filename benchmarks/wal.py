@@ -1,11 +1,11 @@
-"""How long a record waits until it is durable, by the way in which the log's writer runs (docs/adr/0002-wal-writer.md).
+"""Write latency until a record is durable, for each way of running the WAL writer (ADR 2).
 
-Run: python benchmarks/wal.py [--ways io_uring,thread-5] [--sizes 4096] [--loads idle,half,full] [--rooms zeroed]
-     python benchmarks/wal.py --kill      how long after kill -9 a peer sees the connection close, while the disk syncs
+    python benchmarks/wal.py [--ways io_uring,thread-5] [--sizes 4096] [--loads idle,half,full] [--rooms zeroed]
+    python benchmarks/wal.py --kill      time from SIGKILL during a sync until a peer sees the connection close
 
-Several processes run at once, as nodes on one host do. Each writes one batch, waits until it is told durable, and
-writes the next, beside a loop that is idle, computes in small steps about half of the time, or always. Ways alternate
-within a round; a figure is the median over the rounds, with the range of p50 in brackets. CPU is the whole system's.
+Several processes run at once, like nodes on one host. Each writes one batch at a time and waits until it is durable.
+Its event loop is idle, busy half of the time, or always busy. The ways alternate within each round. A figure is the
+median over the rounds, with the range of p50 in brackets. CPU time is system-wide.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ while os.read(asked, 1):
 
 
 class ProcessSyncer:
-    """The loop writes, a helper process calls fdatasync on the same open file; pipes between them."""
+    """Writes on the loop, and has a helper process call fdatasync on the same file, signalled through pipes."""
 
     name = "process"
 
@@ -90,7 +90,7 @@ def make(way: str, loop: asyncio.AbstractEventLoop, fd: int) -> Syncer:
 
 
 class Computing:
-    """What else the loop does: steps of about 0.1 ms."""
+    """Simulates other work on the loop, in steps of about 0.1 ms."""
 
     def __init__(self, loop: asyncio.AbstractEventLoop, load: str) -> None:
         self._loop = loop
@@ -110,7 +110,7 @@ class Computing:
 
 
 async def write_one_by_one(way: str, size: int, load: str, room: str, seconds: float, folder: str) -> list[float]:
-    """Latencies in s of writes of ``size`` bytes."""
+    """Return the latencies in seconds of sequential writes of ``size`` bytes."""
     loop = asyncio.get_running_loop()
     fd = os.open(Path(folder) / f"{os.getpid()}", os.O_RDWR | os.O_CREAT)
     os.posix_fallocate(fd, 0, FILE_BYTES)
@@ -138,7 +138,7 @@ async def write_one_by_one(way: str, size: int, load: str, room: str, seconds: f
 
 
 def one_file(syncer: Syncer, fd: int, data: bytes) -> tuple[Callable[[asyncio.Future[None]], None], Callable]:
-    """Write into one file, again from its start when it is full."""
+    """Write to one file, wrapping around when it is full."""
     offset = 0
 
     def write(written: asyncio.Future[None]) -> None:
@@ -160,7 +160,7 @@ def one_file(syncer: Syncer, fd: int, data: bytes) -> tuple[Callable[[asyncio.Fu
 
 
 async def whole_log(folder: Path, data: bytes, fills: bool) -> tuple[Callable[[asyncio.Future[None]], None], Callable]:
-    """The log as it ships, its first 16 MiB filled with zeros, or without that."""
+    """Write through the real log. With ``fills``, wait until its first 16 MiB are zero-filled."""
     loop = asyncio.get_running_loop()
     waiting: list[asyncio.Future[None]] = []
     options = DiskOptions() if fills else DiskOptions(fill=FillOptions(ahead_bytes=0))
@@ -192,7 +192,7 @@ def cpu_seconds() -> float:
 
 
 def run(way: str, size: int, load: str, room: str, arguments: argparse.Namespace) -> dict[str, float]:
-    """One run of all processes: p50 and p99 in ms, writes/s, CPU of the system in µs per write."""
+    """Run all processes once. Return p50 and p99 in ms, writes per second, and system CPU µs per write."""
     with tempfile.TemporaryDirectory(dir=arguments.folder) as folder:
         task = json.dumps([way, size, load, room, arguments.seconds, folder])
         command = [sys.executable, __file__, "--task", task]
@@ -244,7 +244,7 @@ def compare(arguments: argparse.Namespace) -> list[dict[str, object]]:
 
 
 def kill_and_watch(way: str, size: int, folder: str) -> float:
-    """Milliseconds from kill -9 of a writing process until its peer sees the connection close."""
+    """Return the ms from SIGKILL of a writing process until its peer sees the connection close."""
     ours, theirs = socket.socketpair()
     task = json.dumps([way, size, "idle", "zeroed", 60.0, folder])
     command = [sys.executable, __file__, "--task", task]

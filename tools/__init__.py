@@ -1,1 +1,1 @@
-"""What the repository needs for itself; nothing here is shipped."""
+"""Development tools for this repository. They are not part of the distribution."""

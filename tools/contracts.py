@@ -13,7 +13,7 @@ from importlinter import Contract, ContractCheck, fields, output
 
 
 class PureContract(Contract):
-    """No module of `packages` reaches a module of `forbidden` that is outside its own package."""
+    """No module of `packages` imports, even indirectly, a `forbidden` module outside its own package."""
 
     type_name = "pure"
 
@@ -25,7 +25,7 @@ class PureContract(Contract):
         packages = sorted(cast("set[str]", self.packages))
         forbidden = sorted(cast("set[str]", self.forbidden))
         chains = [chain for package in packages for chain in _chains_out(graph, package, forbidden)]
-        # A package that imports an offender is not listed again for it.
+        # Do not report a module merely because it imports another offender.
         firsts = {chain[0] for chain in chains}
         reported = [chain for chain in chains if not firsts.intersection(chain[1:])]
         output.verbose_print(verbose, f"{len(reported)} chains lead out of {len(packages)} packages.")

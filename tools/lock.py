@@ -1,8 +1,7 @@
-"""Write requirements.txt and requirements-dev.txt: every version pinned, each file hashed, for all platforms.
+"""Write requirements.txt and requirements-dev.txt, with pinned versions and hashes for all platforms.
 
-Pins that still fit are kept; `--upgrade` takes the newest versions. The resolver is installed with pip into a
-temporary environment. The files name no address: they install from whatever index the reader's pip is set up
-for.
+Existing pins are kept if they still satisfy the requirements; `--upgrade` selects the newest versions. The resolver is
+installed with pip into a temporary environment. The files contain no URLs, so they work with any package index.
 """
 
 import argparse
@@ -22,7 +21,7 @@ HEADER = """\
 
 
 def main() -> int:
-    """Resolve once for developers, then for users with the versions that the developers test."""
+    """Resolve the development requirements, then the runtime requirements with the same versions."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--upgrade", action="store_true", help="take the newest versions that fit")
     upgrade: bool = parser.parse_args().upgrade
@@ -45,7 +44,7 @@ def install_resolver(folder: Path) -> Path:
 
 
 def _resolve(resolver: Path, output: Path, options: list[str], *, keep: Path | None) -> str:
-    # The resolver prefers the versions that it finds in the file it is about to write.
+    # The resolver prefers the versions already in its output file.
     if keep is not None and keep.exists():
         output.write_text(keep.read_text())
     command: list[str | Path] = [

@@ -1,7 +1,7 @@
-"""Run the tests that tell most of Corgi's dependencies with the lowest versions that pyproject.toml allows.
+"""Run the dependency-sensitive tests against the lowest versions that pyproject.toml allows.
 
-Users have what else they install beside Corgi; the pinned versions say nothing about the oldest of it. The tests' own
-tools are the pinned ones. Everything lies in a temporary folder.
+Users may have older versions than the pinned ones. The test tools keep their pinned versions. Everything is installed
+in a temporary folder.
 """
 
 import os
@@ -20,7 +20,7 @@ TESTS = ("tests/base", "tests/cli/test_command_line.py", "tests/cli/test_command
 
 
 def main() -> int:
-    """The exit code of pytest."""
+    """Return pytest's exit code."""
     pins = re.findall(r"^([\w.-]+)(==[^\s;]+)", (ROOT / "requirements-dev.txt").read_text(), re.MULTILINE)
     with tempfile.TemporaryDirectory(prefix="corgi-lowest-") as scratch:
         resolver, place = install_resolver(Path(scratch)), Path(scratch) / "lowest"

@@ -1,14 +1,14 @@
 #!/bin/sh
-# Fetch Kafka clients of other languages by name, into the folder $1, and build the programs of tests/kafka/clients
-# that test with them. A language whose toolchain is not there is left out; the tests of it are then skipped. What is
-# there already and not older than its sources is kept.
+# Install Kafka clients for other languages into the folder $1, and build the test programs in tests/kafka/clients.
+# A language without a toolchain is skipped, and so are its tests.
+# Builds that are up to date are kept.
 set -u
 
 folder=$(mkdir -p "$1" && cd "$1" && pwd) || exit 1
 sources=$(cd "$(dirname "$0")/../tests/kafka/clients" && pwd) || exit 1
 failed=0
 
-# stale LANGUAGE: is what was built for it older than a source, or not there?
+# stale LANGUAGE: succeeds if its build is missing or older than a source file.
 stale() {
     [ ! -e "$folder/$1/.ready" ] || [ -n "$(find "$sources/$1" -newer "$folder/$1/.ready" | head -n 1)" ]
 }
@@ -35,7 +35,7 @@ make_go() {
     (cd "$sources/go" && go build -o "$folder/go/client" .)
 }
 
-# offer LANGUAGE TOOL...: build it, if it is stale and its tools are there.
+# offer LANGUAGE TOOL...: build it if it is stale and its tools are installed.
 offer() {
     language=$1
     shift

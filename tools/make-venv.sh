@@ -1,6 +1,6 @@
 #!/bin/sh
 # Create the virtual environment $1 from the hash-pinned requirements, or bring it up to date; then touch $2 in it.
-# The name of $2 is .ready- and a mark of this folder: an environment holds absolute paths, so in a copied or moved
+# The name of $2 is .ready- plus a hash of this folder: an environment holds absolute paths, so in a copied or moved
 # folder it would run the code of the old one.
 # The interpreter is $PYTHON when set, else the first of the usual names that is recent enough.
 set -eu
@@ -63,9 +63,9 @@ pip() {
     "$venv/bin/python" -m pip --disable-pip-version-check --quiet "$@"
 }
 printf 'Installing the pinned requirements\n'
-# The pins are complete. Resolving them anew fails with older pips as soon as an index has a newer version of a
-# package that another one names with an extra; so nothing is resolved, and what is missing is told by the check.
-# Not compiled: most modules are never imported, and Python keeps what it has compiled of the others.
+# The pins are complete. Resolving them again fails with older pips as soon as an index has a newer version of a
+# package that another one names with an extra; so nothing is resolved, and the check reports anything missing.
+# No precompilation: most modules are never imported, and Python caches the others on first use.
 pip install --no-compile --require-hashes --no-deps -r requirements-dev.txt
 pip install --no-deps --no-build-isolation -e .
 pip check

@@ -1,10 +1,10 @@
-"""Try whether `make check` notices mistakes: each of `mistakes.toml` alone, in a copy of the tree.
+"""Mutation testing: checks that `make check` catches each bug in `mistakes.toml`, one at a time in a copy of the tree.
 
     python tools/mistakes.py             # all of them
-    python tools/mistakes.py paxos log   # those in files with one of these words in their names
+    python tools/mistakes.py paxos log   # those whose file name contains one of these words
 
-Of each mistake the tests that are named with it run first, then the types, then all tests of `make check`. Exit code 1
-if fewer than nine in ten are noticed.
+For each mistake it runs the named tests, then mypy, then all tests of `make check`. It exits with 1 if fewer than nine
+in ten are caught.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ QUICK = ("-m", "not long")  # the tests of `make check`
 
 
 class Mistake(NamedTuple):
-    """``line`` stands once in ``file``, which is told from the package on, and ``becomes`` something else."""
+    """A mutation: ``line`` occurs once in ``file``, relative to the package, and is replaced by ``becomes``."""
 
     file: str
     line: str
@@ -40,7 +40,7 @@ class Mistake(NamedTuple):
         return f"{self.file}: {before.strip()}  ->  {after or '(nothing)'}"
 
     def put_into(self, text: str) -> str:
-        """The text of the file with the mistake in it. Raises ValueError if its line is not there, or not once."""
+        """Return the file's text with the mistake applied. Raises ValueError unless ``line`` occurs exactly once."""
         if text.count(self.line) != 1:
             raise ValueError(f"{self.file} has {text.count(self.line)} times: {self.line}")
         return text.replace(self.line, self.becomes)
@@ -52,14 +52,14 @@ def all_mistakes() -> list[Mistake]:
 
 
 class Copy:
-    """The tree at another place, where one file at a time is broken."""
+    """A copy of the tree in which one file at a time is mutated."""
 
     def __init__(self, root: Path) -> None:
         self.root = root
         shutil.copytree(ROOT, root, ignore=LEFT_OUT, dirs_exist_ok=True)
 
     def fails(self, *words: str) -> bool:
-        """Run a module of Python in the copy."""
+        """Run a Python module in the copy, and return whether it fails."""
         environment = {**os.environ, "PYTHONPATH": str(self.root / "src"), "HYPOTHESIS_PROFILE": "quick"}
         done = subprocess.run(
             [sys.executable, "-m", *words], cwd=self.root, env=environment, capture_output=True, check=False
@@ -70,7 +70,7 @@ class Copy:
         return self.fails("pytest", "-q", "-x", "--no-header", "-p", "no:cacheprovider", *QUICK, *where)
 
     def notices(self, mistake: Mistake) -> str:
-        """What tells of it; empty if nothing does."""
+        """Return the check that catches the mistake, or ""."""
         path = self.root / SOURCE / mistake.file
         sound = path.read_text(encoding="utf-8")
         self._write(path, mistake.put_into(sound))
@@ -85,7 +85,7 @@ class Copy:
 
     def _write(self, path: Path, text: str) -> None:
         path.write_text(text, encoding="utf-8")
-        # Two versions of one size within a second look the same to the cache of what is compiled.
+        # The bytecode cache cannot tell apart two versions of the same size written within a second.
         Path(importlib.util.cache_from_source(str(path))).unlink(missing_ok=True)
 
 

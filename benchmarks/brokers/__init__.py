@@ -1,5 +1,5 @@
-"""Corgi and other brokers, measured in turns on one machine: ``benchmarks/peers.py``.
+"""Support code for ``benchmarks/peers.py``, which compares Corgi with other brokers on one machine.
 
-``servers`` start a cluster each, ``clients`` drive one each; ``worker`` is the process of one measurement, ``turns``
-the order in which they come, ``report`` what is told of them, ``packages`` what is fetched by name.
+``servers`` starts each broker's cluster, and ``clients`` drives it. ``worker`` runs one measurement, ``turns`` orders
+them, ``report`` formats the results, and ``packages`` installs dependencies.
 """

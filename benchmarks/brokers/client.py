@@ -1,7 +1,7 @@
-"""What a measurement asks of a broker's client library.
+"""The interface that each broker's client adapter implements.
 
-Everything is a coroutine for the sake of the asynchronous libraries; the others block in it, which disturbs nobody: a
-measurement has its process for itself.
+All methods are coroutines, for the asynchronous libraries. Synchronous ones may block, because each measurement has its
+own process.
 """
 
 from __future__ import annotations
@@ -11,29 +11,33 @@ from typing import Protocol
 
 
 class Client(Protocol):
-    """A connected program. Topics are streams or queues where the broker calls them so."""
+    """A connected client. "Topic" stands for a stream or a queue in brokers that use those terms."""
 
-    retried: tuple[type[Exception], ...]  # after which a program tries again
+    retried: tuple[type[Exception], ...]  # retryable exceptions
 
     async def create(self, topic: str, partitions: int) -> None:
-        """With a copy on each of the three nodes; ``partitions`` where there are such."""
+        """Create a topic with three replicas, and ``partitions`` if the broker has them."""
 
     async def delete(self, topic: str) -> None:
-        """And everything in it."""
+        """Delete a topic and its messages."""
 
     async def leader(self, topic: str) -> str:
-        """host:port of the node that leads the topic's first partition."""
+        """Return the host:port of the leader of the topic's first partition."""
 
     async def publish(self, topic: str, values: Sequence[bytes], until: float) -> int:
-        """``values`` over and over, by one call for each message, until the monotonic time ``until``; returns how many
-        when each of them is acknowledged."""
+        """Publish ``values`` repeatedly, one call per message, until the monotonic time ``until``.
+
+        Return the number of messages once all are acknowledged.
+        """
 
     async def publish_one(self, topic: str, value: bytes) -> None:
-        """Returns when it is acknowledged; raises one of ``retried``."""
+        """Publish one message and wait for its acknowledgement. May raise one of ``retried``."""
 
     def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes], None]:
-        """The values of a topic of ``count`` messages from the first on, while the broker keeps what has been read, so
-        that another program could go on there. Empty now and then if nothing comes; never ends."""
+        """Yield the values of a topic with ``count`` messages from the start, committing progress to the broker.
+
+        It never ends, and yields an empty list periodically while nothing arrives.
+        """
 
     async def close(self) -> None:
-        """Nothing is waited for."""
+        """Close without waiting for pending operations."""

@@ -1,4 +1,4 @@
-"""Three server processes on the loopback, in a folder of their own: started, started again, and ended by their ids."""
+"""Base classes for a three-node cluster on the loopback, in its own folder: start, restart and stop."""
 
 from __future__ import annotations
 
@@ -17,17 +17,17 @@ from benchmarks.brokers.packages import Packages
 from corgi.server.ports import reserve_free
 
 NODES = 3
-START_S = 240.0  # of a busy machine
+START_S = 240.0  # allows for a busy machine
 STOP_S = 15.0
 POLL_S = 0.1
 
 
 class PeerError(Exception):
-    """A peer cannot take part; the message says why, and what to do."""
+    """A broker cannot be benchmarked. The message gives the reason and the remedy."""
 
 
 class Way(NamedTuple):
-    """One client for a cluster, a module of ``clients``, and the name under which its figures are told."""
+    """One client for a cluster: its name in the report, its module in ``clients``, and its library."""
 
     name: str
     client: str
@@ -35,8 +35,7 @@ class Way(NamedTuple):
 
 
 class Cluster(ABC):
-    """A broker that can be measured. ``synced``: nodes sync their disks before they acknowledge, also if that is not
-    what its documents recommend."""
+    """A broker under test. ``synced`` forces a disk sync before each acknowledgement, even if not recommended."""
 
     ways: ClassVar[Sequence[Way]]
 
@@ -47,65 +46,65 @@ class Cluster(ABC):
 
     @abstractmethod
     def missing(self) -> str:
-        """Empty, or what is not on this machine and how to get it."""
+        """Return what is not installed and how to get it, or ""."""
 
     @abstractmethod
     def version(self) -> str:
-        """As the program tells it."""
+        """Return the version that the server reports."""
 
     @abstractmethod
     def acknowledged(self) -> str:
-        """What has happened to a message when its publisher is told that it is stored."""
+        """Describe what an acknowledgement guarantees."""
 
     @abstractmethod
     def settings(self) -> Sequence[str]:
-        """Those that are not the defaults, and defaults that matter."""
+        """Return the non-default settings, and the defaults that matter."""
 
     @abstractmethod
     def start(self) -> None:
-        """Returns when three nodes serve."""
+        """Start the cluster, and return once all three nodes serve."""
 
     @abstractmethod
     def restart(self) -> None:
-        """Start the nodes again that were killed, and return when three serve."""
+        """Restart the killed nodes, and return once all three serve."""
 
     @abstractmethod
     def stop(self) -> None:
-        """End every process that was started; safe to call at any time."""
+        """Stop all started processes. Safe to call at any time."""
 
     @abstractmethod
     def addresses(self, way: Way) -> Sequence[str]:
-        """host:port of what the client is told."""
+        """Return the host:port addresses to give to the client."""
 
     @abstractmethod
     def nodes(self, way: Way) -> Mapping[str, int]:
-        """Process id of each node by the host:port that the client knows it by."""
+        """Return each node's process id, keyed by the host:port that the client uses."""
 
 
 class Servers(Cluster):
-    """A cluster of programs that others have written."""
+    """A cluster of third-party server processes."""
 
     def __init__(self, folder: Path, packages: Packages, *, synced: bool) -> None:
         super().__init__(folder, packages, synced=synced)
         self._reservation = reserve_free(NODES * 2)
         self.ports = self._reservation.ports[:NODES]
-        self.inner_ports = self._reservation.ports[NODES:]  # between the nodes
+        self.inner_ports = self._reservation.ports[NODES:]  # for traffic between the nodes
         self._processes: dict[str, subprocess.Popen[bytes]] = {}
 
     @abstractmethod
     def prepare(self) -> None:
-        """Write configurations, and start what the nodes need besides."""
+        """Write the configurations and start any auxiliary processes."""
 
     @abstractmethod
     def command(self, number: int) -> Sequence[str]:
-        """Of node 0, 1 or 2."""
+        """Return the command line of node 0, 1 or 2."""
 
     def environment(self, number: int) -> Mapping[str, str]:
-        """Besides that of this process."""
+        """Return extra environment variables for a node."""
         return {}
 
     def wait_whole(self) -> None:
-        """Until the nodes that listen are one cluster, where that takes time."""
+        """Wait until the listening nodes have formed one cluster."""
 
     def start(self) -> None:
         self.folder.mkdir(parents=True)
@@ -120,7 +119,7 @@ class Servers(Cluster):
         self.wait_whole()
 
     def spawn(self, name: str, command: Sequence[str], environment: Mapping[str, str] | None = None) -> None:
-        """Unless it runs. What it prints goes into ``name``.log."""
+        """Start a process unless it is running. Its output goes to ``name``.log."""
         earlier = self._processes.get(name)
         if earlier is not None and earlier.poll() is None:
             return
@@ -132,11 +131,11 @@ class Servers(Cluster):
                 stderr=log,
                 cwd=self.folder,
                 env={**os.environ, **(environment or {})},
-                start_new_session=True,  # Ctrl-C is for the parent, which ends them in order
+                start_new_session=True,  # Ctrl-C goes only to the parent, which stops them gracefully
             )
 
     def wait_listening(self, name: str, port: int) -> None:
-        """Raises PeerError with the end of its log."""
+        """Wait until the port accepts connections. Raises PeerError with the end of the process's log."""
         deadline = time.monotonic() + START_S
         while time.monotonic() < deadline and self._processes[name].poll() is None:
             try:
@@ -168,6 +167,6 @@ class Servers(Cluster):
 
 
 def output_of(*command: str) -> str:
-    """What a program prints when it is asked for its version, say."""
+    """Run a command, such as a version query, and return its output."""
     done = subprocess.run(command, capture_output=True, text=True, timeout=START_S, check=False)
     return (done.stdout or done.stderr).strip()

@@ -1,6 +1,6 @@
-"""What was measured, as a table, as a picture, and as a part of a document.
+"""Formats the results as Markdown tables and a chart.
 
-Pure: knows only the document of figures that a run makes, which is what ``--json`` writes.
+It does no I/O and uses only the results document, which is also what ``--json`` writes.
 """
 
 from __future__ import annotations
@@ -17,7 +17,7 @@ BEGIN, END = "<!-- figures of benchmarks/peers.py -->", "<!-- end of the figures
 
 
 class Figure(NamedTuple):
-    """One line of the table. ``of``: what is told of the runs; ``most``: the best is the largest."""
+    """One table row. ``of`` aggregates the runs, and ``most`` means that higher is better."""
 
     key: str
     title: str
@@ -43,7 +43,7 @@ SOURCES = {"gap_worst_ms": "gap_ms"}
 
 
 def figures_table(document: Document) -> str:
-    """One column for each client, the best of each line in bold; lines that nobody measured are left out."""
+    """Return the results table: a column per client, with each row's best value in bold and no empty rows."""
     peers = document["peers"]
     rows = [["median of the runs", *(peer["name"] for peer in peers)]]
     for figure in FIGURES:
@@ -63,7 +63,7 @@ def _value(figure: Figure, runs: Mapping[str, Sequence[float]]) -> float | None:
 
 
 def shown(value: float) -> str:
-    """Three digits that mean something."""
+    """Format a value with three significant digits."""
     if value >= 100:
         digits = len(str(int(value)))
         return f"{round(value, 3 - digits):,.0f}"
@@ -71,7 +71,7 @@ def shown(value: float) -> str:
 
 
 def meanings_table(document: Document) -> str:
-    """What stands behind the figures of each."""
+    """Return the table of versions, guarantees and settings."""
     rows = [["", "version", "client", "an acknowledged message is", "settings"]]
     for peer in document["peers"]:
         settings = ", ".join(peer["settings"])
@@ -80,7 +80,7 @@ def meanings_table(document: Document) -> str:
 
 
 def aligned(rows: Sequence[Sequence[str]]) -> str:
-    """A Markdown table that can be read as it is: words to the left, numbers to the right."""
+    """Return a Markdown table with aligned columns: text to the left, numbers to the right."""
     columns = [_column(cells) for cells in zip(*rows, strict=True)]
     return "\n".join(f"| {' | '.join(line)} |" for line in zip(*columns, strict=True))
 
@@ -95,7 +95,7 @@ def _column(cells: Sequence[str]) -> list[str]:
 
 
 def method(document: Document) -> str:
-    """Where, when and how, in a paragraph."""
+    """Return a paragraph that describes the date, the machine and the method."""
     machine, options = document["machine"], document["options"]
     rounds = max(len(peer["runs"].get(figure.key, [])) for peer in document["peers"] for figure in FIGURES)
     others = [value for peer in document["peers"] for value in peer["runs"].get("others", [])]
@@ -109,7 +109,7 @@ def method(document: Document) -> str:
 
 
 def chart(document: Document) -> str:
-    """Messages of 1 KiB per second, as SVG."""
+    """Return an SVG chart of 1 KiB messages per second."""
     peers = [peer for peer in document["peers"] if peer["runs"].get("published_1024")]
     series = {
         name: [statistics.median(peer["runs"].get(key) or [0]) / 1000 for peer in peers]
@@ -121,7 +121,7 @@ def chart(document: Document) -> str:
 
 
 def with_figures(text: str, document: Document, picture: str) -> str:
-    """``text`` with the part between the two marks made anew, or added at its end."""
+    """Return ``text`` with the section between the two markers replaced, or appended if there is none."""
     parts = [
         BEGIN,
         method(document),

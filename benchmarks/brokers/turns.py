@@ -1,5 +1,4 @@
-"""The order of the measurements: every client has its turn in each round, so that whatever the machine does meanwhile
-happens to all of them."""
+"""Schedules the measurements. Every client runs in each round, so that machine noise affects them all alike."""
 
 from __future__ import annotations
 
@@ -18,8 +17,8 @@ from benchmarks.brokers.cluster import Cluster, Way
 
 ROOT = Path(__file__).resolve().parents[2]
 SIZES = (100, 1024)
-TURN_S = 120.0  # beyond the measured seconds
-TOLD = 600  # characters of an error
+TURN_S = 120.0  # timeout in addition to the measured time
+TOLD = 600  # characters of error output to show
 
 Runs = Mapping[str, Sequence[float]]
 Tell = Callable[[str], None]
@@ -27,8 +26,7 @@ Tell = Callable[[str], None]
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """``tests``: throughput, latency, gap. ``minutes``: no round begins that would probably end later. ``python``:
-    where fetched clients are."""
+    """``tests`` are throughput, latency and gap. ``minutes`` is the time limit; ``python`` holds installed clients."""
 
     tests: Sequence[str]
     rounds: int
@@ -38,7 +36,7 @@ class Plan:
 
 
 class Turns:
-    """``tell`` takes progress, and what failed: that costs its figures only."""
+    """Runs the rounds. ``tell`` receives progress and failures. A failed run only loses its own figures."""
 
     def __init__(self, clusters: Sequence[Cluster], plan: Plan, tell: Tell) -> None:
         self._clusters = clusters
@@ -49,10 +47,10 @@ class Turns:
         self._runs: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
 
     def take(self) -> Mapping[str, Runs]:
-        """Figures of each run by the name of a client's way, in the order of the rounds."""
+        """Run all rounds. Return each client's figures, in round order."""
         loads = [test for test in self._plan.tests if test != "gap"]
         for cluster, way in self._ways:
-            for test in loads:  # compilers and caches get to work
+            for test in loads:  # warm up JIT compilers and caches
                 self._tell(f"warming up: {way.name}, {test}")
                 self._measure(cluster, way, test)
         began = time.monotonic()
@@ -65,7 +63,7 @@ class Turns:
         return self._runs
 
     def _round(self, number: int, loads: Sequence[str]) -> None:
-        """Each begins with another one."""
+        """Run one round. Each round starts with a different client."""
         first = number % len(self._ways)
         ways = [*self._ways[first:], *self._ways[:first]]
         for cluster in self._clusters:
@@ -118,7 +116,7 @@ def _run(task: Mapping[str, Any], plan: Plan) -> Mapping[str, float]:
         env=environment,
         timeout=TURN_S + 10 * plan.seconds,
         check=True,
-        start_new_session=True,  # ended by this process, also on Ctrl-C
+        start_new_session=True,  # this process stops it, also on Ctrl-C
     )
     figures: Mapping[str, float] = json.loads(done.stdout.splitlines()[-1])
     return figures

@@ -1,8 +1,8 @@
-"""The process of one measurement: drives one client, and prints its figures as a line of JSON.
+"""The process for one measurement: drives one client and prints its figures as a line of JSON.
 
     python -m benchmarks.brokers.worker '{"client": "rdkafka", "test": "throughput", …}'
 
-It also reads what processor time the nodes take, and in the test of that name kills the one that leads.
+It also reads the nodes' CPU time and, in the gap test, kills the leader.
 """
 
 from __future__ import annotations
@@ -26,22 +26,22 @@ from benchmarks.brokers.client import Client
 from corgi.bench.histogram import Histogram
 from corgi.bench.values import make_values
 
-PARTITIONS = 3  # where a broker has them
-VALUES = 5_000  # distinct ones, which come again
+PARTITIONS = 3  # if the broker has partitions
+VALUES = 5_000  # distinct values, reused in a cycle
 PATIENCE_S = 60.0
 RETRY_S = 0.02
 WARM_UP = 100
-READ_SHARE = 6  # a backlog may take so many times as long as it was published
+READ_SHARE = 6  # reading a backlog may take this multiple of its publishing time
 PACE_S = 0.005
-BEFORE_S, AFTER_S, CALM_S = 2.0, 5.0, 2.0  # around a kill; and how long nothing was in the way before it is over
-PAUSE_S = 0.25  # what is longer is no calm
+BEFORE_S, AFTER_S, CALM_S = 2.0, 5.0, 2.0  # load before and after the kill; pause-free time needed to finish
+PAUSE_S = 0.25  # a longer wait counts as a pause
 
 Figures = Mapping[str, float]
 
 
 @dataclass(frozen=True, slots=True)
 class Task:
-    """``nodes``: process ids by the addresses that the client knows."""
+    """One measurement. ``nodes`` maps the client's addresses to process ids."""
 
     client: str
     test: str
@@ -52,7 +52,7 @@ class Task:
 
 
 async def throughput(client: Client, task: Task) -> Figures:
-    """Publish for some seconds, then read all of it."""
+    """Publish for ``task.seconds``, then read everything back."""
     topic = await created(client, PARTITIONS)
     values = make_values(VALUES, task.size)
     before, others = processor_s(task.nodes.values()), Others(task.nodes.values())
@@ -72,7 +72,7 @@ async def throughput(client: Client, task: Task) -> Figures:
 
 
 async def backlog(client: Client, topic: str, count: int, task: Task) -> Figures:
-    """Timed from the first batch on, which is not counted: joining a group takes some brokers seconds."""
+    """Time reading from the end of the first batch, because joining a group takes some brokers seconds."""
     first = read = 0
     began = before = 0.0
     deadline = time.monotonic() + READ_SHARE * task.seconds + PATIENCE_S
@@ -92,7 +92,7 @@ async def backlog(client: Client, topic: str, count: int, task: Task) -> Figures
 
 
 async def latency(client: Client, task: Task) -> Figures:
-    """From the call until the message is acknowledged, the next one behind it."""
+    """Measure the acknowledgement latency of sequential publishes."""
     topic = await created(client, 1)
     values = make_values(VALUES, task.size)
     for value in values[:WARM_UP]:
@@ -107,7 +107,7 @@ async def latency(client: Client, task: Task) -> Figures:
 
 
 async def gap(client: Client, task: Task) -> Figures:
-    """One message after the other, each tried again until it is acknowledged, while the leader is killed."""
+    """Kill the leader during sequential publishes, each retried until it is acknowledged."""
     topic = await created(client, 1)
     leader = task.nodes[await client.leader(topic)]
     acknowledged = [time.monotonic()]
@@ -131,7 +131,7 @@ async def gap(client: Client, task: Task) -> Figures:
 
 
 async def acknowledge(client: Client, topic: str, value: bytes) -> None:
-    """However often it has to be tried, for a minute."""
+    """Publish one message, retrying for up to a minute."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         try:
@@ -143,7 +143,7 @@ async def acknowledge(client: Client, topic: str, value: bytes) -> None:
 
 
 async def held(client: Client, topic: str, count: int) -> int:
-    """How many distinct messages the topic has, of ``count`` that it should."""
+    """Return the number of distinct messages in the topic, which should be ``count``."""
     found: set[bytes] = set()
     deadline = time.monotonic() + PATIENCE_S
     while True:
@@ -159,7 +159,7 @@ async def held(client: Client, topic: str, count: int) -> int:
 
 
 async def created(client: Client, partitions: int) -> str:
-    """A new topic, as soon as every node can have a copy of it."""
+    """Create a topic, retrying until all nodes can host it."""
     deadline = time.monotonic() + PATIENCE_S
     while True:
         topic = f"peers-{secrets.token_hex(4)}"
@@ -175,7 +175,7 @@ async def created(client: Client, partitions: int) -> str:
 
 
 class Others:
-    """How many cores everybody else keeps busy from here on: not the nodes, and not this process."""
+    """Measures the CPU use of all processes other than the nodes and this one."""
 
     def __init__(self, nodes: Collection[int]) -> None:
         self._nodes = nodes
@@ -183,7 +183,7 @@ class Others:
         self._before = self._used_s()
 
     def cores(self) -> float:
-        """On average."""
+        """Return the average number of cores used since construction."""
         return max(0.0, self._used_s() - self._before) / (time.monotonic() - self._began)
 
     def _used_s(self) -> float:
@@ -193,7 +193,7 @@ class Others:
 
 
 def processor_s(processes: Collection[int]) -> float:
-    """What they have taken since they began, in user mode and in the kernel."""
+    """Return the total user plus system CPU seconds of these processes."""
     ticks = 0
     for process in processes:
         fields = Path(f"/proc/{process}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
@@ -209,7 +209,7 @@ TESTS: Mapping[str, Callable[[Client, Task], Awaitable[Figures]]] = {
 
 
 async def measure(task: Task) -> Figures:
-    """Connect, measure, close."""
+    """Connect, run the test and close."""
     library = importlib.import_module(f"benchmarks.brokers.clients.{task.client}")
     client: Client = await library.Client.connect(task.addresses)
     try:
@@ -219,7 +219,6 @@ async def measure(task: Task) -> Figures:
 
 
 def main() -> None:
-    """See the module."""
     task = Task(**json.loads(sys.argv[1]))
     with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
         print(json.dumps(runner.run(measure(task))))

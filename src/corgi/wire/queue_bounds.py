@@ -1,4 +1,4 @@
-"""What requests of topics with queues may say: counts and numbers in their ranges."""
+"""Validation of queue requests."""
 
 from __future__ import annotations
 
@@ -11,10 +11,10 @@ from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_place, check_range
 
-ROOM_MAX = 10_000  # messages that one worker has in hand
-REASON_MAX = 200  # characters of a reason for which a message failed
-SETTLED_MAX = 10_000  # in one request
-NUMBERS_MAX = 100_000  # of one connection
+ROOM_MAX = 10_000  # in-flight messages per worker
+REASON_MAX = 200  # characters of a failure reason
+SETTLED_MAX = 10_000  # per request
+NUMBERS_MAX = 100_000  # attachments per connection
 SESSION_MS_MIN, SESSION_MS_MAX = 500, 3_600_000
 DELAY_MS_MAX = 30 * 86_400_000
 FOUND_MAX = 1_000
@@ -50,7 +50,7 @@ def _settle(message: q.SettleMessages) -> None:
     _group(message.group)
     check_range("messages settled", len(message.done) + len(message.again) + len(message.reopened), 1, SETTLED_MAX)
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
-    check_range("reasons", len(message.reasons), 0, SETTLED_MAX)  # the entries are checked one by one by the leader
+    check_range("reasons", len(message.reasons), 0, SETTLED_MAX)  # the leader validates each entry
     check_range("characters of a worker's name", len(message.worker), 0, NAME_CHARS_MAX)
 
 

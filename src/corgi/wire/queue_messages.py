@@ -1,7 +1,7 @@
-"""Requests, answers and pushes of topics with queues; docs/protocol.md tells how they work together.
+"""Requests, responses and pushes for topics with queues. The protocol reference describes how they interact.
 
-A **worker** takes messages of a partition from the leader of its Paxos group: of any queue that is ready, or of one.
-The leader gives each message to one worker, and of each queue to one worker at a time, in order.
+A **worker** receives a partition's messages from the leader of its Paxos group, either from any ready queue or from one
+specific queue. The leader leases each message to one worker, and each queue to one worker at a time, in order.
 """
 
 from __future__ import annotations
@@ -13,13 +13,17 @@ from corgi.wire.messages import WireMessage
 
 
 class Work(WireMessage, frozen=True, array_like=True, gc=False):
-    """Take messages of a partition for a consumer group, at most ``room`` at a time, until StopWork.
+    """Attaches a worker to a partition for a consumer group, until StopWork.
 
-    ``worker`` is chosen by the client, once for each of its lives; ``number`` names this on the connection. ``queue``:
-    the key of the only queue wanted; whoever had it so before is sent away. ``held``: messages in hand, when coming
-    from another connection. ``session_ms``: after so much silence others get them. ``start``: where a group begins that
-    has done nothing yet; -1: with all that is stored. ``session``: a name that the workers of one client share, so that
-    the log tells of them once.
+    Attributes:
+        number: Identifies this attachment on the connection.
+        worker: Chosen by the client, and unique to one run of the worker.
+        room: The maximum number of messages in flight.
+        queue: The key of the only queue to read. Its previous exclusive reader is fenced.
+        held: The worker's in-flight messages, when it reattaches.
+        session_ms: The silence after which its messages are redelivered.
+        start: The start offset of a group with no state yet, or -1 for the log start.
+        session: A name shared by one client's workers, so that they are recorded in the log once.
     """
 
     TYPE: ClassVar[int] = 34
@@ -37,8 +41,10 @@ class Work(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class WorkReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``led_before_ms``: so long before the request came it was certain that this node leads, in ``term``. ``awaited``:
-    nobody gets anything until the client has told that all its workers are attached (StillWorking)."""
+    """The node was certain to lead in ``term`` at ``led_before_ms`` before the request arrived.
+
+    ``awaited`` means that nothing is delivered until the client reports all its workers as attached (StillWorking).
+    """
 
     TYPE: ClassVar[int] = 162
     error: int
@@ -49,12 +55,16 @@ class WorkReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
-    """These are ``done``, and those are to be tried ``again``: (offset, after so many ms). What is ``reopened`` was
-    done, and is to be handled once more.
+    """Reports the results of messages.
 
-    ``results`` (topic, partition, bytes of the batch in the payload) are stored with it or not at all, and only if none
-    of the messages was done before; they lie in the Paxos group of the partition. ``worker``, and the ``reasons`` for
-    which messages failed (if they are ``done``: for which they are dead), are kept for who looks back.
+    Attributes:
+        done: Acknowledged offsets.
+        again: (offset, delay in ms) of messages to retry.
+        results: (topic, partition, length) of batches in the payload, all in the partition's Paxos group. They are
+            stored atomically with the settlement, and only if none of the messages was already settled.
+        reopened: Settled offsets to process again.
+        worker: The worker's name, for traces.
+        reasons: Error texts, for traces. A reason for an offset in ``done`` marks it as dead-lettered.
     """
 
     TYPE: ClassVar[int] = 35
@@ -71,7 +81,7 @@ class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class SettleMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """Per result its offset; ``timestamp_ms`` is that of all."""
+    """``stored`` has the offset of each result, and ``timestamp_ms`` their common timestamp."""
 
     TYPE: ClassVar[int] = 163
     error: int
@@ -82,7 +92,7 @@ class SettleMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class StopWork(WireMessage, frozen=True, array_like=True, gc=False):
-    """Take no more under these numbers; what is in hand and not settled goes to others."""
+    """Detaches these workers. Their unsettled messages are redelivered to others."""
 
     TYPE: ClassVar[int] = 36
     numbers: tuple[int, ...]
@@ -93,9 +103,13 @@ class StopWorkReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class StillWorking(WireMessage, frozen=True, array_like=True, gc=False):
-    """A sign of life of the workers under these numbers. ``whole``: with these all workers of their client for this
-    partition and group are attached, and take nothing of leaders of earlier terms any more. ``begun``: (number, offset)
-    of orphans that are about to be handled."""
+    """A heartbeat for the workers in ``numbers``.
+
+    Attributes:
+        whole: For each, all the client's workers for that partition and group are attached, and accept nothing from
+            leaders of earlier terms.
+        begun: (number, offset) of orphans that are about to be handled.
+    """
 
     TYPE: ClassVar[int] = 37
     numbers: tuple[int, ...]
@@ -104,14 +118,14 @@ class StillWorking(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class StillWorkingReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``ended``: numbers under which this node gives nothing."""
+    """``ended`` lists the attachments that this node no longer serves."""
 
     TYPE: ClassVar[int] = 165
     ended: tuple[int, ...] = ()
 
 
 class FindQueues(WireMessage, frozen=True, array_like=True, gc=False):
-    """The queues of a partition with most messages that a consumer group has not done; or (``queue``) one of them."""
+    """Lists a partition's longest queues for a consumer group, or describes the single ``queue``."""
 
     TYPE: ClassVar[int] = 38
     topic: TopicId
@@ -124,19 +138,26 @@ class FindQueues(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class QueueInfo(WireMessage, frozen=True, array_like=True, gc=False):
-    """``count`` messages are not done, ``first`` is the oldest of them. ``attempts``: how often that failed;
-    ``not_before_ms``: when it is tried again (0: it does not wait). ``worker``: who works on the queue."""
+    """One queue.
+
+    Attributes:
+        count: The number of unsettled messages.
+        first: The offset of the oldest one.
+        attempts: Its number of failed attempts.
+        not_before_ms: When it is retried, or 0 if it is not delayed.
+        worker: The worker that holds the queue.
+    """
 
     count: int
     first: Offset
     attempts: int = 0
     not_before_ms: int = 0
     worker: str = ""
-    offsets: tuple[Offset, ...] = ()  # of one queue: its next messages
+    offsets: tuple[Offset, ...] = ()  # for a single queue: its next messages
 
 
 class FindQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``queues``: how many there are with something to do."""
+    """``queues`` is the number of queues with unsettled messages."""
 
     TYPE: ClassVar[int] = 166
     error: int
@@ -147,7 +168,7 @@ class FindQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class FindHotQueues(WireMessage, frozen=True, array_like=True, gc=False):
-    """The queues of a partition that got most messages in the last seconds."""
+    """Lists the queues of a partition that received the most messages in the last few seconds."""
 
     TYPE: ClassVar[int] = 42
     topic: TopicId
@@ -156,7 +177,7 @@ class FindHotQueues(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class HotQueue(WireMessage, frozen=True, array_like=True, gc=False):
-    """``count`` messages were published."""
+    """``count`` messages were published to the queue ``key``."""
 
     key: bytes
     count: int
@@ -164,7 +185,7 @@ class HotQueue(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class FindHotQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
-    """``over_ms``: the time that the counts are of; ``total``: the messages of all queues."""
+    """``over_ms`` is the length of the measured period, and ``total`` the message count of all queues."""
 
     TYPE: ClassVar[int] = 170
     error: int
@@ -175,10 +196,10 @@ class FindHotQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class Taken(WireMessage, frozen=True, array_like=True, gc=False):
-    """Pushed to a worker: batches, in the payload, of which every record is now its to handle.
+    """Pushes batches in the payload to a worker. All their records are leased to it.
 
-    ``tries``: (offset, how often it failed), for those that did. ``orphans``: those of them whose last worker died. If
-    this one dies too, only those count as tried again that it had ``begun``.
+    ``tries`` has (offset, failed attempts) for messages that have failed. ``orphans`` are those whose previous worker
+    died. If this worker dies too, only the orphans that it reported as ``begun`` are charged another attempt.
     """
 
     TYPE: ClassVar[int] = 246
@@ -189,7 +210,7 @@ class Taken(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class WorkEnded(WireMessage, frozen=True, array_like=True, gc=False):
-    """Pushed to a worker: nothing more comes under this number."""
+    """Notifies a worker that this attachment has ended."""
 
     TYPE: ClassVar[int] = 247
     number: int

@@ -1,7 +1,7 @@
-"""What people do to consumer groups, at the coordinator: forget one, or set where it goes on.
+"""Deleting and resetting consumer groups, on the coordinator.
 
-Both take units from whoever holds them by OWNER to nobody under the next owner epoch, followed by the change itself
-under that epoch; whoever comes in between makes it fail, and nothing is done by halves within a unit.
+Both first revoke each unit with an OWNER command that has no member and the next owner epoch, and then write the change
+under that epoch. A concurrent claim makes the change fail, so a unit is never left half changed.
 """
 
 from __future__ import annotations
@@ -28,11 +28,11 @@ from corgi.state.outcomes import Outcome
 from corgi.state.settings import has_queues
 from corgi.state.settled import SettledKey, Settlement, encode_settlement
 
-COMMANDS_COST = 3  # small things that two commands for a unit count for
+COMMANDS_COST = 3  # step cost of the two commands per unit
 
 
 def _retriable(done: Done) -> Done:
-    """A claim of an earlier coordinator may have come in between: trying again helps."""
+    """Make fencing errors retryable, since they may come from a late claim of an earlier coordinator."""
 
     def told(error: int, text: str) -> None:
         done(errors.UNSETTLED if error == errors.CONSUMER_FENCED else error, text)
@@ -53,21 +53,23 @@ class GroupChanges:
         self._classic = classic
 
     def delete(self, name: str, timeout_s: float, done: Done) -> None:
-        """Forget a group without members, and its cursors. Raises "not-leader"."""
+        """Delete a group that has no members, along with its cursors. Raises "not-leader"."""
         self._with_places(name, lambda places: self._delete(name, places, timeout_s, done), done)
 
     def reset(self, name: str, offsets: tuple[tuple[TopicId, int, Offset], ...], timeout_s: float, done: Done) -> None:
-        """Set checkpoints; who holds the units loses them and gets them again. Raises "not-leader", and if there is no
-        such partition."""
+        """Set a group's checkpoints. Owners lose the units and get them back afterwards.
+
+        Raises "not-leader", or an error for an unknown partition.
+        """
         wanted = [(self._router.to_write(*place[:2]).group, *place) for place in offsets]
         self._with_places(name, lambda places: self._reset(name, places, wanted, timeout_s, done), done)
 
     def _with_places(self, name: str, then: Callable[[GroupPlaces], None], done: Done) -> None:
-        """What ``then`` raises is told."""
+        """Look up the group's cursors and call ``then``. Any error that it raises is passed to ``done``."""
         self._coordinator.ask_places(None, name, then, lambda error: done(error.kind.number, error.message))
 
     def _delete(self, name: str, places: GroupPlaces, timeout_s: float, done: Done) -> None:
-        """Raises as ``Coordinator.group``, and "group-not-empty"."""
+        """Raises the errors of ``Coordinator.group``, and "group-not-empty"."""
         group = self._coordinator.group(name, places)
         term = self._terms.of(name)
         if group.members:
@@ -77,7 +79,7 @@ class GroupChanges:
             raise CorgiError("group-not-empty", f"Kafka clients are members of the consumer group {name!r}")
         if group.unsaved or name in term.saving or (coordinated is not None and coordinated.busy):
             raise CorgiError("unsettled", f"the last member of {name!r} has just left")
-        version = self._terms.version(term, name)  # whoever joins from here on makes it another
+        version = self._terms.version(term, name)  # any later join changes the version
         left = places.cursors()
         settled = places.settled()
 
@@ -111,7 +113,7 @@ class GroupChanges:
         timeout_s: float,
         done: Done,
     ) -> None:
-        """Raises as ``Coordinator.group``, "group-not-empty", "unsettled"."""
+        """Raises the errors of ``Coordinator.group``, "group-not-empty" or "unsettled"."""
         group, term = self._coordinator.group(name, places), self._terms.of(name)
         coordinated = self._classic.find(term, name)
         if coordinated is not None and coordinated.occupied:
@@ -169,7 +171,7 @@ class GroupChanges:
         def decided(outcome: Outcome) -> None:
             group = term.groups.get(name)
             if not outcome.error and group is not None and not group.members:
-                del term.groups[name]  # otherwise somebody joined meanwhile: its record is written anew
+                del term.groups[name]  # if a member has joined since, the record is written again
             if not outcome.error:
                 self._classic.drop(term, name)
             done(outcome.error, outcome.detail)
