@@ -108,8 +108,8 @@ def report(publishers: list[Publisher], found: list[bytes]) -> bool:
 
 def main() -> int:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--seconds", type=float, default=60.0, help="without a majority; 5 at least")
-    parser.add_argument("--rate", type=int, default=5000, help="messages a second")
+    parser.add_argument("--seconds", type=float, default=60.0, help="duration of the outage; at least 5")
+    parser.add_argument("--rate", type=int, default=5000, help="messages per second")
     arguments = parser.parse_args()
     logging.getLogger("corgi.client").setLevel(logging.ERROR)  # unreachable nodes are expected
     with tempfile.TemporaryDirectory() as folder, LocalCluster(LocalOptions(Path(folder))) as cluster:

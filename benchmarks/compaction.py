@@ -109,7 +109,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--records", type=int, default=1_000_000)
     parser.add_argument("--keys", type=int, default=10_000)
-    parser.add_argument("--size", type=int, default=100, help="bytes of a value")
+    parser.add_argument("--size", type=int, default=100, help="bytes per value")
     options = parser.parse_args()
     with target(TargetOptions(groups=1)) as where:
         print(json.dumps(asyncio.run(measure(where, options.records, options.keys, options.size)), indent=1))

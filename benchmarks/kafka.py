@@ -94,11 +94,11 @@ def show(what: str, figures: list[float], unit: str, digits: int = 0) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("what", nargs="?", choices=("throughput", "connections", "cost"), default="throughput")
-    parser.add_argument("--profile", action="store_true", help="of cost: where the time goes, by function")
-    parser.add_argument("--only", choices=("Fetch", "Produce"), default="", help="of cost: one API alone")
+    parser.add_argument("--profile", action="store_true", help="with cost: profile by function")
+    parser.add_argument("--only", choices=("Fetch", "Produce"), default="", help="with cost: measure only this API")
     parser.add_argument("--repeat", type=int, default=5)
     parser.add_argument(
-        "--records", type=int, default=200_000, help="of 1 KiB in each run, and three times as many of 100 B"
+        "--records", type=int, default=200_000, help="1 KiB records per run; three times as many of 100 B are used"
     )
     options = parser.parse_args()
     if options.what == "connections":

@@ -96,7 +96,7 @@ def until(holds: Callable[[], bool], wait_s: float = 30.0) -> None:
     deadline = time.monotonic() + wait_s
     while not holds():
         if time.monotonic() > deadline:
-            raise TimeoutError("it did not come to that")
+            raise TimeoutError("timed out waiting for the condition")
         time.sleep(0.05)
 
 

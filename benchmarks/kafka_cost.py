@@ -127,7 +127,7 @@ def fetched(plug: socket.socket, request: bytes, size: int) -> None:
     """Send a request from ``a_fetch``, and raise unless the response has ``size`` bytes."""
     plug.sendall(request)
     if len(answer(plug)) < size:
-        raise ValueError("a fetch was answered by less than the batch")
+        raise ValueError("the fetch response is shorter than the batch")
 
 
 def measure(*, profile: bool, only: str = "") -> None:

@@ -59,7 +59,7 @@ def main() -> None:
     except (PeerError, subprocess.CalledProcessError) as error:
         sys.exit(f"error: {error}")
     except KeyboardInterrupt:
-        sys.exit("interrupted; everything that was started has been ended")
+        sys.exit("interrupted; all started processes have been stopped")
     print(report.figures_table(document), report.meanings_table(document), report.method(document), sep="\n\n")
     if options.json:
         options.json.write_text(json.dumps(document, indent=1) + "\n", encoding="utf-8")
@@ -76,14 +76,14 @@ def arguments() -> argparse.ArgumentParser:
     parser.add_argument("--peers", type=names_of(PEERS), default=list(PEERS), help="of " + ",".join(PEERS))
     parser.add_argument("--tests", type=names_of(TESTS), default=list(TESTS), help="of " + ",".join(TESTS))
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=5.0, help="of publishing in each turn")
-    parser.add_argument("--minutes", type=float, default=30.0, help="no round begins that would end later")
-    parser.add_argument("--synced", action="store_true", help="every peer syncs its disks before it acknowledges")
-    parser.add_argument("--install", action="store_true", help="fetch clients, NATS and Kafka by name first")
-    parser.add_argument("--packages", type=Path, default=PACKAGES, help="where what was fetched is kept")
+    parser.add_argument("--seconds", type=float, default=5.0, help="publishing time per run")
+    parser.add_argument("--minutes", type=float, default=30.0, help="time limit; no round starts that would exceed it")
+    parser.add_argument("--synced", action="store_true", help="make every broker sync to disk before it acknowledges")
+    parser.add_argument("--install", action="store_true", help="install the clients, NATS and Kafka first")
+    parser.add_argument("--packages", type=Path, default=PACKAGES, help="folder for installed packages")
     parser.add_argument("--json", type=Path, help="write every run's figures to this file")
-    parser.add_argument("--write", type=Path, help="put the tables into this Markdown file, and a chart beside it")
-    parser.add_argument("--figures", type=Path, help="take what an earlier run wrote with --json; measure nothing")
+    parser.add_argument("--write", type=Path, help="write the tables into this Markdown file, with a chart next to it")
+    parser.add_argument("--figures", type=Path, help="report the --json file of an earlier run instead of measuring")
     return parser
 
 

@@ -138,8 +138,8 @@ def main() -> None:
     parser.add_argument("--single", action="store_true")
     parser.add_argument("--crash", action="store_true")
     parser.add_argument("--retention", type=int, default=0)
-    parser.add_argument("--keep", type=Path, help="leave the node in this folder")
-    parser.add_argument("--restart", type=Path, help="only start the node that was left in this folder")
+    parser.add_argument("--keep", type=Path, help="keep the node's data in this folder")
+    parser.add_argument("--restart", type=Path, help="only restart the node kept in this folder")
     arguments = parser.parse_args()
     if arguments.restart or arguments.keep:
         work = restart if arguments.restart else measure

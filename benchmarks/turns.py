@@ -20,8 +20,8 @@ from whole_node import WholeNode
 
 
 def main() -> None:
-    parser = argparse.ArgumentParser(description="The longest turn of a node's loop.")
-    parser.add_argument("worlds", nargs="*", help=f"of {', '.join(WORLDS)}; all if none is named")
+    parser = argparse.ArgumentParser(description="The longest iteration of a node's event loop.")
+    parser.add_argument("worlds", nargs="*", help=f"any of {', '.join(WORLDS)}; default: all")
     parser.add_argument("--size", type=int, default=10_000)
     chosen = parser.parse_args()
     for name, world in WORLDS.items():

@@ -275,7 +275,7 @@ def kills(arguments: argparse.Namespace) -> None:
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument(
-        "--ways", default=WAYS, help="of these; log: the whole log as it ships; log-allocated: without zeros"
+        "--ways", default=WAYS, help="also log (the real log) and log-allocated (the same without zero-filling)"
     )
     parser.add_argument("--sizes", default="4096,65536,1048576")
     parser.add_argument("--loads", default="idle,half")
@@ -283,7 +283,7 @@ def main() -> None:
     parser.add_argument("--seconds", type=float, default=1.0)
     parser.add_argument("--rounds", type=int, default=3)
     parser.add_argument("--nodes", type=int, default=3)
-    parser.add_argument("--folder", default=None, help="on the disk to measure; default: the temporary folder")
+    parser.add_argument("--folder", default=None, help="a folder on the disk to measure; default: the temporary folder")
     parser.add_argument("--output", choices=["table", "json"], default="table")
     parser.add_argument("--kill", action="store_true")
     parser.add_argument("--task", help=argparse.SUPPRESS)

@@ -23,7 +23,7 @@ HEADER = """\
 def main() -> int:
     """Resolve the development requirements, then the runtime requirements with the same versions."""
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
-    parser.add_argument("--upgrade", action="store_true", help="take the newest versions that fit")
+    parser.add_argument("--upgrade", action="store_true", help="select the newest compatible versions")
     upgrade: bool = parser.parse_args().upgrade
     runtime, developer = ROOT / "requirements.txt", ROOT / "requirements-dev.txt"
     with tempfile.TemporaryDirectory() as scratch:
@@ -60,7 +60,7 @@ def _resolve(resolver: Path, output: Path, options: list[str], *, keep: Path | N
     subprocess.run([*command, *options, "--output-file", output], check=True, cwd=ROOT, stdout=subprocess.DEVNULL)
     pins = output.read_text()
     if "://" in pins or any(line.startswith("-") for line in pins.splitlines()):
-        raise SystemExit("the resolved requirements name an address; nothing may")
+        raise SystemExit("the resolved requirements contain a URL or an index option, which is not allowed")
     return pins
 
 

@@ -95,7 +95,7 @@ def main(words: Sequence[str]) -> int:
     with tempfile.TemporaryDirectory(prefix="corgi-mistakes-") as folder:
         copy = Copy(Path(folder))
         if copy.tests_fail(*sorted({mistake.noticed_by for mistake in wanted})):
-            print("without any mistake tests fail: run `make check` first", file=sys.stderr)
+            print("the tests fail without any mistake: run `make check` first", file=sys.stderr)
             return 1
         for mistake in wanted:
             by = copy.notices(mistake)

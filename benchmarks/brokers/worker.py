@@ -85,7 +85,7 @@ async def backlog(client: Client, topic: str, count: int, task: Task) -> Figures
             break
     took_s = time.monotonic() - began
     if read <= first:
-        raise RuntimeError(f"of {count} messages {read} came")
+        raise RuntimeError(f"only {read} of {count} messages arrived")
     used_s = processor_s(task.nodes.values()) - before
     rest = read - first
     return {f"read_{task.size}": rest / took_s, f"read_cpu_{task.size}": used_s / rest * 1e6}

@@ -24,12 +24,12 @@ KEY_BYTES_MAX = 65_536
 
 def _group(name: str) -> None:
     if not 1 <= len(name) <= NAME_CHARS_MAX:
-        raise CorgiError("invalid-argument", f"a consumer group has a name of 1 to {NAME_CHARS_MAX} characters")
+        raise CorgiError("invalid-argument", f"a consumer group needs a name of 1 to {NAME_CHARS_MAX} characters")
 
 
 def _key(key: bytes | None) -> None:
     if key is not None and len(key) > KEY_BYTES_MAX:
-        raise CorgiError("invalid-argument", f"the key of a queue has at most {KEY_BYTES_MAX} bytes")
+        raise CorgiError("invalid-argument", f"a queue's key may have at most {KEY_BYTES_MAX} bytes")
 
 
 def _work(message: q.Work) -> None:
@@ -51,7 +51,7 @@ def _settle(message: q.SettleMessages) -> None:
     check_range("messages settled", len(message.done) + len(message.again) + len(message.reopened), 1, SETTLED_MAX)
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
     check_range("reasons", len(message.reasons), 0, SETTLED_MAX)  # the leader validates each entry
-    check_range("characters of a worker's name", len(message.worker), 0, NAME_CHARS_MAX)
+    check_range("the length of a worker's name", len(message.worker), 0, NAME_CHARS_MAX)
 
 
 def _numbers(message: q.StopWork | q.StillWorking) -> None:
