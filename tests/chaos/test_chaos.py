@@ -117,7 +117,7 @@ def test_a_broker_whose_quorum_is_too_small_is_found_out(tmp_path: Path) -> None
 @pytest.mark.parametrize(
     ("words", "told"),
     [
-        (["--faults", "fire"], "'fire' is no kind of fault"),
+        (["--faults", "fire"], "'fire' is not a kind of fault"),
         (["--seconds", "0"], "seconds = 0"),
         (["--seconds", "5", "--minutes", "5"], "mutually exclusive"),
         (["--nodes", "10"], "nodes = 10"),

@@ -78,7 +78,7 @@ def strict(shared_broker: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
     return Shell(capsys)
 
 
-@pytest.mark.parametrize("command", ["topic", "group", "tx", "node", "queue", "dlq"])
+@pytest.mark.parametrize("command", ["topic", "group", "tx", "node", "timer", "queue", "dlq"])
 def test_ls_is_an_alias_of_list(strict: Shell, command: str) -> None:
     code, text, _ = strict(command, "list", "--help")
     assert code == Exit.OK
@@ -93,6 +93,7 @@ def test_ls_is_an_alias_of_list(strict: Shell, command: str) -> None:
         (["node", "drain", "2"], "--stay", "--cancel", []),
         (["trace", "t"], "--most", "--limit", ["7"]),
         (["queue", "list", "t", "--group", "g"], "--most", "--limit", ["7"]),
+        (["timer", "list"], "--most", "--limit", ["7"]),
         (["queue", "top", "t"], "--most", "--limit", ["7"]),
         (["queue", "peek", "t", "k", "--group", "g"], "--most", "--limit", ["7"]),
     ],

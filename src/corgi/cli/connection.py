@@ -8,7 +8,6 @@ import re
 import signal
 import tomllib
 from collections.abc import AsyncIterator, Coroutine
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 from cyclopts import Parameter
@@ -23,7 +22,6 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 CONNECT_S = 3.0
 CLUSTER_VARIABLE = "CORGI_CLUSTER"
-CLUSTERS_VARIABLE = "CORGI_CLUSTERS"
 DEFAULT_CLUSTER = ",".join(f"{LOOPBACK}:{NATIVE_PORT + node}" for node in range(3))  # one may be down
 
 ClusterOption = Annotated[
@@ -50,15 +48,8 @@ def addresses_of(cluster: str | None) -> str:
     return ",".join(_address(part, "--cluster") for part in parts)
 
 
-def clusters_file() -> Path:
-    """Return the path of the named clusters: CORGI_CLUSTERS, or corgi/clusters.toml under XDG_CONFIG_HOME."""
-    if given := os.environ.get(CLUSTERS_VARIABLE):
-        return Path(given)
-    home = os.environ.get("XDG_CONFIG_HOME") or "~/.config"
-    return Path(home).expanduser() / "corgi" / "clusters.toml"
-
-
 def _named(name: str) -> str:
+    from corgi.client.addresses import clusters_file
     from corgi.server.config import text_of
 
     path = clusters_file()
