@@ -1,9 +1,9 @@
-"""A fingerprint of everything a group's state holds, for comparing replicas and for tests.
+"""A fingerprint of a group's whole state, used to compare replicas and in tests.
 
-``Machine.digest`` tells that the same values were applied with the same outcomes; this tells that what they left
-behind is the same. It costs time in proportion to the state.
+``Machine.digest`` shows that the same values were applied with the same outcomes. The fingerprint shows that the
+resulting state is the same. It takes time proportional to the size of the state.
 
-Invariant: a field of the state counts unless it is named here; so a new one is seen without having to be named.
+Invariant: every field is included unless it is listed here, so new fields are covered automatically.
 """
 
 from __future__ import annotations
@@ -19,24 +19,24 @@ from corgi.state.settled import PIECE, Settled
 from corgi.state.timer_history import TimerHistory
 from corgi.state.timer_table import TimerTable
 
-# What readers and snapshots of one process have still to be told, and what a command under way could take back.
+# Process-local fields: pending notifications for readers and snapshots, and the undo log of the current command.
 _OF_THE_PROCESS = frozenset(
     {"_moved", "_opened", "_topic_changes", "_undo", "_watches"}
     | {"added", "before_change", "changed", "dropped", "why_ended", "moved", "renewed", "stored", "timeline", "work"}
 )
-_TOLD_ELSEWHERE = frozenset({"digest"})  # of what was applied, refusals included
-_IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose first entry means something
+_TOLD_ELSEWHERE = frozenset({"digest"})  # covers everything applied, including rejected commands
+_IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose order is significant
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
 
 
 def fingerprint(state: GroupState) -> str:
-    """32 hex digits, equal for equal states, in whatever order their parts came to be."""
+    """Return 32 hex digits that are equal for equal states, regardless of insertion order."""
     return blake2b(_encode(_plain(state)), digest_size=16).hexdigest()
 
 
 def _plain(thing: object) -> object:
-    """Only what can be encoded, with everything that ``thing`` holds."""
+    """Convert ``thing`` recursively to types that can be encoded."""
     match thing:
         case Settled(floor, pieces, tries, workers):
             bits = [(number, piece.to_bytes(PIECE // 8, "little")) for number, piece in sorted(pieces.items())]
@@ -62,6 +62,6 @@ def _plain(thing: object) -> object:
 def _field(name: str, value: object) -> object:
     if name in _IN_ORDER and isinstance(value, dict):
         return list(value.items())
-    if name == "held" and isinstance(value, dict):  # in the order of their opening, which nobody looks at
+    if name == "held" and isinstance(value, dict):  # the lists are in opening order, which is not significant
         value = {topic: sorted(partitions) for topic, partitions in value.items()}
     return _plain(value)

@@ -1,6 +1,6 @@
-"""What a group's replicas hold, and the one way a record batch gets into a partition.
+"""The replicated state of a group, and the only code path that appends a record batch to a partition.
 
-Invariant: a batch that is refused changes nothing; what ``recording`` has noted, ``take_back`` undoes exactly.
+Invariant: a rejected batch changes nothing, and ``take_back`` undoes exactly the changes made since ``recording``.
 """
 
 from __future__ import annotations
@@ -46,11 +46,11 @@ from corgi.state.trace_notes import TRACE_NOTE
 from corgi.state.transaction_records import TransactionRecords
 from corgi.state.transactions import Transactions
 
-# Of a batch's header: length, magic, attributes, last offset delta, newest time, producer id, epoch, sequence, count
+# Batch header fields: length, magic, attributes, last offset delta, max timestamp, producer id, epoch, sequence, count
 _FIELDS = struct.Struct(">8xi4xb4xhi8xqqhii")
 _BATCH = _FIELDS.unpack_from
 _CODEC_MAX = 4
-# Of a timer nothing is left when it is over.
+# Compaction removes a finished timer completely, including its tombstone.
 TIMERS_CONFIG = {"cleanup": "compact", "delete_retention_ms": "0", "min_cleanable_dirty_ratio": "0.2"}
 
 _NOWHERE = Offset(-1)
@@ -65,19 +65,19 @@ assert _FIELDS.size == HEADER_BYTES
 
 
 class GroupState:
-    """The replicated state of one group, as of slot ``applied``. ``log_time_ms`` goes back only in ``set_time_back``.
+    """The replicated state of one group, as of slot ``applied``. Only ``set_time_back`` decreases ``log_time_ms``.
 
-    ``leader_node`` and ``leader_ballot`` are those of the last epoch record (0: none yet). ``before_change`` is called
-    with a partition before anything of it changes for the first time in a turn, if a snapshot wants to know.
+    ``leader_node`` and ``leader_ballot`` come from the last epoch record, and are 0 before the first. While a snapshot
+    is being captured, ``before_change`` is called with a partition before its first change in a turn.
     """
 
     def __init__(self, group: GroupId, groups: int) -> None:
         self.group = group
         self.groups = groups
         self.applied = Slot(0)
-        self.level = levels.FIRST if group < groups else levels.REPLICA_SETS  # whose rules hold
+        self.level = levels.FIRST if group < groups else levels.REPLICA_SETS  # the feature level in force
         self.log_time_ms = 0
-        self.log_time_was_ms = 0  # the highest from which it was ever set back
+        self.log_time_was_ms = 0  # the highest log time before any correction
         self.timeline = Timeline()
         self.epoch = LeaderEpoch(0)
         self.leader_node = 0
@@ -100,9 +100,9 @@ class GroupState:
         self._moved: list[PartitionLog] = []
         self._opened: dict[TopicId, None] = {}
         self.before_change: Callable[[PartitionLog], None] | None = None
-        self.stored = 0  # batches of the value being applied that are in an index
-        self.work = 0  # what applying the value took: commands, batches, partitions opened, closed or begun later
-        self.dropped: list[Dropped] = []  # what no index names any more, until somebody takes it
+        self.stored = 0  # batches of the current value that were added to an index
+        self.work = 0  # cost of the current value: commands, batches, and partitions opened, closed or trimmed
+        self.dropped: list[Dropped] = []  # data no longer referenced by any index, until the broker collects it
         self._undo: list[Callable[[], object]] | None = None
         for topic in SYSTEM_TOPIC_NAMES:
             if topic != META or group == 0:
@@ -113,7 +113,7 @@ class GroupState:
                 self.partitions[topic, group] = log
 
     def append(self, value: Buffer, topic: TopicId, partition: int, at: int, length: int) -> AppendResult:
-        """Append the batch ``value[at : at + length]`` of the slot being applied, or refuse it."""
+        """Append the batch ``value[at : at + length]`` of the slot being applied, or reject it."""
         log = self.partitions.get((topic, partition))
         if log is None:
             return _NOT_OPEN
@@ -136,7 +136,7 @@ class GroupState:
         producer: Producer | None = None
         if producer_id >= 0:
             producer = log.producers.get(producer_id)
-            # The usual case needs no judgement: the next batch of a producer that is known.
+            # Fast path: the next batch of a known producer needs no sequence check.
             if producer is None or producer.next_sequence != first or producer.epoch != epoch:
                 expired = producer_id < self.producers_expired_below
                 answer, producer = judge(producer, epoch, first, delta, expired=expired)
@@ -150,19 +150,21 @@ class GroupState:
             self.moved(log)
         base_offset = log.append(self.applied, at, length, count, newest_ms, self.epoch)
         if producer is not None:
-            grown = producer if self.before_change is None else producer.copy()  # a snapshot may have the old one
+            grown = producer if self.before_change is None else producer.copy()  # a snapshot may hold the old one
             grown.remember(first, delta, base_offset, self.log_time_ms)
             log.producers[producer_id] = grown
         self.stored += 1
         return new(AppendResult, (errors.OK, base_offset))
 
     def claims(self, value: Buffer, at: int, length: int) -> bool:
-        """Whether this is the header of a batch whose records lie in other batches of the command."""
+        """Return whether this is a bare batch header whose records are in other batches of the command."""
         return length == HEADER_BYTES and self.level >= levels.DELAYS and _BATCH(value, at)[-1] == 0
 
     def claim(self, value: Buffer, topic: TopicId, partition: int, at: int, _length: int) -> tuple[AppendResult, bool]:
-        """Judge a batch of a producer by its header alone, move the producer on, and store nothing. Whatever belongs to
-        it comes in the same command. The second is whether the batch was stored before."""
+        """Check a producer's batch by its header and advance the producer's sequence, without storing anything.
+
+        The batch's records are in the same command. Returns the result, and whether the batch is a duplicate.
+        """
         log = self.partitions.get((topic, partition))
         if log is None:
             return _NOT_OPEN, False
@@ -179,12 +181,15 @@ class GroupState:
         if self._undo is not None:
             self._undo.append(_producer_before(log, producer_id))
         grown = producer if self.before_change is None else producer.copy()
-        grown.remember(first, delta, _NOWHERE, self.log_time_ms)  # one number cannot tell where its records are
+        grown.remember(first, delta, _NOWHERE, self.log_time_ms)  # its records have no single base offset
         log.producers[producer_id] = grown
         return AppendResult(errors.OK, _NOWHERE), False
 
     def stored_at(self, value: Buffer, topic: TopicId, partition: int, at: int, length: int) -> Offset | None:
-        """Where this batch was stored before, by its producer's sequences; -1: they cannot tell, None: it was not."""
+        """Return the offset at which this batch was stored before, according to its producer's sequence numbers.
+
+        Returns None if it was not stored, and -1 if that cannot be determined.
+        """
         log = self.partitions.get((topic, partition))
         if log is None or length < HEADER_BYTES:
             return _NOWHERE
@@ -197,7 +202,10 @@ class GroupState:
     def _examine(
         self, log: PartitionLog, is_batch: bool, length: int, attributes: int, producer_id: int, epoch: int
     ) -> AppendResult | None:
-        """Why a batch is refused that is not a plain one in a partition without transactions, or None."""
+        """Validate a batch that is off the fast path (malformed, or transactions are involved).
+
+        Return a rejection or None.
+        """
         if is_batch and length > log.batch_bytes_max:
             return _TOO_LARGE
         if not is_batch or not 0 <= attributes & ~ATTRIBUTE_TRANSACTIONAL <= _CODEC_MAX:
@@ -206,30 +214,30 @@ class GroupState:
             outside = log.transactions is not None and producer_id in log.transactions.open
             return _NO_TRANSACTION if outside else None  # its producer has a transaction open here
         if producer_id < 0 or self._undo is not None or log.topic < FIRST_USER_TOPIC:
-            return _NO_TRANSACTION  # what one command does needs no transaction
+            return _NO_TRANSACTION  # a single command is atomic without a transaction
         code = self.transactions.admits(producer_id, epoch, log)
         return AppendResult(errors.BY_CODE[code].number, _NOWHERE) if code else None
 
     def moved(self, log: PartitionLog) -> None:
-        """Tell readers of this partition that they should look, before it changes."""
+        """Mark the partition as changed, so that its readers are notified. Call this before changing it."""
         self.touch(log)
         if not log.moved:
             log.moved = True
             self._moved.append(log)
 
     def touch(self, log: PartitionLog) -> None:
-        """The partition is about to change: a snapshot that has not seen it yet looks at it now."""
+        """Let a running snapshot copy the partition, if it has not yet, before the partition changes."""
         if self.before_change is not None:
             self.before_change(log)
 
     @property
     def log_time_max_ms(self) -> int:
-        """The highest log time there ever was: ids of producers were made by it, and are not to be made again."""
+        """The highest log time ever reached. Producer ids derive from log time and must not be reused."""
         return max(self.log_time_ms, self.log_time_was_ms)
 
     @property
     def quiet(self) -> bool:
-        """Whether no partition has changed since readers were told: a snapshot may begin."""
+        """Whether no partition has changed since readers were last notified, so that a snapshot may start."""
         return not self._moved
 
     def adopt(
@@ -238,7 +246,10 @@ class GroupState:
         partitions: dict[tuple[TopicId, int], FrozenLog],
         aborted: dict[tuple[TopicId, int], list[Aborted]],
     ) -> None:
-        """Become ``other``, with these partitions. Whoever holds one of this state's partitions goes on with it."""
+        """Replace this state with ``other`` and these partitions.
+
+        References to surviving partition objects stay valid.
+        """
         self.applied, self.log_time_ms, self.epoch = other.applied, other.log_time_ms, other.epoch
         self.level = other.level
         self.log_time_was_ms, self.timeline = other.log_time_was_ms, other.timeline
@@ -282,7 +293,7 @@ class GroupState:
         self.dropped = []
 
     def leave(self) -> None:
-        """The group lies here no more: readers of its partitions go elsewhere, and nothing is left to read."""
+        """Close all partitions because the group is no longer hosted here. Their readers are sent to another node."""
         for log in self.partitions.values():
             if log.open:
                 log.why_ended = LIES_ELSEWHERE
@@ -291,7 +302,7 @@ class GroupState:
         self.partitions = {}
 
     def set_time_back(self, log_time_ms: int) -> None:
-        """Log time ran ahead: it, and all that was noted by it, is no later than this from now on."""
+        """Correct a log time that ran ahead: clamp it, and every timestamp derived from it, to ``log_time_ms``."""
         self.log_time_was_ms = max(self.log_time_was_ms, self.log_time_ms)
         self.log_time_ms = log_time_ms
         self.timeline.correct(log_time_ms, self.applied, log_time_ms)
@@ -301,7 +312,7 @@ class GroupState:
                 self.touch(log)
                 log.cleaned = log.cleaned._replace(horizon_ms=min(log.cleaned.horizon_ms, log_time_ms))
             for one, producer in late:
-                log.producers[one] = earlier = producer.copy()  # a snapshot may have the old one
+                log.producers[one] = earlier = producer.copy()  # a snapshot may hold the old one
                 earlier.log_time_ms = log_time_ms
         for key, cursor in list(self.cursors.items()):
             if cursor.log_time_ms > log_time_ms:
@@ -318,14 +329,14 @@ class GroupState:
         self._opened[topic] = None
 
     def recording(self) -> None:
-        """From here on appends can be taken back."""
+        """Start recording an undo log for appends."""
         self._undo = []
 
     def keep(self) -> None:
         self._undo = None
 
     def take_back(self) -> None:
-        """Undo the appends since ``recording``, last first."""
+        """Undo the appends since ``recording``, in reverse order."""
         undo, self._undo = self._undo or [], None
         for step in reversed(undo):
             step()
@@ -333,8 +344,11 @@ class GroupState:
     def _prepare(
         self, log: PartitionLog, value: Buffer, at: int, length: int, producer_id: int, attributes: int
     ) -> AppendResult | None:
-        """Before an append: change the view of a system topic, and note how all of it is undone. Or note that a
-        transaction has begun in a partition, which is never undone."""
+        """Prepare an append: update the view of an internal topic, and record the undo steps.
+
+        For a transactional batch, record instead that the transaction has written to the partition. That is never
+        undone.
+        """
         if attributes > _CODEC_MAX:
             self.transactions.appended(producer_id, log, log.end)
             return None
@@ -417,7 +431,7 @@ class GroupState:
 
 
 def _producer_before(log: PartitionLog, producer_id: int) -> Undo:
-    """What puts a producer back to where it is now."""
+    """Return an undo step that restores the producer's current state."""
     producer = log.producers.get(producer_id)
     if producer is None:
         return lambda: log.producers.pop(producer_id, None)

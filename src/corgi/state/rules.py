@@ -1,7 +1,8 @@
-"""What each kind of command does, apart from DATA's plain appends: one small rule per kind.
+"""The apply function ("rule") of each command kind, except plain DATA appends.
 
-A rule returns (error number, detail). Kinds without a rule are refused; a later release switches new rules on by a
-record in the log, never by being installed. Details are our own words, so that they are the same on every replica.
+A rule returns (error number, detail). A kind without a rule is rejected. A later release enables new rules through a
+record in the log, never just by being installed. Details are fixed strings of ours, not library error texts, so they
+are identical on every replica.
 """
 
 from __future__ import annotations
@@ -44,7 +45,7 @@ MALFORMED = errors.INVALID_ARGUMENT
 Verdict = tuple[int, str]
 _DONE: Verdict = (errors.OK, "")
 _ITEM_VERSION = 1
-LOOKS_PER_WORK = 16  # partitions that are only looked at, for one that something is done to
+LOOKS_PER_WORK = 16  # scanning this many partitions costs as much as changing one
 
 
 def apply_rule(state: GroupState, kind: int, body: Buffer) -> Verdict:
@@ -58,7 +59,7 @@ def _unsupported(kind: int) -> Verdict:
 
 
 def apply_atomic(state: GroupState, value: Buffer, body_at: int, end: int) -> tuple[Verdict, tuple[AppendResult, ...]]:
-    """Apply a DATA command whole or not at all: guards first, then every batch, taken back if one is refused."""
+    """Apply a DATA command atomically: check the guards, then append every batch, and roll back if one is rejected."""
     try:
         data = decode_data(memoryview(value)[body_at:end], body_at)
     except CorgiError as error:
@@ -87,8 +88,11 @@ def apply_atomic(state: GroupState, value: Buffer, body_at: int, end: int) -> tu
 
 
 def _done_before(state: GroupState, value: Buffer, data: Data) -> tuple[Verdict, tuple[AppendResult, ...]]:
-    """A cursor stands where the command would move it. Results that name their producer tell whether it was this
-    command that did so: without membership somebody else may have moved it as far, with results of his own."""
+    """Handle a command whose cursor is already at the target offset.
+
+    The producer sequences of its result batches show whether this command moved the cursor. Without group membership,
+    another consumer may have moved it to the same offset with its own results.
+    """
     results = []
     for append in data.appends:
         offset = state.stored_at(value, append.topic, append.partition, append.at, append.length)
@@ -99,7 +103,9 @@ def _done_before(state: GroupState, value: Buffer, data: Data) -> tuple[Verdict,
 
 
 def _check_guards(state: GroupState, data: Data) -> Verdict | None:
-    """None: a guard tells that the command was done before."""
+    """Return the first failed guard's verdict, success, or None if a guard shows that the command was already
+    applied.
+    """
     if data.records:
         return UNSUPPORTED, f"records of kind {data.records[0].kind} have no rule yet"
     for guard in data.guards:
@@ -165,7 +171,7 @@ def _check_topic(state: GroupState, guard: Item) -> Verdict:
         return _DONE
     if present is None:
         return errors.UNKNOWN_TOPIC, f"the topic {wanted.name!r} is gone"
-    if present.topic != wanted.topic or present.version != wanted.version:  # another of that name, or another version
+    if present.topic != wanted.topic or present.version != wanted.version:  # recreated, or modified
         return errors.UNSETTLED, f"the topic {wanted.name!r} has changed meanwhile"
     return _DONE
 
@@ -191,7 +197,7 @@ def _epoch(state: GroupState, body: Buffer) -> Verdict:
 
 
 def _feature_level(state: GroupState, body: Buffer) -> Verdict:
-    """The group never falls back. A level that this release does not know stops the node, which looks at it."""
+    """Raise the group's feature level; it never decreases. The node stops if it sees a level it does not support."""
     wanted = decode_feature_level(body)
     if wanted is None:
         return MALFORMED, "a feature level does not decode"
@@ -200,7 +206,7 @@ def _feature_level(state: GroupState, body: Buffer) -> Verdict:
 
 
 def _nothing(_state: GroupState, _body: Buffer) -> Verdict:
-    """TICK moves log time by the value that it came in; BARRIER is there to be waited for."""
+    """Do nothing. TICK advances log time through its enclosing value, and BARRIER exists only to be waited for."""
     return _DONE
 
 
@@ -211,9 +217,9 @@ def _open(state: GroupState, body: Buffer) -> Verdict:
     topic = TopicId(wanted.topic)
     present = [state.partitions.get((topic, partition)) for partition in wanted.partitions]
     if wanted.version < state.closed_version and None in present:
-        # 1. A leader finds a new topic and submits its opening; the command is slow. 2. The topic is deleted, the next
-        # leader finds nothing to close. 3. The opening arrives. Its sender may not have known of a closing that
-        # happened here, so it has to look again.
+        # The race: (1) a leader sees a new topic and submits PARTITION_OPEN, which is delayed; (2) the topic is
+        # deleted, and the next leader finds nothing to close; (3) the open arrives. Its sender may not have known about
+        # a close that was applied here, so it must check again.
         return errors.UNSETTLED, "the opening is older than a closing"
     state.work += len(present)
     bytes_max = batch_bytes_max(wanted.config)
@@ -282,15 +288,18 @@ def _producers_expired(state: GroupState, body: Buffer) -> Verdict:
             for producer_id in silent:
                 del log.producers[producer_id]
             if len(silent) > len(log.producers):
-                log.producers = dict(log.producers)  # which gives back the room; a dictionary never shrinks
+                log.producers = dict(log.producers)  # copy to free memory: a dict never shrinks
     unfenced_since_ms = expired.idle_since_ms if expired.unfenced_since_ms is None else expired.unfenced_since_ms
     state.transactions.expire(below, unfenced_since_ms)
     return _DONE
 
 
 def _log_start(state: GroupState, body: Buffer) -> Verdict:
-    """Each named partition begins at an offset, and forgets the whole batches below it. A start that was passed
-    already changes nothing, one beyond the end empties the partition; a partition that is not here is passed over."""
+    """Advance the log start offset of each listed partition, and drop the batches entirely below it.
+
+    An offset at or below the current start changes nothing, and one beyond the end empties the partition. Partitions
+    that are not in this group are skipped.
+    """
     wanted = decode_log_start(body)
     if wanted is None:
         return MALFORMED, "a log start does not decode"
@@ -306,8 +315,7 @@ def _log_start(state: GroupState, body: Buffer) -> Verdict:
 
 
 def _log_time(state: GroupState, body: Buffer) -> Verdict:
-    """Log time goes back. It has to be as far ahead as its leader saw it: a late copy finds it right and changes
-    nothing."""
+    """Set log time back, if it is still as far ahead as the leader observed. A late duplicate changes nothing."""
     if state.level < levels.LOG_TIME:
         return _unsupported(CommandKind.LOG_TIME)
     wanted = decode_log_time(body)
@@ -333,7 +341,7 @@ def _owner(state: GroupState, body: Buffer) -> Verdict:
 
 
 def _reconfigure(state: GroupState, _: Buffer) -> Verdict:
-    """The replica set is that of the whole value (``base.replica_sets``): here it is only told what became of it."""
+    """Report the outcome only. The replica set change is applied for the whole value (``base.replica_sets``)."""
     if state.level < levels.REPLICA_SETS:
         return _unsupported(CommandKind.RECONFIGURE)
     if state.replica_set.slot != state.applied:

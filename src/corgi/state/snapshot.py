@@ -1,8 +1,8 @@
-"""The state of one group as sections of a snapshot: taken piece by piece while the group goes on, and read back.
+"""Serializes a group's state into snapshot sections, incrementally while the group keeps running, and restores it.
 
-A ``Capture`` is of one slot. What is small it copies at once; partitions it copies when it comes to them, or before
-they change, whichever is first. What it yields is laid out here; where it goes and what else lies in the file
-(``log.snapshot``) is not known here.
+A ``Capture`` represents one slot. It copies small structures immediately. It copies each partition when it reaches it
+or just before the partition changes, whichever comes first. This module defines the section formats; ``log.snapshot``
+defines the file that contains them.
 
 Invariant: the state restored from all sections has the fingerprint that the captured state had at that slot.
 """
@@ -42,31 +42,31 @@ from corgi.state.topics import Topic
 from corgi.state.transaction_records import StoredRecord
 from corgi.state.transactions import StoredFence
 
-SETTLED_PIECES = 32  # of a settled set in one section: 256 KiB
-PIECE = 512  # topics, outcomes or producers in one section: bounds the time that making it holds the loop
+SETTLED_PIECES = 32  # bitmap pieces of a settled set per section: 256 KiB
+PIECE = 512  # topics, outcomes or producers per section; bounds how long encoding blocks the event loop
 
 _BLOCK = struct.Struct("<QQIccH")  # offset, slot, batches, type codes of offsets and slots, 1: spans follow
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class SectionKind(IntEnum):
-    """Sections of a snapshot that hold replicated state; numbers are for ever. Kinds from 16 on are the node's own."""
+    """Snapshot sections that hold replicated state. The numbers never change. Kinds from 16 up are node-local."""
 
     STATE = 1  # msgpack: scalars; always the first
     WINDOW = 2  # msgpack: outcomes of one node's commands
     TOPICS = 3  # msgpack: topics of the cluster; group 0 only
     PARTITION = 4  # msgpack: one partition; its producers and blocks follow
-    PRODUCERS = 5  # msgpack: producers of the partition before
+    PRODUCERS = 5  # msgpack: producers of the preceding partition
     CURSORS = 8  # msgpack: cursors of consumer groups
     CONSUMER_GROUPS = 9  # msgpack: records of consumer groups
-    TRANSACTIONS = 10  # msgpack: fences of producers, records of transactions, aborted ranges
-    LEVEL = 7  # msgpack: the feature level; not written at the first one
-    TIMERS = 13  # msgpack: timers, and ids of those that are over; not before levels.DELAYS
-    SETTLED = 12  # msgpack: settled sets of topics with queues; not before levels.QUEUES
-    PRODUCER_NAMES = 14  # msgpack: names of producers, the oldest first; not before levels.PRODUCER_NAMES
-    CLUSTER = 15  # msgpack: who votes, and nodes that are recorded; not before either was changed
-    LOG_TIME = 11  # msgpack: what log time was set back from, and when slots were decided; not before levels.LOG_TIME
-    BLOCK = 6  # columns of the index of the partition before, little-endian
+    TRANSACTIONS = 10  # msgpack: producer fences, transaction records, aborted ranges
+    LEVEL = 7  # msgpack: the feature level; omitted at the first level
+    TIMERS = 13  # msgpack: pending timers and ids of finished ones; since levels.DELAYS
+    SETTLED = 12  # msgpack: settled sets of topics with queues; since levels.QUEUES
+    PRODUCER_NAMES = 14  # msgpack: producer names, oldest first; since levels.PRODUCER_NAMES
+    CLUSTER = 15  # msgpack: the replica set and the node records; omitted until either has changed
+    LOG_TIME = 11  # msgpack: log time before corrections, and when slots were decided; since levels.LOG_TIME
+    BLOCK = 6  # index columns of the preceding partition, little-endian
 
 
 Section = tuple[int, Sequence[Buffer]]
@@ -119,7 +119,7 @@ class _Producer(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _ProducerWithHoles(_Producer, frozen=True, array_like=True):
-    """Written only where there are some, which is not before levels.SPOOLS."""
+    """Written only for a producer whose sequence has holes, which requires levels.SPOOLS."""
 
     holes: tuple[tuple[int, int], ...] = ()
 
@@ -130,7 +130,7 @@ class _LogTime(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Settled(msgspec.Struct, frozen=True, array_like=True):
-    """A settled set, perhaps in several parts with different pieces. A piece without holes is told as no bytes."""
+    """A settled set, or one part of it. A bitmap piece with all bits set is encoded as empty bytes."""
 
     key: SettledKey
     floor: int
@@ -140,7 +140,7 @@ class _Settled(msgspec.Struct, frozen=True, array_like=True):
 
 
 class _Transactions(msgspec.Struct, frozen=True, array_like=True):
-    """``aborted``: of every partition that ever had a transaction, perhaps in several pieces."""
+    """``aborted`` has an entry for every partition that ever had a transaction, possibly split across sections."""
 
     fences: Sequence[StoredFence] = ()
     records: Sequence[tuple[bytes, StoredRecord]] = ()
@@ -148,7 +148,7 @@ class _Transactions(msgspec.Struct, frozen=True, array_like=True):
 
 
 class Scalars(NamedTuple):
-    """Facts of a state that change with every slot."""
+    """The parts of the state that are copied when a capture starts."""
 
     state: _State
     level: Level
@@ -168,10 +168,10 @@ class Scalars(NamedTuple):
 
 
 class Capture:
-    """The state of ``machine`` as of now, whatever is applied meanwhile. One at a time per machine; ``end`` it."""
+    """A point-in-time view of ``machine``, unaffected by later applies. Only one at a time; call ``end`` when done."""
 
     def __init__(self, machine: Machine) -> None:
-        """The machine is ``quiet``: what changed before was told to readers."""
+        """The machine must be ``quiet``: readers have been notified of all earlier changes."""
         self.slot = machine.applied
         self.ballot = Ballot(machine.leader_ballot)
         self._machine = machine
@@ -206,13 +206,13 @@ class Capture:
         machine.before_change = self._touched
 
     def end(self) -> None:
-        """Nothing more is wanted."""
+        """Stop capturing and release the copies."""
         self._machine.before_change = None
         self._left.clear()
         self._seen.clear()
 
     def sections(self) -> Iterator[Section]:
-        """Every section; between two of them the machine may go on."""
+        """Yield all sections. The machine may apply more values between two sections."""
         yield SectionKind.STATE, [_encode(self._scalars.state)]
         yield from _level_sections(self._scalars)
         for origin, settled, outcomes in self._scalars.windows:
@@ -243,7 +243,7 @@ class Capture:
 
 
 def _level_sections(scalars: Scalars) -> Iterator[Section]:
-    """What is not written below some feature level."""
+    """Yield the sections that exist only from some feature level on."""
     if scalars.level > levels.FIRST:
         yield SectionKind.LEVEL, [_encode(scalars.level)]
     if scalars.level >= levels.LOG_TIME:
@@ -324,7 +324,7 @@ def _partition_sections(log: FrozenLog) -> Iterator[Section]:
 
 
 def little_endian(column: array[int]) -> Buffer:
-    """The bytes of a typed array as they lie in a snapshot; the array is not changed while they are in use."""
+    """Return a typed array's bytes in snapshot byte order. The array must not change while they are in use."""
     if sys.byteorder == "little":
         return memoryview(column).cast("B")
     column = column[:]
@@ -341,35 +341,35 @@ def from_little_endian(typecode: str, body: Buffer) -> array[int]:
 
 
 class Restored(GroupState):
-    """What the sections told, until a machine adopts it."""
+    """The state decoded from the sections, until a machine adopts it."""
 
     digest = 0
 
 
 class Restorer:
-    """Makes a group's state out of sections, in their order. Raises CorgiError "snapshot-damaged" for what makes none.
+    """Rebuilds a group's state from its sections, in order. Raises CorgiError "snapshot-damaged" if they are invalid.
 
-    ``adopt_into`` gives it to a machine of the same group.
+    ``adopt_into`` installs the result in a machine of the same group.
     """
 
     def __init__(self, group: GroupId, groups: int) -> None:
         self.state = Restored(group, groups)
         self.partitions: dict[tuple[TopicId, int], FrozenLog] = {}
         self._begun = False
-        self._wanted: list[tuple[FrozenLog, int, int]] = []  # the last partition: its producers and blocks told
+        self._wanted: list[tuple[FrozenLog, int, int]] = []  # last partition, expected producer and block counts
         self._topics_end = Offset(0)
         self._topics: dict[str, Topic | None] = {}
         self._aborted: dict[tuple[TopicId, int], list[Aborted]] = {}
 
     def take(self, kind: int, body: Buffer) -> None:
-        """One section. Raises CorgiError "snapshot-damaged", also for a kind that this release does not know."""
+        """Decode one section. Raises CorgiError "snapshot-damaged", including for a kind unknown to this release."""
         try:
             self._take(SectionKind(kind), body)
         except (msgspec.DecodeError, struct.error, ValueError, IndexError, OverflowError) as error:
             raise CorgiError("snapshot-damaged", f"a section of kind {kind} does not decode: {error}") from error
 
     def finish(self) -> None:
-        """All sections were taken."""
+        """Validate the state after the last section."""
         if not self._begun:
             raise CorgiError("snapshot-damaged", "a snapshot tells no state")
         self._check_last()

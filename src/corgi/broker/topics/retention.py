@@ -1,11 +1,11 @@
-"""Retention: whoever leads a group has the log start of its partitions moved, by age and by size.
+"""Retention: the leader of a group advances the log start offset of its partitions, by age and by size.
 
-The leader proposes; apply trims alike on every replica; what nothing names any more is freed later, by each node for
-itself. Age is that of a batch's newest record by the time that clocks agree on (``broker.election.timekeeper``); one
-that claims to be from the future is as old as the log knows. A partition's newest batch outlives its size limit, not
-its age.
+The leader proposes the new start, and every replica trims in the same way when it applies the command. Each node frees
+unreferenced data later, on its own. A batch's age is that of its newest record, measured by the time the nodes' clocks
+agree on (``broker.election.timekeeper``). A batch with a future timestamp is aged by when the log stored it. The newest
+batch of a partition is exempt from the size limit, but not from the age limit.
 
-Invariant: at most one LOG_START per group is in flight from here, and a look examines a bounded number of partitions.
+Invariant: this node has at most one LOG_START in flight per group, and each step checks a bounded number of partitions.
 """
 
 from __future__ import annotations
@@ -24,11 +24,11 @@ from corgi.state.timeline import UNKNOWN, Timeline
 
 PARTITIONS_PER_LOOK = 500
 SUBMIT_TIMEOUT_S = 5.0
-SYSTEM_BYTES = 4 * MIB  # of the members of groups, of transactions … in one Paxos group
+SYSTEM_BYTES = 4 * MIB  # bytes retained per partition of an internal topic (group members, transactions, ...)
 
 
 class Retention:
-    """Drives the groups that this node leads."""
+    """Applies retention to the groups that this node leads."""
 
     def __init__(
         self,
@@ -36,16 +36,16 @@ class Retention:
         settled_ms: Callable[[], int],
         hold: Callable[[PaxosGroup, PartitionLog, Offset], Offset] = lambda _group, _log, start: start,
     ) -> None:
-        """``settled_ms``: the time by which to judge whether a message is old enough."""
+        """``settled_ms`` returns the agreed time against which message age is measured."""
         self._host = host
         self._settled_ms = settled_ms
         self._hold = hold  # may lower a new log start, until dead letters of the messages before it are stored
-        self._rounds: dict[GroupId, Iterator[PartitionLog]] = {}  # partitions that are still to be looked at
+        self._rounds: dict[GroupId, Iterator[PartitionLog]] = {}  # partitions not yet checked in this round
         self._busy: set[GroupId] = set()
         self._next_at = 0.0
 
     def advance(self, now: float) -> None:
-        """Look at some partitions."""
+        """Check the next partitions, and start a new round when one is due."""
         if now >= self._next_at:
             self._next_at = now + self._host.options.retention_interval_s
             for group in self._host.groups:
@@ -65,7 +65,7 @@ class Retention:
             del self._rounds[number]
 
     def _look(self, group: PaxosGroup, logs: Iterator[PartitionLog], room: int) -> int:
-        """Propose what is due among the next ``room`` partitions; how much of it is left."""
+        """Propose the log starts that are due among the next ``room`` partitions. Return the unused budget."""
         starts: list[tuple[TopicId, int, Offset]] = []
         now_ms = self._settled_ms()
         for log in logs:
@@ -90,22 +90,26 @@ class Retention:
         return room
 
     def _done(self, group: GroupId, _outcome: Outcome) -> None:
-        """Whatever became of it: the next look sees."""
+        """Ignore the outcome: the next round proposes again if the command failed."""
         self._busy.discard(group)
 
 
 def system_bytes(topic: TopicId, trace_bytes: int = SYSTEM_BYTES) -> int:
-    """What is kept of a partition of one of Corgi's own topics. The name of a producer would keep all messages that
-    were stored beside it, so nothing of `__events` is."""
+    """Return the retention size of a partition of an internal topic.
+
+    `__events` retains nothing, because a retained producer name would keep all messages stored next to it on disk.
+    """
     return {CHECKPOINTS: trace_bytes, EVENTS: 0}.get(topic, SYSTEM_BYTES)
 
 
 def due(log: PartitionLog, now_ms: int, timeline: Timeline = UNKNOWN, trace_bytes: int = SYSTEM_BYTES) -> Offset:
-    """Where a partition should begin at ``now_ms`` by its settings; where it begins if they ask for nothing.
-    ``trace_bytes`` are kept of checkpoints."""
+    """Return the log start offset that the partition's settings require at ``now_ms``, or the current one.
+
+    ``trace_bytes`` is the retention size of the checkpoints topic.
+    """
     if not log.open or not log.count or log.topic in (META, DELAY):
         return log.start
-    if log.topic < FIRST_USER_TOPIC:  # what they say is in the state; the batches are there for whoever looks on
+    if log.topic < FIRST_USER_TOPIC:  # their effect is in the state; batches are kept only for observers
         retention_ms, retention_bytes = UNLIMITED, system_bytes(log.topic, trace_bytes)
     else:
         retention_ms, retention_bytes = retention(log.config)
