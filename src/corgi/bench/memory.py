@@ -71,15 +71,20 @@ def resident_bytes(local: LocalCluster) -> Sequence[int]:
     return [_resident(node.pid) for node in local.nodes if node.pid]
 
 
+def peak_resident_bytes(local: LocalCluster) -> Sequence[int]:
+    """Return the highest resident memory of each running node since it started."""
+    return [_resident(node.pid, "VmHWM:") for node in local.nodes if node.pid]
+
+
 async def _publish(mq: Corgi, topic: str, count: int, size: int, *, seed: int) -> None:
     for start in range(0, count, CHUNK):
         values = make_values(min(CHUNK, count - start), size, seed=seed + start)
         (await mq.publish_many(topic, values)).raise_first()
 
 
-def _resident(pid: int) -> int:
+def _resident(pid: int, field: str = "VmRSS:") -> int:
     for line in Path(f"/proc/{pid}/status").read_text(encoding="ascii").splitlines():
-        if line.startswith("VmRSS:"):
+        if line.startswith(field):
             return int(line.split()[1]) * 1024
     return 0
 

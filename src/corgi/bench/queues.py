@@ -132,7 +132,7 @@ async def _first(mq: Corgi, topic: str, key: bytes) -> float:
 
 async def _all(mq: Corgi, topic: str, expected: int) -> None:
     """Until the cluster has told of all queues. Raises "invariant-failed"."""
-    total = (await mq.queues.list(topic, group=GROUP, most=1)).total
+    total = (await mq.queues.list(topic, group=GROUP, limit=1, exact=True)).total
     if total != expected:
         raise CorgiError("invariant-failed", f"{total} queues have a message, {expected} should")
 

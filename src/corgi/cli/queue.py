@@ -1,4 +1,4 @@
-"""``corgi queue``: the queues of a topic: which have most to do, what is next in one, and forgetting it."""
+"""``corgi queue``: listing, watching, inspecting and purging the queues of a topic."""
 
 from __future__ import annotations
 
@@ -43,39 +43,42 @@ def list_(
     *,
     group: GroupOption,
     limit: LimitOption = 20,
+    exact: Annotated[bool, Parameter(negative=())] = False,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """List the queues with most to do.
+    """List the queues with the most unsettled messages.
 
     Example: corgi queue list inbox --group app --limit 5
 
-    JSON: {"total", "queues": [{"key", "partition", "length", "oldest_ms",
-    "attempts", "not_before_ms", "worker"}]}
+    JSON: {"total", "exact", "queues": [{"key", "partition", "length",
+    "oldest_ms", "attempts", "not_before_ms", "worker"}]}
 
     Parameters
     ----------
     topic
         A topic that was created with --queues.
     group
-        The consumer group whose progress is meant.
+        The consumer group whose backlog is shown.
     limit
         How many to show, 1,000 at most.
+    exact
+        Count every message. By default, the total of a very large backlog is estimated.
     """
 
     async def work() -> QueueList:
         async with connected(cluster) as mq:
-            return await mq.queues.list(topic, group=group, most=limit)
+            return await mq.queues.list(topic, group=group, limit=limit, exact=exact)
 
     found = run(work())
     if output == "json":
-        print_json({"total": found.total, "queues": [_document(one) for one in found.longest]})
+        print_json({"total": found.total, "exact": found.exact, "queues": [_document(one) for one in found.longest]})
     elif found.longest:
         print_table(("queue", ">partition", ">length", "state"), [_row(one) for one in found.longest])
         if found.total > len(found.longest):
-            say(f"{found.total} queues have something to do; --limit shows more")
+            say(f"{'' if found.exact else 'about '}{found.total} queues have unsettled messages; --limit shows more")
     else:
-        say(f"the group {group} has done all messages of {topic}")
+        say(f"consumer group {group} has settled all messages of {topic}")
     return Exit.OK
 
 
@@ -90,7 +93,7 @@ def top(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Show the queues that get most messages, until it is interrupted.
+    """Show the queues that receive the most messages, until interrupted.
 
     Examples:
 
@@ -98,8 +101,9 @@ def top(
 
     corgi queue top inbox --once -o json
 
-    JSON, one line a look: {"total", "queues": [{"key", "partition", "rate"}]};
-    rates are messages per second, over the last five to ten seconds.
+    JSON, one line per refresh: {"total", "queues": [{"key", "partition", "rate",
+    "tier"}]}. Rates are messages per second over the last five to ten seconds.
+    The tier is where readers get the queue's messages: log, memory or file.
 
     Parameters
     ----------
@@ -108,9 +112,9 @@ def top(
     limit
         How many to show, 100 at most.
     every
-        How long to wait between two looks: 500ms, 2s, 1m.
+        The refresh interval: 500ms, 2s, 1m.
     once
-        Look once; so it does too where a table does not go to a terminal.
+        Print once and exit. This is the default for a table that is not written to a terminal.
     """
     from corgi.client.arguments import seconds
 
@@ -123,12 +127,13 @@ def top(
         async with connected(cluster) as mq:
             with table_in_place() if live else nullcontext(print_rates) as show:
                 while True:
-                    found = await mq.queues.top(topic, most=limit)
+                    found = await mq.queues.top(topic, limit=limit)
                     if output == "json":
                         print_json(_rates(found))
                     else:
-                        rows = [(_name(one.key), one.partition, f"{one.rate:.1f}") for one in found.highest]
-                        show(("queue", ">partition", ">per second"), rows, f"{topic}: {found.total:.1f} messages/s")
+                        rows = [(_name(one.key), one.partition, f"{one.rate:.1f}", one.tier) for one in found.highest]
+                        title = f"{topic}: {found.total:.1f} messages/s"
+                        show(("queue", ">partition", ">per second", "read from"), rows, title)
                     if once or (output == "table" and not live):
                         return
                     await asyncio.sleep(pause_s)
@@ -148,7 +153,7 @@ def top(
 def show(
     topic: str, key: str, /, *, group: GroupOption, cluster: ClusterOption = None, output: OutputOption = "table"
 ) -> int:
-    """Show one queue: its length, its oldest message, and who works on it.
+    """Show one queue: its length, its oldest message, and its worker.
 
     Example: corgi queue show inbox user-17 --group app
 
@@ -161,7 +166,7 @@ def show(
     key
         The key of the queue's messages.
     group
-        The consumer group whose progress is meant.
+        The consumer group whose backlog is shown.
     """
 
     async def work() -> QueueDescription:
@@ -187,7 +192,7 @@ def peek(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Show the next messages of a queue, and leave them there.
+    """Show the next messages of a queue without consuming them.
 
     Example: corgi queue peek inbox user-17 --group app -o json
 
@@ -200,14 +205,14 @@ def peek(
     key
         The key of the queue's messages.
     group
-        The consumer group whose progress is meant.
+        The consumer group whose backlog is shown.
     limit
         How many to show, 1,000 at most.
     """
 
     async def work() -> Sequence[Message[bytes]]:
         async with connected(cluster) as mq:
-            return await mq.queues.peek(topic, key, group=group, most=limit)
+            return await mq.queues.peek(topic, key, group=group, limit=limit)
 
     messages = run(work())
     if output == "json":
@@ -215,7 +220,7 @@ def peek(
 
         print_json([json.loads(as_json(message)) for message in messages])
     elif not messages:
-        say(f"{group} has done all messages of {key}")
+        say(f"consumer group {group} has settled all messages of {key}")
     else:
         rows = [(one.offset, printable((one.value or b"").decode(errors="replace"))) for one in messages]
         print_table((">offset", "value"), rows)
@@ -226,7 +231,7 @@ def peek(
 def purge(
     topic: str, key: str, /, *, group: GroupOption, cluster: ClusterOption = None, output: OutputOption = "table"
 ) -> int:
-    """Count all messages that a queue has now as done, for one group.
+    """Settle every message that a queue holds now, for one consumer group.
 
     Example: corgi queue purge inbox user-17 --group app
 
@@ -239,7 +244,7 @@ def purge(
     key
         The key of the queue's messages.
     group
-        The consumer group that is not to get them.
+        The consumer group that will not receive them.
     """
 
     async def work() -> int:
@@ -250,19 +255,20 @@ def purge(
     if output == "json":
         print_json({"purged": count})
     else:
-        say(f"{plural(count, 'message')} of {key} will not come to {group}")
+        say(f"purged {plural(count, 'message')} of {key} for consumer group {group}")
     return Exit.OK
 
 
 def _name(key: bytes) -> str:
-    """A key in one line, and not too long for it."""
+    """Format a key for one table cell."""
     text = printable(key.decode(errors="replace")).replace("\n", "\\x0a")
     return text if len(text) <= NAME_CHARACTERS else text[: NAME_CHARACTERS - 1] + "…"
 
 
 def _rates(found: QueueRates) -> dict[str, Any]:
     queues = [
-        {"key": one.key.decode(errors="replace"), "partition": one.partition, "rate": one.rate} for one in found.highest
+        {"key": one.key.decode(errors="replace"), "partition": one.partition, "rate": one.rate, "tier": one.tier}
+        for one in found.highest
     ]
     return {"total": found.total, "queues": queues}
 
@@ -273,9 +279,9 @@ def _row(one: QueueDescription) -> tuple[object, ...]:
 
 def _state(one: QueueDescription) -> str:
     if one.worker:
-        return f"worked on by {one.worker}"
+        return f"in flight at {one.worker}"
     if one.not_before_ms:
-        return f"tried {plural(one.attempts, 'time')}, waits for another try"
+        return f"waiting for a retry after {plural(one.attempts, 'attempt')}"
     return "ready" if one.length else "empty"
 
 

@@ -36,8 +36,8 @@ def status(*, cluster: ClusterOption = None, output: OutputOption = "table") -> 
 
     Example: corgi status --cluster 10.0.0.1:7450
 
-    JSON: {"cluster", "healthy", "problems": [text], "nodes": [{"node",
-    "address", "label", "reachable", "voting", "software", "uptime_s", "pid",
+    JSON: {"cluster", "healthy", "problems": [text], "warnings": [text],
+    "nodes": [{"node", "address", "label", "reachable", "voting", "software", "uptime_s", "pid",
     "holds", "leads", "lag", "disk_bytes", "live_bytes", "disk_full",
     "values_to_come", "groups_recovering", "memory_groups_in_doubt",
     "memory_log_bytes_held", "peers": [{"node", "connected", "silent_s",
@@ -89,6 +89,7 @@ def survey(
         "cluster": cluster,
         "healthy": not problems,
         "problems": problems,
+        "warnings": [warning for reply in replies for warning in _queue_warnings(reply)],
         "nodes": reports,
         "groups": groups,
         "moves": msgspec.to_builtins(plan.moves) if plan else [],
@@ -234,6 +235,11 @@ def _problems(nodes: list[dict[str, Any]]) -> list[str]:
         if node["disk_full"]:
             problems.append(f"the disk of {name} is full: shorten retention, delete topics, or add disk space")
         problems += _spool_problems(name, node["spool"])
+        if tables := round(node["counters"].get("queue_retry_tables_full", 0)):
+            problems.append(
+                f"{name} has {plural(tables, 'full retry table')}, so attempts of further messages are not counted: "
+                "fix the failing handlers, or purge or reset their queues. The node's log names the consumer groups"
+            )
         damage = node["damage"]
         if damage["lost"]:
             problems.append(f"{name} cannot read {damage['lost']} values, and no other node can")
@@ -287,6 +293,22 @@ def _without_majority(groups: list[dict[str, Any]], reachable: set[int]) -> list
     ]
 
 
+def _queue_warnings(reply: StatusReply) -> list[str]:
+    """Report what has gone wrong in queue topics since the node started."""
+    warnings = []
+    if lost := round(reply.counters.get("queue_messages_lost_to_retention", 0)):
+        warnings.append(
+            f"retention on node {reply.node} has deleted {plural(lost, 'unhandled message')}: add workers, raise the "
+            "retention, or set queue_dead_letters=true. The node's log names the topics"
+        )
+    if rebuilds := round(reply.counters.get("queue_state_rebuilds", 0)):
+        warnings.append(
+            f"node {reply.node} has rebuilt queue state after {plural(rebuilds, 'internal error')}: "
+            "please report the queue-state-rebuilt lines of its log"
+        )
+    return warnings
+
+
 def _spool_problems(name: str, spool: dict[str, int]) -> list[str]:
     size, unreadable = format_bytes(spool["bytes"]), format_bytes(spool["unreadable_bytes"])
     texts = {
@@ -338,6 +360,8 @@ def _show(document: dict[str, Any]) -> None:
     for node in document["nodes"]:
         if dropped := node["spool"]["dropped_messages"]:
             say(f"node {node['node']} has dropped {plural(dropped, 'spooled message')}: see its log for the reason")
+    for warning in document["warnings"]:
+        say(f"warning: {warning}")
     for problem in document["problems"]:
         say(f"problem: {printable(problem)}")
     if document["healthy"]:

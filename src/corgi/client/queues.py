@@ -1,4 +1,4 @@
-"""``mq.queues``: what people want to know of the queues of a topic, and what they do to them."""
+"""``mq.queues``: listing, inspecting, purging and reopening the queues of a topic."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 import msgspec
 
+from corgi.base import settled_by
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
 from corgi.client.arguments import OFFSET_MAX, between, group_name, topic_name
@@ -29,15 +30,22 @@ from corgi.wire.queue_messages import (
     SettleMessagesReply,
 )
 
-COUNTED_MS = 2_000  # less tells no rate
-ONE_BATCH = 1  # bytes: a batch comes whole
+COUNTED_MS = 2_000  # a shorter period gives no meaningful rate
+LIST_BUDGET_MS = 80  # how long a node counts queues before it estimates the rest
+ONE_BATCH = 1  # bytes; a fetch always returns at least one whole batch
 
 
 class QueueDescription(msgspec.Struct, frozen=True):
-    """A queue as a consumer group sees it: ``length`` messages are not done, ``oldest_ms`` is the time of the first.
+    """A queue as one consumer group sees it.
 
-    ``attempts``: how often that one failed; ``not_before_ms``: when it is tried again, 0 if it does not wait.
-    ``worker``: who has messages of it in hand.
+    Attributes:
+        key: The key of the queue's messages.
+        partition: The partition that stores them.
+        length: The number of unsettled messages.
+        oldest_ms: The timestamp of the first of them, in milliseconds since 1970.
+        attempts: How often the first message has failed.
+        not_before_ms: When it is redelivered, or 0 if it is not waiting for a retry.
+        worker: The worker that has messages of the queue in flight, or "".
     """
 
     key: bytes
@@ -50,109 +58,196 @@ class QueueDescription(msgspec.Struct, frozen=True):
 
 
 class QueueList(msgspec.Struct, frozen=True):
-    """``total``: how many queues have something to do; ``longest``: some of them."""
+    """The result of `mq.queues.list`.
+
+    Attributes:
+        total: The number of queues with unsettled messages.
+        longest: The longest queues, longest first. Their lengths are always exact.
+        exact: False if `total` is an estimate and `longest` may miss a queue.
+    """
 
     total: int
     longest: tuple[QueueDescription, ...]
+    exact: bool = True
 
 
 class QueueRate(msgspec.Struct, frozen=True):
-    """``rate``: messages a second that the queue got."""
+    """A busy queue.
+
+    Attributes:
+        key: The key of the queue's messages.
+        partition: The partition that stores them.
+        rate: Messages published per second.
+        tier: Where its readers get messages from: "log", "memory" or "file".
+    """
 
     key: bytes
     partition: int
     rate: float
+    tier: str = "log"
 
 
 class QueueRates(msgspec.Struct, frozen=True):
-    """``total``: messages a second of the whole topic; ``highest``: the queues that got most of them."""
+    """The result of `mq.queues.top`.
+
+    Attributes:
+        total: Messages published per second to the whole topic.
+        highest: The busiest queues, busiest first.
+    """
 
     total: float
     highest: tuple[QueueRate, ...]
 
 
 class Queues:
-    """``mq.queues``. ``group``: whose progress is meant."""
+    """`mq.queues`. Every method raises "unknown-topic", or "invalid-argument" for a topic without queues."""
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
-        self._by = shell.process_name[:NAME_CHARS_MAX]
 
-    async def list(self, topic: str, *, group: str, most: int = 20) -> QueueList:
-        """The queues with most messages that the group has not done."""
-        between(most, "most", 1, FOUND_MAX)
-        route = await self._route(topic)
-        told = await asyncio.gather(
-            *[self._find(route, partition, group, most, None) for partition in range(route.partitions)]
+    async def list(
+        self, topic: str, *, group: str, limit: int | None = None, exact: bool = False, most: int = 20
+    ) -> QueueList:
+        """List the queues with the most unsettled messages.
+
+        Args:
+            topic: The topic.
+            group: The consumer group whose backlog is counted.
+            limit: The maximum number of queues to return, from 1 to 1,000. The default is 20.
+            exact: Count every message, however long that takes. By default, a partition with more than about 250,000
+                unsettled messages is counted for 80 ms and the rest is estimated.
+            most: The former name of `limit`.
+
+        Returns:
+            The number of non-empty queues, and the longest ones.
+        """
+        limit = between(most if limit is None else limit, "limit", 1, FOUND_MAX)
+        route, budget_ms = await self._route(topic), 0 if exact else LIST_BUDGET_MS
+        replies = await asyncio.gather(
+            *[self._find(route, partition, group, limit, None, budget_ms) for partition in range(route.partitions)]
         )
-        found = [(info, partition) for partition, reply in enumerate(told) for info in reply.found]
+        found = [(info, partition) for partition, reply in enumerate(replies) for info in reply.found]
         found.sort(key=lambda one: -one[0].count)
-        described = await asyncio.gather(*[self._describe(route, *one) for one in found[:most]])
-        return QueueList(sum(reply.queues for reply in told), tuple(described))
+        firsts = await self._messages(route, [(partition, info.first) for info, partition in found[:limit]])
+        longest = [_described(info, first) for (info, _), first in zip(found, firsts, strict=False) if first]
+        return QueueList(sum(reply.queues for reply in replies), tuple(longest), all(one.exact for one in replies))
 
-    async def top(self, topic: str, *, most: int = 20) -> QueueRates:
-        """The queues that got most messages in the last five to ten seconds. Where nobody has worked on the queues yet,
-        they are counted first, which takes two seconds."""
-        between(most, "most", 1, HOT_MAX)
+    async def top(self, topic: str, *, limit: int | None = None, most: int = 20) -> QueueRates:
+        """List the queues that received the most messages in the last five to ten seconds.
+
+        If nobody has used the topic's queues yet, the call takes two seconds to count.
+
+        Args:
+            topic: The topic.
+            limit: The maximum number of queues to return, from 1 to 100. The default is 20.
+            most: The former name of `limit`.
+
+        Returns:
+            The topic's message rate, and the busiest queues. Queues with a queue file are listed even when idle.
+        """
+        limit = between(most if limit is None else limit, "limit", 1, HOT_MAX)
         route = await self._route(topic)
-        told = await self._hot(route, most)
-        missing_ms = COUNTED_MS - min(reply.over_ms for reply in told)
+        replies = await self._hot(route, limit)
+        missing_ms = COUNTED_MS - min(reply.over_ms for reply in replies)
         if missing_ms > 0:
             await asyncio.sleep(missing_ms / 1000)
-            told = await self._hot(route, most)
+            replies = await self._hot(route, limit)
         rates = [
-            QueueRate(one.key, partition, one.count * 1000 / max(reply.over_ms, 1))
-            for partition, reply in enumerate(told)
+            QueueRate(one.key, partition, one.count * 1000 / max(reply.over_ms, 1), one.tier)
+            for partition, reply in enumerate(replies)
             for one in reply.found
         ]
         rates.sort(key=lambda one: (-one.rate, one.key))
-        total = sum(reply.total * 1000 / max(reply.over_ms, 1) for reply in told)
-        return QueueRates(total, tuple(rates[:most]))
-
-    async def _hot(self, route: TopicRoute, most: int) -> Sequence[FindHotQueuesReply]:
-        return await asyncio.gather(*[
-            ask_for(self._shell, FindHotQueues(route.topic, partition, most), FindHotQueuesReply, group=int(group))
-            for partition, group in enumerate(route.groups)
-        ])  # fmt: skip
+        total = sum(reply.total * 1000 / max(reply.over_ms, 1) for reply in replies)
+        return QueueRates(total, tuple(rates[:limit]))
 
     async def describe(self, topic: str, key: str | bytes, *, group: str) -> QueueDescription:
-        """One queue; an empty one has the length 0, and at most a thousand messages are counted."""
+        """Describe one queue.
+
+        Args:
+            topic: The topic.
+            key: The queue's key.
+            group: The consumer group.
+
+        Returns:
+            The description. At most 1,000 messages are counted, and an empty queue has length 0.
+        """
         route, partition, name = await self._queue(topic, key)
         reply = await self._find(route, partition, group, FOUND_MAX, name)
-        if not reply.found:
-            return QueueDescription(name, partition, 0, 0, 0, 0, "")
-        return await self._describe(route, reply.found[0], partition)
+        for info in reply.found:
+            if first := (await self._messages(route, [(partition, info.first)]))[0]:
+                return _described(info, first)
+        return QueueDescription(name, partition, 0, 0, 0, 0, "")
 
-    async def peek(self, topic: str, key: str | bytes, *, group: str, most: int = 10) -> Sequence[Message[bytes]]:
-        """The next messages of a queue, without taking them."""
-        between(most, "most", 1, FOUND_MAX)
+    async def peek(
+        self, topic: str, key: str | bytes, *, group: str, limit: int | None = None, most: int = 10
+    ) -> Sequence[Message[bytes]]:
+        """Return the next messages of a queue without consuming them.
+
+        Args:
+            topic: The topic.
+            key: The queue's key.
+            group: The consumer group.
+            limit: The maximum number of messages to return, from 1 to 1,000. The default is 10.
+            most: The former name of `limit`.
+        """
+        limit = between(most if limit is None else limit, "limit", 1, FOUND_MAX)
         route, partition, name = await self._queue(topic, key)
-        reply = await self._find(route, partition, group, most, name)
-        offsets = reply.found[0].offsets if reply.found else ()
-        return await asyncio.gather(*[self._message(route, partition, offset) for offset in offsets])
+        reply = await self._find(route, partition, group, limit, name)
+        messages = await self._messages(route, [(partition, offset) for info in reply.found for offset in info.offsets])
+        return [message for message in messages if message is not None]
 
     async def purge(self, topic: str, key: str | bytes, *, group: str) -> int:
-        """Count all messages that the queue has now as done; how many there were."""
+        """Settle every message that a queue holds now, for one consumer group.
+
+        Args:
+            topic: The topic.
+            key: The queue's key.
+            group: The consumer group that will not receive the messages.
+
+        Returns:
+            The number of messages purged.
+        """
         route, partition, name = await self._queue(topic, key)
-        count, last = 0, -1
+        count, last, by = 0, -1, f"{settled_by.PURGE}:{self._shell.process_name}"[:NAME_CHARS_MAX]
         while True:
             reply = await self._find(route, partition, group, FOUND_MAX, name)
             offsets = tuple([offset for info in reply.found for offset in info.offsets if offset > last])
             if not offsets:
                 return count
             count, last = count + len(offsets), offsets[-1]
-            message = SettleMessages(route.topic, partition, group_name(group), offsets, worker=self._by)
-            await ask_for(self._shell, message, SettleMessagesReply, group=int(route.groups[partition]))
+            await self._settle(route, SettleMessages(route.topic, partition, group_name(group), offsets, worker=by))
 
     async def reopen(self, topic: str, partition: int, offsets: Sequence[int], *, group: str) -> None:
-        """Have messages that are done, or went to the dead letters, handled once more, by this group only."""
+        """Deliver settled or dead-lettered messages again, to one consumer group only.
+
+        Args:
+            topic: The topic.
+            partition: The partition of the messages.
+            offsets: Their offsets.
+            group: The consumer group.
+
+        Raises:
+            CorgiError: "offset-out-of-range" if some messages are not stored. The others have been reopened.
+        """
         route = await self._route(topic)
         between(partition, "partition", 0, route.partitions - 1)
         wanted = sorted({Offset(between(offset, "an offset", 0, OFFSET_MAX)) for offset in offsets})
+        refused: list[int] = []
         for at in range(0, len(wanted), FOUND_MAX):
-            some = tuple(wanted[at : at + FOUND_MAX])
-            message = SettleMessages(route.topic, partition, group_name(group), (), reopened=some, worker=self._by)
-            await ask_for(self._shell, message, SettleMessagesReply, group=int(route.groups[partition]))
+            some, by = tuple(wanted[at : at + FOUND_MAX]), self._shell.process_name[:NAME_CHARS_MAX]
+            try:
+                message = SettleMessages(route.topic, partition, group_name(group), (), reopened=some, worker=by)
+                refused += (await self._settle(route, message)).refused
+            except CorgiError as error:
+                if error.code != "offset-out-of-range":
+                    raise
+                refused += some
+        if refused:
+            text = (
+                f"{len(refused)} of {len(wanted)} messages are not stored in {topic}/{partition}, from {refused[0]} on"
+            )
+            raise CorgiError("offset-out-of-range", text, hint="publish them again, for example with: corgi dlq replay")
 
     async def _route(self, topic: str) -> TopicRoute:
         route = await route_of(self._shell, topic_name(topic))
@@ -162,23 +257,52 @@ class Queues:
     async def _queue(self, topic: str, key: str | bytes) -> tuple[TopicRoute, int, bytes]:
         name = as_bytes(key, "key")
         if name is None:
-            raise CorgiError("invalid-argument", "a queue is named by its key")
+            raise CorgiError("invalid-argument", "the key of a queue cannot be None")
         route = await self._route(topic)
         return route, route.keyed[name], name
 
+    async def _settle(self, route: TopicRoute, message: SettleMessages) -> SettleMessagesReply:
+        return await ask_for(self._shell, message, SettleMessagesReply, group=int(route.groups[message.partition]))
+
+    async def _hot(self, route: TopicRoute, limit: int) -> Sequence[FindHotQueuesReply]:
+        return await asyncio.gather(*[
+            ask_for(self._shell, FindHotQueues(route.topic, partition, limit), FindHotQueuesReply, group=int(group))
+            for partition, group in enumerate(route.groups)
+        ])  # fmt: skip
+
     async def _find(
-        self, route: TopicRoute, partition: int, group: str, most: int, queue: bytes | None
+        self, route: TopicRoute, partition: int, group: str, limit: int, queue: bytes | None, budget_ms: int = 0
     ) -> FindQueuesReply:
-        message = FindQueues(route.topic, partition, group_name(group), most, queue)
+        message = FindQueues(route.topic, partition, group_name(group), limit, queue, budget_ms=budget_ms)
         return await ask_for(self._shell, message, FindQueuesReply, group=int(route.groups[partition]))
 
-    async def _describe(self, route: TopicRoute, info: QueueInfo, partition: int) -> QueueDescription:
-        first = await self._message(route, partition, info.first)
-        return QueueDescription(
-            first.key or b"", partition, info.count, first.timestamp, info.attempts, info.not_before_ms, info.worker
-        )
+    async def _messages(self, route: TopicRoute, wanted: Sequence[tuple[int, int]]) -> Sequence[Message[bytes] | None]:
+        """Fetch messages by (partition, offset), each batch once. A message that has been deleted is None."""
+        found: dict[tuple[int, int], Message[bytes]] = {}
+        needed = set(wanted)
 
-    async def _message(self, route: TopicRoute, partition: int, offset: Offset) -> Message[bytes]:
-        place = Place(route.name, route.topic, partition, int(route.groups[partition]))
-        piece = await fetch(self._shell, place, offset, committed=True, bytes_max=ONE_BATCH)
-        return piece.messages[0]
+        async def read(partition: int, offsets: Sequence[int]) -> None:
+            place = Place(route.name, route.topic, partition, int(route.groups[partition]))
+            for offset in offsets:
+                if (partition, offset) not in found:
+                    try:
+                        piece = await fetch(self._shell, place, offset, committed=True, bytes_max=ONE_BATCH)
+                    except CorgiError as error:
+                        if error.code != "offset-out-of-range":
+                            raise
+                    else:
+                        found.update(
+                            {(partition, m.offset): m for m in piece.messages if (partition, m.offset) in needed}
+                        )
+
+        offsets: dict[int, set[int]] = {}
+        for partition, offset in wanted:
+            offsets.setdefault(partition, set()).add(offset)
+        await asyncio.gather(*[read(partition, sorted(some)) for partition, some in offsets.items()])
+        return [found.get(position) for position in wanted]
+
+
+def _described(info: QueueInfo, first: Message[bytes]) -> QueueDescription:
+    return QueueDescription(
+        first.key or b"", first.partition, info.count, first.timestamp, info.attempts, info.not_before_ms, info.worker
+    )

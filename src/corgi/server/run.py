@@ -31,6 +31,9 @@ from corgi.server.config import ServerConfig
 from corgi.server.kafka_listeners import parse_listeners
 from corgi.server.reachability import alone, was_removed
 
+WARNING_EVENTS = frozenset(
+    {"unhandled-messages-deleted", "retry-table-full", "queue-state-rebuilt", "key-index-damaged"}
+)
 EVENTS_S = 0.05  # interval for copying the node's events to the log
 ALONE_S = 0.7  # time without any reachable peer before a warning
 POLL_S = 0.1
@@ -237,7 +240,9 @@ def _event_log(driver: Driver) -> Iterator[None]:
         events = driver.node.events
         while events:
             at, name, group, detail = events.popleft()
-            logs.info(name, node=node, group=group, detail=detail, monotonic_s=round(at, 6))
+            (logs.warning if name in WARNING_EVENTS else logs.info)(
+                name, node=node, group=group, detail=detail, monotonic_s=round(at, 6)
+            )
         timer = loop.call_later(EVENTS_S, move)
 
     move()

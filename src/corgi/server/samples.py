@@ -19,8 +19,17 @@ def samples(driver: Driver) -> Iterator[Sample]:
     yield from _consumers(driver)
     for name, value in (memory_gauges(driver.node) | placement_gauges(driver.node)).items():
         yield Sample(name, value)
-    for name, value in driver.node.services.spools.gauges().items():
-        yield Sample(name, value)
+    services = driver.node.services
+    for service in (
+        services.spools,
+        services.queues,
+        services.settling,
+        services.leading,
+        services.queue_files,
+        services.key_indexes,
+    ):
+        for name, value in service.gauges().items():
+            yield Sample(name, value)
     for name, value in driver.node.snapshots.gauges().items():
         yield Sample(name.removesuffix("_s") + "_seconds" if name.endswith("_s") else name, value)
     for peer, connected, silent_s, offset_ms in driver.node.peer_status():

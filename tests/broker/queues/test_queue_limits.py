@@ -2,99 +2,15 @@
 
 from __future__ import annotations
 
-from typing import Any
-
 import pytest
+from tests.broker.queues.queue_world import GROUP, TOPIC, World
 
 from corgi.base.errors import CorgiError
-from corgi.base.ids import GroupId, NodeId, Offset, TopicId
-from corgi.base.records import encode_batch, read_batch
+from corgi.base.ids import NodeId, Offset
 from corgi.broker.queues import limits
 from corgi.state.settings import check_together, queue_limits
-from corgi.state.settled import Settled, SettledKey
-from corgi.wire.messages import AlterTopic, CreateTopic, Produce
-from corgi.wire.queue_messages import SettleMessages, Taken, Work
-from memory_cluster import Cluster
-
-TOPIC = TopicId(16)
-GROUP = GroupId(0)
-
-
-class Client:
-    """A connection that keeps what it is told, and what messages it gets."""
-
-    closed = False
-
-    def __init__(self) -> None:
-        self.told: list[Any] = []
-        self.taken: list[int] = []
-
-    def reply(self, _correlation: int, response: Any, _payload: Any = ()) -> None:
-        self.told.append(response)
-
-    def push(self, message: Any, payload: Any) -> None:
-        if isinstance(message, Taken):
-            data = b"".join(map(bytes, payload))
-            for length in message.lengths:
-                self.taken += [record.offset for record in read_batch(data[:length], checked=True)]
-                data = data[length:]
-
-    def buffered(self) -> int:
-        return 0
-
-
-class World(Cluster):
-    """An inbox with a consumer group that has settled nothing."""
-
-    def __init__(self, **config: str) -> None:
-        super().__init__(nodes=3, groups=1, rise_after_s=0.5)
-        self.run(2.0)
-        self.client = Client()
-        self.ask(CreateTopic("inbox", 1, {"queues": "true", **config}, "", -1, 5000))
-
-    def ask(self, message: Any, payload: bytes = b"") -> None:
-        self.client.told.clear()
-        self.nodes[self.leader()].client_request(self.client, 1, message, memoryview(payload))
-        self.run(0.1)
-        assert [one.error for one in self.client.told if hasattr(one, "error")] in ([], [0])
-
-    def publish(self, *keys: bytes) -> None:
-        batch = encode_batch([(key, b"v", (), self.clock.wall_ms()) for key in keys])
-        self.ask(Produce(2, 5000, ((TOPIC, 0, len(batch)),)), batch)
-
-    def work(self, room: int) -> None:
-        """Take messages, as many at a time."""
-        self.ask(Work(1, TOPIC, 0, "app", "worker", room, session_ms=3_600_000))
-
-    def done(self, *offsets: int) -> None:
-        self.ask(SettleMessages(TOPIC, 0, "app", tuple(map(Offset, offsets))))
-
-    def left(self) -> list[int]:
-        """What the group has not done, as every node says."""
-        self.run(0.3)
-        told = set()
-        for node in self.nodes.values():
-            machine = node.groups[GROUP].machine
-            settled = machine.settled.find(SettledKey("app", TOPIC, 0)) or Settled()
-            told.add(tuple(settled.open_in(0, machine.partitions[TOPIC, 0].end)))
-        (left,) = told
-        return list(left)
-
-    def dead(self) -> list[Any]:
-        """What is in the topic of the dead letters."""
-        node = self.nodes[self.leader()]
-        topics = node.groups[GROUP].machine.topics
-        assert topics is not None
-        log = node.groups[GROUP].machine.partitions[topics.by_name["inbox.dead.app"].topic, 0]
-        found: list[Any] = []
-        for entry in map(log.entry, range(log.count)):
-            value = node.values.in_memory(GROUP, entry.slot)
-            assert value is not None
-            found += read_batch(memoryview(value)[entry.at : entry.at + entry.length], checked=True)
-        return found
-
-    def expired(self) -> float:
-        return sum(node.counters.get("queue_messages_expired", 0) for node in self.nodes.values())
+from corgi.wire.messages import AlterTopic, CreateTopic
+from corgi.wire.queue_messages import SettleMessages
 
 
 def test_of_a_queue_with_too_many_messages_the_oldest_go() -> None:

@@ -64,6 +64,17 @@ class Settling(Service):
     def handlers(self) -> Mapping[type, Handler]:
         return {SettleMessages: cast("Handler", self.settle)}
 
+    def gauges(self) -> dict[str, float]:
+        sizes = [
+            (len(work.dispatch.settled.tries), tries_max(self._host.groups[part.group].level))
+            for part in self._leading.partitions.values()
+            for work in part.works.values()
+        ]
+        return {
+            "queue_retries_waiting": sum(size for size, _ in sizes),
+            "queue_retry_tables_full": sum(size >= capacity for size, capacity in sizes),
+        }
+
     def settle(self, client: ClientSession, correlation: int, message: SettleMessages, payload: memoryview) -> None:
         """Reply once the settlement has been applied."""
         self._heard(client)

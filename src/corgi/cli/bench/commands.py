@@ -19,7 +19,7 @@ from corgi.cli.bench.common import (
 )
 from corgi.cli.bench.comparisons import semantics, strategies, volume
 from corgi.cli.bench.consumers import backlog, rebalance
-from corgi.cli.bench.queues import delays, queues
+from corgi.cli.bench.queues import delays, queue_isolation, queues
 from corgi.cli.bench.scaling import growth
 from corgi.cli.bench.storage import reclaim, timer_list
 from corgi.cli.bench.traces import traces
@@ -56,6 +56,7 @@ for measurement in (
     backlog,
     rebalance,
     queues,
+    queue_isolation,
     delays,
     timer_list,
     reclaim,

@@ -87,3 +87,45 @@ def delays(
     options.check()
     shown = {"timers": timers, "rate": rate, "ahead": ahead, "kill": kill, "partitions": partitions}
     return report("delays", shown, lambda target: measure(target, options), repeat, cluster, dir, output)
+
+
+def queue_isolation(
+    *,
+    part: list[str] | None = None,
+    backlog: int = 10_000_000,
+    readers: int = 10_000,
+    busy: int = 3_000,
+    repeat: Repeat = 1,
+    dir: Folder = None,
+    output: OutputOption = "table",
+) -> int:
+    """Measure whether a queue's cost depends on other queues.
+
+    Each part compares two cases in one run: fairness (a new key among busy
+    queues), readers (attaching many, and publishing while they are idle), sparse
+    (a hot queue that is 1 % of its partition), backlog (a key's first message
+    after a large backlog, also after a leader is killed, and listing queues) and
+    retries (a healthy key while many messages wait for a retry).
+
+    Example: corgi bench queue-isolation --part backlog --backlog 1000000
+
+    JSON: as throughput; a run has one object per part.
+
+    Parameters
+    ----------
+    part
+        Run only this part. May be repeated.
+    backlog
+        Messages of other keys. The readers, sparse and retries parts use a tenth of this.
+    readers
+        The number of readers, each of its own queue.
+    busy
+        The number of busy queues in the fairness part.
+    """
+    from corgi.bench.queue_isolation import IsolationOptions
+    from corgi.bench.queue_isolation import queue_isolation as measure
+
+    options = IsolationOptions(tuple(part or ()), backlog, readers, busy)
+    options.check()
+    shown = {"backlog": backlog, "readers": readers, "busy": busy}
+    return report("queue-isolation", shown, lambda target: measure(target, options), repeat, None, dir, output)

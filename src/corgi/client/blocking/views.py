@@ -71,17 +71,21 @@ class Queues:
         self._thread = thread
         self._queues = mq.queues
 
-    def list(self, topic: str, *, group: str, most: int = 20) -> QueueList:
-        return self._thread.call(lambda: self._queues.list(topic, group=group, most=most))
+    def list(
+        self, topic: str, *, group: str, limit: int | None = None, exact: bool = False, most: int = 20
+    ) -> QueueList:
+        return self._thread.call(lambda: self._queues.list(topic, group=group, limit=limit, exact=exact, most=most))
 
-    def top(self, topic: str, *, most: int = 20) -> QueueRates:
-        return self._thread.call(lambda: self._queues.top(topic, most=most))
+    def top(self, topic: str, *, limit: int | None = None, most: int = 20) -> QueueRates:
+        return self._thread.call(lambda: self._queues.top(topic, limit=limit, most=most))
 
     def describe(self, topic: str, key: str | bytes, *, group: str) -> QueueDescription:
         return self._thread.call(lambda: self._queues.describe(topic, key, group=group))
 
-    def peek(self, topic: str, key: str | bytes, *, group: str, most: int = 10) -> Sequence[Message[bytes]]:
-        return self._thread.call(lambda: self._queues.peek(topic, key, group=group, most=most))
+    def peek(
+        self, topic: str, key: str | bytes, *, group: str, limit: int | None = None, most: int = 10
+    ) -> Sequence[Message[bytes]]:
+        return self._thread.call(lambda: self._queues.peek(topic, key, group=group, limit=limit, most=most))
 
     def purge(self, topic: str, key: str | bytes, *, group: str) -> int:
         return self._thread.call(lambda: self._queues.purge(topic, key, group=group))

@@ -1,0 +1,121 @@
+"""Three nodes in memory with one queue topic, and a client that records what it receives."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from corgi.base.ids import GroupId, Offset, TopicId
+from corgi.base.records import encode_batch, read_batch
+from corgi.state.settled import Settled, SettledKey
+from corgi.wire.messages import CreateTopic, Produce
+from corgi.wire.queue_messages import SettleMessages, Taken, Work
+from memory_cluster import Cluster
+
+TOPIC = TopicId(16)
+GROUP = GroupId(0)
+
+
+class Client:
+    closed = False
+
+    def __init__(self) -> None:
+        self.told: list[Any] = []
+        self.pushed: list[Any] = []
+        self.taken: list[int] = []
+        self.records: list[Any] = []
+
+    def reply(self, _correlation: int, response: Any, _payload: Any = ()) -> None:
+        self.told.append(response)
+
+    def push(self, message: Any, payload: Any) -> None:
+        self.pushed.append(message)
+        if isinstance(message, Taken):
+            data = b"".join(map(bytes, payload))
+            for length in message.lengths:
+                records = read_batch(data[:length])
+                self.records += records
+                self.taken += [record.offset for record in records]
+                data = data[length:]
+
+    def buffered(self) -> int:
+        return 0
+
+
+class World(Cluster):
+    """The topic "inbox", whose consumer group "app" has settled nothing."""
+
+    def __init__(self, **config: str) -> None:
+        super().__init__(nodes=3, groups=1, rise_after_s=0.5)
+        self.run(2.0)
+        self.client = Client()
+        self.ask(CreateTopic("inbox", 1, {"queues": "true", **config}, "", -1, 5000))
+
+    def request(self, message: Any, payload: bytes = b"", client: Client | None = None) -> Any:
+        """Send a request to the leader, and return its reply if one comes soon."""
+        client = client or self.client
+        client.told.clear()
+        self.nodes[self.leader()].client_request(client, 1, message, memoryview(payload))
+        self.run(0.1)
+        return client.told[0] if client.told else None
+
+    def ask(self, message: Any, payload: bytes = b"", client: Client | None = None) -> Any:
+        reply = self.request(message, payload, client)
+        assert not getattr(reply, "error", 0), reply
+        return reply
+
+    def publish(self, *keys: bytes) -> None:
+        batch = encode_batch([(key, b"v", (), self.clock.wall_ms()) for key in keys])
+        self.ask(Produce(2, 5000, ((TOPIC, 0, len(batch)),)), batch)
+
+    def work(self, room: int, number: int = 1, held: tuple[int, ...] = ()) -> None:
+        """Attach the worker, with credit for this many messages."""
+        self.ask(Work(number, TOPIC, 0, "app", "worker", room, held=held, session_ms=3_600_000))
+
+    def read(self, key: bytes, group: str = "app") -> Client:
+        """Attach a reader of one queue on a connection of its own."""
+        client = Client()
+        self.ask(Work(1, TOPIC, 0, group, f"reader of {key}", 1_000, key, session_ms=3_600_000), client=client)
+        return client
+
+    def done(self, *offsets: int) -> None:
+        self.ask(SettleMessages(TOPIC, 0, "app", tuple(map(Offset, offsets))))
+
+    def settled(self) -> Settled:
+        return self.nodes[self.leader()].groups[GROUP].machine.settled.find(SettledKey("app", TOPIC, 0)) or Settled()
+
+    def left(self) -> list[int]:
+        """Return the unsettled offsets, on which all nodes must agree."""
+        self.run(0.3)
+        found = set()
+        for node in self.nodes.values():
+            machine = node.groups[GROUP].machine
+            settled = machine.settled.find(SettledKey("app", TOPIC, 0)) or Settled()
+            found.add(tuple(settled.open_in(0, machine.partitions[TOPIC, 0].end)))
+        (left,) = found
+        return list(left)
+
+    def dead(self) -> list[Any]:
+        """Return the group's dead letters."""
+        node = self.nodes[self.leader()]
+        topics = node.groups[GROUP].machine.topics
+        assert topics is not None
+        log = node.groups[GROUP].machine.partitions[topics.by_name["inbox.dead.app"].topic, 0]
+        found: list[Any] = []
+        for entry in map(log.entry, range(log.count)):
+            value = node.values.in_memory(GROUP, entry.slot)
+            assert value is not None
+            found += read_batch(memoryview(value)[entry.at : entry.at + entry.length], checked=True)
+        return found
+
+    def counted(self, name: str) -> float:
+        return sum(node.counters.get(name, 0) for node in self.nodes.values())
+
+    def expired(self) -> float:
+        return self.counted("queue_messages_expired")
+
+    def logged(self, event: str) -> list[str]:
+        return [detail for node in self.nodes.values() for _, name, _, detail in node.events if name == event]
+
+    @property
+    def services(self) -> Any:
+        return self.nodes[self.leader()].services

@@ -1,0 +1,297 @@
+"""Queues together with retention, full tables, invalid settlements, resets, lost files and internal errors."""
+
+from __future__ import annotations
+
+import pytest
+from tests.broker.queues.queue_world import GROUP, TOPIC, Client, World
+
+from corgi.base import errors
+from corgi.broker.key_index import memtable, merging
+from corgi.broker.key_index.indexer import Indexer
+from corgi.broker.queues import dispatch, leading, queue_files
+from corgi.state import settled
+from corgi.wire.group_messages import ResetGroup
+from corgi.wire.messages import DeleteRecords, DeleteTopic
+from corgi.wire.queue_bounds import DELAY_MS_MAX
+from corgi.wire.queue_messages import FindHotQueues, FindQueues, SettleMessages, StillWorking, StopWork, Work, WorkEnded
+
+HOUR_MS = 3_600_000
+
+
+def fail(world: World, *offsets: int) -> None:
+    world.ask(SettleMessages(TOPIC, 0, "app", (), tuple([(offset, HOUR_MS) for offset in offsets])))
+
+
+@pytest.fixture
+def small_runs(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(memtable, "MEMTABLE_POSTINGS", 20)
+    monkeypatch.setattr(merging, "FAN_IN", 3)
+
+
+def publish_mixed(world: World, batches: int) -> list[int]:
+    """Publish batches of 20 with two messages for "star" each, and return the offsets of those."""
+    for batch in range(batches):
+        world.publish(b"star", *[b"other-%d-%d" % (batch, n) for n in range(18)], b"star")
+    return [20 * batch + at for batch in range(batches) for at in (0, 19)]
+
+
+# -- retention
+
+
+@pytest.mark.usefixtures("small_runs")
+def test_retention_that_overtakes_a_worker_is_reported_and_forgotten() -> None:
+    world = World(retention_ms="3000")
+    publish_mixed(world, 3)
+    world.work(2)
+    fail(world, world.client.taken[0])
+    world.run(5.0)
+    assert world.counted("queue_messages_lost_to_retention") == 60
+    [warning] = world.logged("unhandled-messages-deleted")
+    assert "inbox/0" in warning
+    assert "'app'" in warning
+    assert (world.left(), dict(world.settled().tries)) == ([], {})
+    assert [node.services.key_indexes.files.sizes() for node in world.nodes.values()] == [{}] * 3
+    world.done(*world.client.taken[1:])
+    world.publish(b"star", b"new")
+    assert sorted(world.client.taken[-2:]) == [60, 61]
+    assert world.counted("queue_state_rebuilds") == 0
+
+
+def test_a_queue_does_not_wait_for_the_retry_of_a_deleted_message() -> None:
+    world = World()
+    world.publish(b"anna")
+    world.work(5)
+    fail(world, 0)
+    world.publish(b"anna")
+    world.ask(DeleteRecords(((TOPIC, 0, 1),)))
+    assert world.client.taken == [0, 1]
+
+
+def test_retention_waits_for_dead_letters_if_the_topic_asks_for_them() -> None:
+    world = World(retention_ms="2000", queue_dead_letters="true")
+    world.publish(b"anna", b"anna", b"ben")
+    world.work(1)
+    world.done(0)
+    world.ask(StopWork((1,)))
+    world.run(8.0)
+    assert [letter.key for letter in world.dead()] == [b"anna", b"ben"]
+    assert b"retention" in dict(world.dead()[0].headers)["corgi-error"]
+    assert world.nodes[world.leader()].groups[GROUP].machine.partitions[TOPIC, 0].start == 3
+    assert world.counted("queue_messages_lost_to_retention") == 0
+
+
+# -- settlements
+
+
+def test_invalid_entries_do_not_affect_their_neighbours() -> None:
+    world = World()
+    world.publish(b"anna", b"ben", b"carl")
+    world.work(5)
+    again = ((1, 40 * 86_400_000), (2, -5), (77, 1))
+    reply = world.ask(SettleMessages(TOPIC, 0, "app", (0, 99, -1), again, reopened=(55,), reasons=((1, "x" * 999),)))
+    assert sorted(reply.refused) == [-1, 55, 77, 99]
+    assert world.left() == [1, 2]
+    assert DELAY_MS_MAX - 1000 < world.settled().tries[1].not_before_ms - world.clock.wall_ms() <= DELAY_MS_MAX
+    assert world.client.taken == [0, 1, 2, 2]
+    assert world.request(SettleMessages(TOPIC, 0, "app", (99,))).error == errors.OFFSET_OUT_OF_RANGE
+
+
+def test_a_full_retry_table_is_reported_and_delays_nobody_else(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(settled, "TRIES_MAX", 2)
+    world = World()
+    world.publish(b"a", b"b", b"c", b"d")
+    world.work(9)
+    world.ask(SettleMessages(TOPIC, 0, "app", (3,), ((0, HOUR_MS), (1, HOUR_MS), (2, HOUR_MS))))
+    world.publish(b"healthy")
+    world.run(2.0)
+    assert (world.client.taken, world.left()) == ([0, 1, 2, 3, 4], [0, 1, 2, 4])
+    assert world.services.settling.gauges() == {"queue_retries_waiting": 2, "queue_retry_tables_full": 1}
+    assert (world.counted("queue_retries_not_recorded"), len(world.logged("retry-table-full"))) == (1, 1)
+
+
+# -- resets
+
+
+def reset(world: World, offset: int) -> None:
+    request = ResetGroup("app", ((TOPIC, 0, offset),))
+    if world.request(request).error == errors.NOT_LEADER:  # the first request starts the coordinator
+        world.ask(request)
+
+
+def test_a_reset_skips_or_replays_and_fences_the_workers() -> None:
+    world = World()
+    world.publish(b"anna", b"anna", b"ben")
+    world.work(1)
+    fail(world, 0)
+    reset(world, 3)
+    assert world.client.pushed[-1] == WorkEnded(1, errors.CONSUMER_FENCED, "the consumer group was reset")
+    assert (world.left(), dict(world.settled().tries)) == ([], {})
+    world.client.taken.clear()
+    world.work(9, number=2)
+    assert world.client.taken == []
+    reset(world, 1)
+    world.work(9, number=3)
+    assert world.client.taken == [1, 2]
+
+
+def test_a_group_can_be_reset_before_its_first_worker_starts() -> None:
+    world = World()
+    world.publish(b"anna", b"ben")
+    reset(world, 1)
+    world.work(9)
+    assert world.client.taken == [1]
+
+
+# -- derived state
+
+
+def test_an_error_in_the_dispatcher_rebuilds_it_and_no_message_gets_two_workers(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world, other = World(), Client()
+    world.publish(b"anna", b"anna")
+    world.work(1)
+    with monkeypatch.context() as broken:
+        broken.setattr(dispatch.Dispatch, "_admit", lambda *_, **__: [].pop())
+        world.publish(b"ben")
+    assert world.client.pushed[-1].error == errors.NOT_LEADER
+    [report] = world.logged("queue-state-rebuilt")
+    assert "IndexError" in report
+    world.run(leading.REBUILD_PAUSE_S)
+    world.ask(Work(1, TOPIC, 0, "app", "other", 9), client=other)
+    world.work(1, number=2, held=(0,))
+    world.ask(StillWorking((), (2,)))
+    assert (other.taken, world.counted("queue_state_rebuilds")) == ([2], 1)
+
+
+def test_an_error_in_the_key_index_stops_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World()
+    with monkeypatch.context() as broken:
+        broken.setattr(Indexer, "_add", lambda *_: 1 / 0)
+        world.publish(b"anna", b"ben")
+    assert world.counted("queue_state_rebuilds") >= 3
+    world.run(2.0)
+    assert world.read(b"ben").taken == [1]
+
+
+@pytest.mark.usefixtures("small_runs")
+def test_every_replica_has_an_index_so_a_new_leader_reads_no_backlog() -> None:
+    world = World()
+    star = publish_mixed(world, 10)
+    assert world.counted("key_index_merges") >= 3
+    world.kill(world.leader())
+    assert [node.services.key_indexes.gauges()["key_index_lag"] for node in world.nodes.values()] == [0, 0]
+    world.run(2.0)
+    assert world.read(b"star").taken == star
+
+
+@pytest.mark.usefixtures("small_runs")
+@pytest.mark.parametrize("damage", ["deleted", "overwritten"])
+def test_a_lost_run_is_rebuilt_and_its_messages_are_not_skipped(damage: str) -> None:
+    world = World()
+    star = publish_mixed(world, 5)
+    files = world.services.key_indexes.files.files
+    name = min(files)
+    if damage == "deleted":
+        del files[name]
+    else:
+        files[name][:] = bytes(len(files[name]))
+    first = world.read(b"star")
+    assert (first.taken, first.pushed[-1].error) == ([], errors.NOT_LEADER)
+    assert world.read(b"star", group="second").taken == star
+    assert (world.counted("key_index_damage"), world.counted("queue_state_rebuilds")) == (1, 0)
+
+
+@pytest.mark.usefixtures("small_runs")
+def test_a_restart_keeps_sound_runs_and_deletes_other_files() -> None:
+    world = World()
+    star = publish_mixed(world, 2)
+    indexes = world.services.key_indexes
+    files = type(indexes.files)(world.nodes[world.leader()].later)
+    files.files = {name: content[:] for name, content in indexes.files.files.items()}
+    torn, kept = sorted(files.files)
+    del files.files[torn][-1]
+    files.files |= {"99-0-7.keys": files.files[kept][:], "16-0-1.queue": bytearray(b"x")}
+    indexes.open(files)
+    assert list(files.files) == [kept]
+    assert world.ask(FindQueues(TOPIC, 0, "app", 9, b"star")).found[0].offsets == tuple(star)
+
+
+@pytest.mark.usefixtures("small_runs")
+def test_deleting_a_topic_deletes_its_derived_files() -> None:
+    world = World()
+    publish_mixed(world, 2)
+    world.ask(DeleteTopic("inbox"))
+    world.run(2.0)
+    assert [node.services.key_indexes.files.sizes() for node in world.nodes.values()] == [{}] * 3
+
+
+# -- hot queues
+
+
+def tiers(world: World) -> dict[bytes, str]:
+    return {one.key: one.tier for one in world.ask(FindHotQueues(TOPIC, 0, 1)).found if one.tier != "log"}
+
+
+@pytest.fixture
+def long_queue(monkeypatch: pytest.MonkeyPatch) -> tuple[World, list[int]]:
+    monkeypatch.setattr(memtable, "MEMTABLE_POSTINGS", 100)
+    for name, value in {"LONG_MESSAGES": 15, "SHORT_MESSAGES": 3, "CHUNK_BYTES": 150, "LINGER_S": 2.0}.items():
+        monkeypatch.setattr(queue_files, name, value)
+    world = World()
+    star = publish_mixed(world, 15)
+    world.run(1.0)
+    return world, star
+
+
+def test_a_long_thin_queue_moves_to_a_file_before_its_reader_comes_and_back_when_drained(long_queue) -> None:
+    world, star = long_queue
+    assert tiers(world) == {b"star": "file"}
+    reader = world.read(b"star")
+    assert [(record.offset, record.key, record.value) for record in reader.records] == [
+        (o, b"star", b"v") for o in star
+    ]
+    assert world.services.leading.partitions[TOPIC, 0].shared.opened.bytes == 0, "nothing was cut from the log"
+    world.ask(SettleMessages(TOPIC, 0, "app", tuple(star[:-5])), client=reader)
+    world.run(3.0)
+    assert tiers(world) == {b"star": "file"}
+    world.ask(SettleMessages(TOPIC, 0, "app", tuple(star[-5:])), client=reader)
+    world.run(3.0)
+    assert tiers(world) == {}
+    assert not [name for name in world.services.key_indexes.files.sizes() if name.endswith(".queue")]
+
+
+def test_a_damaged_queue_file_is_dropped_and_the_queue_is_read_from_the_log(long_queue) -> None:
+    world, star = long_queue
+    [content] = [content for name, content in world.services.key_indexes.files.files.items() if name.endswith(".queue")]
+    content[len(content) // 2] ^= 1
+    content[-1] ^= 1
+    assert world.read(b"star").taken == star
+    assert (world.counted("queue_files_damaged"), tiers(world)) == (1, {})
+
+
+def test_a_queue_with_many_readers_moves_to_memory_and_back() -> None:
+    world = World()
+    readers = [world.read(b"news", group=f"group-{n}") for n in range(4)]
+    world.run(0.6)
+    world.publish(b"news", b"other", b"news")
+    assert [reader.taken for reader in readers] == [[0, 2]] * 4
+    assert (world.counted("queue_memory_hits"), tiers(world)) == (3, {b"news": "memory"})
+    for reader, expected in zip(readers, [{b"news": "memory"}] * 2 + [{}] * 2, strict=True):
+        world.ask(StopWork((1,)), client=reader)
+        assert tiers(world) == expected
+
+
+def test_the_readers_of_one_client_share_the_command_that_attaches_them() -> None:
+    world = World()
+    leader = world.nodes[world.leader()]
+    checkpoints = [log for log in leader.groups[GROUP].machine.partitions.values() if log.topic != TOPIC]
+    before = sum(log.end for log in checkpoints)
+    for n in range(200):
+        leader.client_request(
+            world.client, n, Work(n, TOPIC, 0, "app", f"r{n}", 9, b"%d" % n, session="s"), memoryview(b"")
+        )
+    world.client.told.clear()
+    world.run(0.2)
+    assert [reply.error for reply in world.client.told] == [0] * 200
+    assert sum(log.end for log in checkpoints) - before == 1

@@ -1,0 +1,42 @@
+"""The retry table, against a plain dictionary."""
+
+from __future__ import annotations
+
+import random
+
+import pytest
+
+from corgi.state import retry_table
+from corgi.state.retry_table import NO_RETRIES, Try
+
+
+@pytest.mark.parametrize("seed", range(20))
+def test_it_behaves_like_a_dictionary_and_old_versions_never_change(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    chance = random.Random(seed)
+    monkeypatch.setattr(retry_table, "PAGE_ENTRIES", chance.choice([1, 2, 8]))
+    table, plain, versions = NO_RETRIES, {}, []
+    for _ in range(150):
+        act = chance.random()
+        if act < 0.55:
+            entries = [(chance.randrange(200), Try(chance.randrange(99), 1)) for _ in range(chance.randrange(20))]
+            table, plain = table.updated(entries), plain | dict(entries)
+        elif act < 0.95:
+            cuts = sorted(chance.sample(range(210), 2 * chance.randrange(1, 12)))
+            ranges = [
+                (first, min(end, first + chance.choice([1, 99]))) for first, end in zip(*[iter(cuts)] * 2, strict=True)
+            ]
+            table = table.without(ranges)
+            plain = {at: one for at, one in plain.items() if not any(first <= at < end for first, end in ranges)}
+        else:
+            table, plain = table.not_after(50), {at: Try(min(one[0], 50), one[1]) for at, one in plain.items()}
+        versions.append((table, plain))
+    for table, plain in versions:
+        assert list(table.entries()) == sorted(plain.items())
+        assert len(table) == len(plain)
+        assert [table.get(at) for at in range(-1, 201)] == [plain.get(at) for at in range(-1, 201)]
+
+
+def test_an_update_of_a_large_table_shares_the_pages_it_does_not_touch() -> None:
+    large = NO_RETRIES.updated((offset, Try(1, 1)) for offset in range(50_000))
+    changed = large.updated([(7, Try(2, 2))]).without([(40_000, 40_001)])
+    assert len({id(page) for page in changed._pages} - {id(page) for page in large._pages}) == 2
