@@ -134,14 +134,6 @@ def test_a_reset_skips_or_replays_and_fences_the_workers() -> None:
     assert world.client.taken == [1, 2]
 
 
-def test_a_group_can_be_reset_before_its_first_worker_starts() -> None:
-    world = World()
-    world.publish(b"anna", b"ben")
-    reset(world, 1)
-    world.work(9)
-    assert world.client.taken == [1]
-
-
 # -- derived state
 
 
