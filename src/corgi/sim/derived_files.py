@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
+from random import Random
 
 from corgi.base.errors import CorgiError
 from corgi.base.ports import Stored
 from corgi.broker.key_index.memory_files import MemoryFiles
-
-if TYPE_CHECKING:
-    from corgi.sim.process import Process
+from corgi.sim.disk import SimDisk
+from corgi.sim.host import StorageHost
 
 CALL_S = 0.000_2
 
@@ -18,11 +17,11 @@ CALL_S = 0.000_2
 class SimDerivedFiles(MemoryFiles):
     """Keeps the files on the simulated disk."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: StorageHost, disk: SimDisk, chance: Random) -> None:
         super().__init__(self._soon)
         self._process = process
-        self._disk = process.computer.disk
-        self._chance = process.world.stream(f"derived/{process.id}/{process.computer.starts}")
+        self._disk = disk
+        self._chance = chance
         self.files = self._disk.derived
 
     def append(self, name: str, data: bytes, done: Stored) -> None:

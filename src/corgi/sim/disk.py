@@ -1,9 +1,8 @@
-"""A simulated disk that keeps real bytes, and the Wal port of one process on it, driven by the log's own plan.
+"""A simulated disk that holds real bytes, and a process's Wal port on it, driven by the product's own log planner.
 
-What a process wrote survives its death, but is safe from a power loss only once it was synced: then each unsynced
-write may be there, be gone, or be torn at a sector. A sync can fail; then what it should have made durable never will
-be, unless it is written again, however long it can still be read. A disk can be full, wiped, truncated, and an older
-image of it can be put back.
+Written data survives the death of its process, but survives a power loss only once it is synced: each unsynced write
+may be kept, lost, or torn at a sector. After a failed sync the data stays readable but never becomes durable unless it
+is written again. A disk can also be full, wiped, truncated, or restored from an older image.
 """
 
 from __future__ import annotations
@@ -11,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from random import Random
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from corgi.base.errors import CorgiError, check
 from corgi.base.ids import Position
@@ -26,21 +25,22 @@ from corgi.log.record import (
 )
 from corgi.log.recovery import Scan
 from corgi.log.writer import Journal, WriteBatch
+from corgi.sim.host import StorageHost
 from corgi.sim.world import World
-
-if TYPE_CHECKING:
-    from corgi.sim.process import Process
 
 SECTOR = 512
 SEGMENTS_AHEAD = 1
 PREPARE_S = 0.010
 WRITE_S = 0.000_02  # into the page cache
-FULL_RETRY_S = 1.0  # a full disk is tried again after this, as runtime.disk does
+FULL_RETRY_S = 1.0  # a full disk is retried after this, as in runtime.disk
 
 
 class Write(NamedTuple):
-    """A write that a power loss may undo: what lay there before. ``dirty``: the next sync makes it durable; otherwise a
-    sync of it has failed, and the system takes it for written although it is not."""
+    """A write that a power loss may undo, with the bytes that it replaced.
+
+    If it is ``dirty``, the next sync makes it durable. Otherwise a sync has failed, and the kernel wrongly treats it as
+    written.
+    """
 
     segment: int
     offset: int
@@ -48,7 +48,7 @@ class Write(NamedTuple):
     dirty: bool = True
 
     def without(self, other: Write) -> Iterator[Write]:
-        """What is left of this one when the range of the other is durable."""
+        """Yield the parts of this write that remain unsynced once the range of ``other`` is durable."""
         start, end = self.offset, self.offset + len(self.before)
         low, high = other.offset, other.offset + len(other.before)
         if self.segment != other.segment or high <= start or low >= end:
@@ -61,7 +61,7 @@ class Write(NamedTuple):
 
 
 class SimDisk:
-    """Segments by number, what is not yet synced, and how fast it is (s)."""
+    """The segments by number, the unsynced writes, and the disk's latency (s)."""
 
     def __init__(self, chance: Random, identity: LogIdentity, segment_bytes: int) -> None:
         self.chance = chance
@@ -73,56 +73,56 @@ class SimDisk:
         self.derived: dict[str, bytearray] = {}
         self.wipes = 0
         self.freed: set[int] = set()  # segments that the node has deleted
-        self.groups = 1  # whose snapshots tell where a scan begins
+        self.groups = 1  # Paxos groups, whose snapshots determine where a scan begins
         self.sync_min = 0.000_15
         self.sync_mean = 0.000_20
         self.slow = 0.0  # added to every sync
         self.bytes_per_s = float("inf")
-        self.stuck_until = 0.0  # no sync ends before
-        self.full = False  # no room for another segment
-        self.segments_max = 2**60  # nor for one above so many
+        self.stuck_until = 0.0  # no sync completes before this time
+        self.full = False  # there is no space for another segment
+        self.segments_max = 2**60  # the capacity in segments
         self.fails_next_sync = False
         self.torn_writes = 0
-        self.damaged = False  # bits were spoiled or files lost, at any time: not just the power
-        # A trap: called once for a write that can tear, with the time at which its sync will end.
+        self.damaged = False  # bits were ever flipped or files lost, beyond power losses
+        # A trap, called once for the next write that can tear, with the time at which its sync will complete.
         self.on_write: Callable[[float], None] | None = None
         self._unsynced: list[Write] = []
 
     def write(self, segment: int, offset: int, data: bytes) -> None:
         file = self.segments[segment]
-        file.extend(bytes(max(0, offset + len(data) - len(file))))  # it may have been cut
+        file.extend(bytes(max(0, offset + len(data) - len(file))))  # it may have been truncated
         self._unsynced.append(Write(segment, offset, bytes(file[offset : offset + len(data)])))
         file[offset : offset + len(data)] = data
 
     def sync(self) -> None:
-        """Everything written since the last sync is durable; what a failed one left behind is not."""
+        """Make all writes since the last sync durable, but not those of a failed sync."""
         left = [write for write in self._unsynced if not write.dirty]
         for synced in (write for write in self._unsynced if write.dirty):
             left = [rest for write in left for rest in write.without(synced)]
         self._unsynced = left
 
     def sync_failed(self) -> None:
-        """The system forgets that anything waits to be written. Some of it may be read back as it was before."""
+        """Mark the dirty writes as clean without storing them. Sometimes their old contents reappear at once."""
         self.fails_next_sync = False
         self._unsynced = [write._replace(dirty=False) for write in self._unsynced]
         if self.chance.random() < 0.4:
             self.power_loss()
 
     def sync_time(self, now: float, length: int = 0) -> float:
-        """When a sync of so many bytes begun now ends."""
+        """Return when a sync of ``length`` bytes that begins now will complete."""
         duration = self.sync_min + self.chance.expovariate(1.0) * self.sync_mean + length / self.bytes_per_s
         if self.slow:
             duration += self.slow * (0.5 + self.chance.random())
         return max(now + duration, self.stuck_until)
 
     def undo(self, segment: int, offset: int) -> None:
-        """The last write had not begun when its process died."""
+        """Undo the last write, which had not begun when its process died."""
         where, at, before, _ = self._unsynced.pop()
         assert (where, at) == (segment, offset)
         self.segments[segment][offset : offset + len(before)] = before
 
     def power_loss(self) -> None:
-        """Each unsynced write is lost, torn or kept, the latest first."""
+        """Lose, tear or keep each unsynced write, the latest first."""
         while self._unsynced:
             write = self._unsynced.pop()
             if not self._holds(write):
@@ -150,7 +150,7 @@ class SimDisk:
         return min(first.values()) if first.keys() >= set(range(self.groups)) else 1
 
     def repair(self, position: Position, payload: bytes) -> CorgiError | None:
-        """As ``runtime.segments.repair_record`` does."""
+        """Overwrite a record's payload, like ``runtime.segments.repair_record``."""
         number, offset = divmod(position, self.segment_bytes)
         file = self.segments.get(number, bytearray())
         try:
@@ -163,11 +163,11 @@ class SimDisk:
 
     @property
     def undoable(self) -> bool:
-        """A power loss would take something that can be read."""
+        """Whether a power loss could remove readable data."""
         return bool(self._unsynced)
 
     def _holds(self, write: Write) -> bool:
-        """The segment is still there, and as long as it was."""
+        """Return whether the write's segment still exists and is long enough."""
         return write.offset + len(write.before) <= len(self.segments.get(write.segment, b""))
 
     def free(self, segment: int) -> None:
@@ -185,21 +185,21 @@ class SimDisk:
         self._unsynced.clear()
 
     def image(self) -> dict[int, bytes]:
-        """What a power loss right now would leave at the least."""
+        """Return the segments with all unsynced writes undone."""
         copy = {number: bytearray(file) for number, file in self.segments.items()}
         for segment, offset, before, _ in filter(self._holds, reversed(self._unsynced)):
             copy[segment][offset : offset + len(before)] = before
         return {number: bytes(file) for number, file in copy.items()}
 
     def put_back(self, image: dict[int, bytes], snapshots: dict[SnapshotName, bytes], freed: set[int]) -> None:
-        """``freed``: what the node had deleted when the image was taken."""
+        """Restore an image. ``freed`` are the segments that the node had deleted when it was taken."""
         self.segments = {number: bytearray(file) for number, file in image.items()}
         self.snapshots = dict(snapshots)
         self.freed = set(freed)
         self._unsynced.clear()
 
     def prepare(self, number: int) -> int:
-        """Make a segment durable; its salt."""
+        """Create a durable segment and return its salt."""
         salt = self.chance.getrandbits(64)
         file = bytearray(self.segment_bytes)
         file[:DATA_FROM] = encode_segment_header(self.identity, number, self.segment_bytes, salt)
@@ -210,7 +210,7 @@ class SimDisk:
 class SimWal:
     """The Wal port of one process: appends to the journal, writes and syncs one batch at a time."""
 
-    def __init__(self, world: World, disk: SimDisk, process: Process) -> None:
+    def __init__(self, world: World, disk: SimDisk, process: StorageHost) -> None:
         self.world = world
         self.disk = disk
         self.process = process
@@ -222,7 +222,7 @@ class SimWal:
         self._full = False
         self._appended = False
         self._close_at: float | None = None
-        self._told_early: WriteBatch | None = None  # of this batch some records were given back before its sync
+        self._released_early: WriteBatch | None = None  # a batch with records that were released before its sync
 
     # ---- the port
 
@@ -257,7 +257,7 @@ class SimWal:
     def _repair(
         self, journal: Journal, position: Position, payload: bytes, done: Callable[[CorgiError | None], None]
     ) -> None:
-        """Written and synced at once, or not at all: a crash in between leaves damage, as before."""
+        """Write and sync atomically. A crash before that leaves the damage as it was."""
         if self.journal is journal:
             self.process.call(done, self.disk.repair(position, payload))
 
@@ -293,8 +293,10 @@ class SimWal:
     # ---- driven by the process
 
     def open(self, first_segment: int) -> list[LogRecord | Hole]:
-        """Read the log back and go on behind it. What is relied upon is written again and synced, as the product does:
-        the system may believe that it is durable."""
+        """Read the log back and continue after it.
+
+        Like the product, it rewrites and syncs the unsynced tail, which the kernel may wrongly consider durable.
+        """
         disk = self.disk
         scan = Scan(disk.identity, segment_bytes=disk.segment_bytes, first_segment=first_segment)
         records = list(scan.records((n, disk.segments[n]) for n in sorted(disk.segments) if n >= first_segment))
@@ -302,7 +304,7 @@ class SimWal:
         if end.segment and end.unsynced < end.offset:
             disk.write(end.segment, end.unsynced, bytes(disk.segments[end.segment][end.unsynced : end.offset]))
         if end.torn is not None:
-            self.process.cluster.count("tail_cuts")
+            self.process.count("tail_cuts")
             segment, start, stop = end.torn
             disk.write(segment, start, bytes(stop - start))
         disk.sync()
@@ -311,24 +313,24 @@ class SimWal:
         return records
 
     def turn_ended(self) -> None:
-        """Write what the turn appended."""
+        """Write the records that this iteration appended."""
         if self._appended:
             self._appended = False
             self._pump(False)
 
     def resumed(self) -> None:
-        """The process goes on: what it had to write meanwhile is written at the end of its next turn."""
+        """After a pause, write the pending records at the end of the next iteration."""
         self._appended = True
 
     def crash(self) -> None:
-        """The process died: its last write may not have begun."""
+        """Handle the death of the process, whose last write may not have begun."""
         journal = self.journal
         batch = journal.outstanding if journal is not None else None
-        if batch is not None and batch is not self._told_early and self.disk.chance.random() < 0.3:
+        if batch is not None and batch is not self._released_early and self.disk.chance.random() < 0.3:
             self.disk.undo(batch.segment, batch.offset)
         self.journal = None
 
-    # ---- how it is done
+    # ---- internals
 
     def _opened(self) -> Journal:
         assert self.journal is not None
@@ -364,11 +366,11 @@ class SimWal:
 
     def _synced(self, journal: Journal, batch: WriteBatch) -> None:
         if self.journal is not journal:
-            return  # the process died meanwhile
+            return  # the process has died
         if self.disk.fails_next_sync:
             self.disk.sync_failed()
             self.journal = None
-            self.process.cluster.sync_failed(self.process)
+            self.process.sync_failed()
             return
         self.disk.sync()
         self.syncs += 1
@@ -382,13 +384,13 @@ class SimWal:
         if self.journal is not journal:
             return
         if batch.early:
-            self._told_early = batch
+            self._released_early = batch
             self.process.written(batch.early)
         if not batch.sync:
             journal.written(batch)
             self._pump(False)
         elif batch.early:
-            self.process.cluster.count("votes_before_their_sync")
+            self.process.count("votes_before_their_sync")
 
     def _close(self, when: float) -> None:
         if when == self._close_at:
@@ -400,23 +402,23 @@ class SimWal:
             self._preparing = True
             self.world.after(PREPARE_S, self._prepare, self.journal)
 
-    def _tell_full(self, full: bool) -> None:
+    def _report_full(self, full: bool) -> None:
         if full != self._full:
             self._full = full
             self.process.fact("log_full", full)
             if full:
-                self.process.cluster.count("disk_full")
+                self.process.count("disk_full")
 
     def _prepare(self, journal: Journal) -> None:
         self._preparing = False
         if self.journal is not journal or journal.segments_ahead >= SEGMENTS_AHEAD:
             return
         if self.disk.full or len(self.disk.segments) >= self.disk.segments_max:
-            self._tell_full(True)
+            self._report_full(True)
             self._preparing = True
             self.world.after(FULL_RETRY_S, self._prepare, journal)
             return
-        self._tell_full(False)
+        self._report_full(False)
         number = journal.next_segment
         journal.prepared(number, self.disk.prepare(number))
         self._prepare_ahead()
@@ -428,7 +430,7 @@ def read_each(
     places: Sequence[tuple[Position, int]],
     done: Callable[[list[bytes | CorgiError]], None],
 ) -> None:
-    """Each by itself, as if several readers shared them: they are read at different times, in any order."""
+    """Read each range separately, as several reader threads would: at different times and in any order."""
     found: dict[int, bytes | CorgiError] = {}
 
     def came(number: int, value: bytes | CorgiError) -> None:

@@ -16,15 +16,12 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId
 from corgi.paxos.messages import Gossip, Heartbeat, PeerMessage
+from corgi.sim.process import Process
 from corgi.sim.world import World
-
-if TYPE_CHECKING:
-    from corgi.sim.process import Process
 
 BEATS_HELD = 64  # heartbeats that a blocked direction buffers
 

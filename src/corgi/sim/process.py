@@ -1,8 +1,8 @@
-"""A simulated computer (disk, clock, identity) and the processes that run a node on it, one life after another.
+"""A simulated computer (disk, clock, identity), and the successive processes that run a node on it.
 
-A process has turns, as an event loop has: facts gather while a turn is due, then all of them are handed to the node,
-which is advanced and flushed once. A killed process takes nothing more and says nothing more; a paused one finds all
-that came meanwhile when it goes on.
+A process works in turns, like the iterations of an event loop. Events accumulate while a turn is due; then all are
+passed to the node, which is advanced and flushed once. A killed process receives and sends nothing more. A paused one
+finds the accumulated events when it resumes.
 """
 
 from __future__ import annotations
@@ -11,7 +11,7 @@ import traceback
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any
+from typing import Any, Protocol
 
 import msgspec
 
@@ -28,8 +28,10 @@ from corgi.broker.replication.group import Group
 from corgi.paxos.messages import Accepted, Gossip, Heartbeat, PeerMessage, Rejoined
 from corgi.runtime.drive import LATE_S
 from corgi.sim.checks.disk_memory import DiskMemory
-from corgi.sim.checks.findings import Focus
+from corgi.sim.checks.findings import Findings, Focus
+from corgi.sim.checks.ledger import Ledger
 from corgi.sim.checks.log_starts import Apply
+from corgi.sim.checks.observed import ObservedCluster
 from corgi.sim.derived_files import SimDerivedFiles
 from corgi.sim.disk import SimDisk, SimWal
 from corgi.sim.snapshots import SimSnapshots
@@ -39,16 +41,13 @@ from corgi.state.machine import Machine, Outcome
 from corgi.wire.messages import DeleteRecords, Produce
 from corgi.wire.spool_messages import Spool
 
-if TYPE_CHECKING:
-    from corgi.sim.cluster import Cluster
-
 ALL_SLOTS = Slot(2**62)
-TURN_DELAY_S = 0.000_02  # from the first fact to the turn that handles it
+TURN_DELAY_S = 0.000_02  # from the first event to the turn that handles it
 TURN_COST_S = 0.000_05
 FACT_COST_S = 0.000_02
 WAKE_AFTER_S = 0.000_05  # timers fire a little late, as real ones do
 INTERNAL_REBUILDS = "queue_state_rebuilds"  # a real node survives these errors, but they are still bugs
-RESTLESS_TURNS = 100  # in a row that end with a deadline which has come already: of 60 seeds none has more than 2
+RESTLESS_TURNS = 100  # consecutive turns that end with an expired deadline; in 60 seeds the most was 2
 
 
 class Synced(msgspec.Struct, frozen=True, array_like=True):
@@ -62,21 +61,21 @@ class Synced(msgspec.Struct, frozen=True, array_like=True):
 
 @dataclass(slots=True)
 class Computer:
-    """What outlives a process. ``doubted`` counts how often the disk was lost or replaced by an older one."""
+    """The state that outlives a process. ``doubted`` counts how often the disk was lost or replaced by an older one."""
 
     id: NodeId
     clock: SimClock
     disk: SimDisk
     incarnation: bytes
     members: tuple[NodeId, ...] = ()  # as its configuration lists them
-    dead: bool = False  # nobody starts it
+    dead: bool = False  # it is never started again
     boot: int = 0
     starts: int = 0
-    recovering: bool = False  # as told in node.json
+    recovering: bool = False  # as in node.json
     kernel: int = 0  # how often the computer has lost its power
-    noted_kernel: int = 0  # as told in node.json, at the last start
-    memory_lost: str = ""  # as told in node.json
-    level: Level = levels.FIRST  # as told in node.json
+    noted_kernel: int = 0  # as in node.json at the last start
+    memory_lost: str = ""  # as in node.json
+    level: Level = levels.FIRST  # as in node.json
     accepts_loss: bool = False  # the operator starts it with --accept-loss memory
     forgotten: int = 0  # how often votes in memory groups may have been lost
     doubted: int = 0
@@ -84,10 +83,43 @@ class Computer:
     process: Process | None = None
 
 
-class Process:
-    """One life of a node, from start to kill or stop."""
+class Links(Protocol):
+    """See ``network.SimNetwork``."""
 
-    def __init__(self, cluster: Cluster, computer: Computer, options: NodeOptions) -> None:
+    def send(self, process: Process, peer: NodeId, message: PeerMessage, payload: Buffer) -> None: ...
+
+    def beat(self, process: Process, peer: NodeId, message: Heartbeat | Gossip) -> None: ...
+
+    def cut(self, one: NodeId, other: NodeId) -> None: ...
+
+
+class Surroundings(ObservedCluster, Protocol):
+    """The cluster as a process uses it. See ``cluster.Cluster``."""
+
+    world: World
+    findings: Findings
+    ledger: Ledger
+    computers: dict[NodeId, Computer]
+    on_apply: list[Callable[[Machine, Slot, Buffer], None]]
+    on_batches: Callable[[NodeId, Produce | Spool, memoryview], None]
+    on_turn: Callable[[Process], None] | None
+
+    @property
+    def network(self) -> Links: ...
+
+    def forget(self, node: NodeId) -> None: ...
+
+    def exited(self, process: Process) -> None: ...
+
+    def failed(self, process: Process, text: str) -> None: ...
+
+    def sync_failed(self, process: Process) -> None: ...
+
+
+class Process:
+    """One run of a node, from its start until it is killed or stops."""
+
+    def __init__(self, cluster: Surroundings, computer: Computer, options: NodeOptions) -> None:
         self.cluster = cluster
         self.world: World = cluster.world
         self.computer = computer
@@ -110,14 +142,14 @@ class Process:
         self._free_at = 0.0
         self._deadline: float | None = None
         self._armed_at = 0.0  # by the node's clock, when the timer was set
-        self._hurried = 0  # turns in a row whose timer was due at once
-        self._idle = False  # the turn ends that need not be ended
+        self._hurried = 0  # consecutive turns whose timer was already due
+        self._idle = False  # the node is being flushed although it reported nothing new
         self._wake_at = float("inf")
         self.wal = SimWal(self.world, computer.disk, self)
         chance = self.world.stream(f"node/{self.id}/{computer.starts}")
         self.snapshots = SimSnapshots(self.world, computer.disk, self)
-        self.spool = SimSpool(self)
-        self.derived = SimDerivedFiles(self)
+        self.spool = SimSpool(self, computer.disk)
+        self.derived = SimDerivedFiles(self, computer.disk, self.world.stream(f"derived/{self.id}/{computer.starts}"))
         self.node = Node(options, self.clock, chance, self.wal, _Port(self), self.snapshots)
         self.seen: list[int] = []  # chosen prefixes that the ledger has checked
         self.held: set[GroupId] = set()  # when the last turn ended
@@ -135,11 +167,11 @@ class Process:
         self.seen.append(0)
 
     def start(self) -> bool:
-        """Recover from the disk, then live; False if that fails."""
+        """Recover from the disk and start the node. Return False if that fails."""
         try:
             first_segment = self.node.snapshots.restore(self.snapshots.names(), self.snapshots.content, self._damaged)
             covered = [ALL_SLOTS if group.absent else group.replica.prefix for group in self.node.groups]
-            covered += [Slot(0)] * GROUPS_MAX  # of which the log may tell
+            covered += [Slot(0)] * GROUPS_MAX  # the log may mention further groups
             self.cluster.count("snapshot_restarts", any(covered))
             if any(number >= first_segment for number in self.computer.disk.freed):
                 text = f"node {self.id} scans from segment {first_segment}, and has freed {self.computer.disk.freed}"
@@ -177,7 +209,7 @@ class Process:
         self.cluster.findings.violate("node-failed", f"node {self.id}: {name}: {error}")
 
     def _counted(self, machine: Machine, apply: Apply) -> Apply:
-        """Count what apply refuses, for the coverage of a suite."""
+        """Wrap ``apply`` to notify the observers, and to count refused commands for the coverage."""
         count = self.cluster.count
 
         def counted(slot: Slot, value: Buffer) -> list[Outcome]:
@@ -205,13 +237,13 @@ class Process:
         self.cluster.count("levels_noted")
 
     def _recovered(self) -> None:
-        """As the data folder does: the disk is no longer in doubt."""
+        """Record, as the data folder does, that the recovery is complete."""
         self.computer.recovering = False
 
-    # ---- facts
+    # ---- events
 
     def fact(self, name: str, *arguments: object) -> None:
-        """Something happened that the node must hear of: a method of the node and its arguments."""
+        """Queue an event for the node: the name of one of its methods, and the arguments."""
         if not self.alive:
             return
         self._inbox.append((name, arguments))
@@ -226,24 +258,30 @@ class Process:
                 self._due()
 
     def knocked(self, peer: NodeId) -> None:
-        """A node that is not known here asks for a link, which needs no address."""
+        """Handle a connection from a node that is unknown here. Simulated links need no address."""
         with suppress(CorgiError):  # it was removed
             self.node.roster.knocked(peer, ("", 0))
 
     def synced(self, records: Sequence[LogRecord]) -> None:
-        """The disk has these records."""
+        """Report records as durable."""
         self.world.note(self.name, tuple(Synced(r.kind.name, r.group, r.ballot, r.slot) for r in records))
         self.cluster.ledger.synced(self.id, self.memory, records)
         self.fact("log_synced", records)
 
     def written(self, records: Sequence[LogRecord]) -> None:
-        """The disk has these records, and may lose them with its power."""
+        """Report records as written but not yet synced."""
         self.world.note(self.name, tuple(Synced(r.kind.name, r.group, r.ballot, r.slot) for r in records))
         self.cluster.ledger.synced(self.id, self.memory, records)
         self.fact("log_written", records)
 
+    def sync_failed(self) -> None:
+        self.cluster.sync_failed(self)
+
+    def count(self, name: str) -> None:
+        self.cluster.count(name)
+
     def peer_losses(self, peer: NodeId, group: GroupId) -> tuple[NodeId, int]:
-        """How often a peer has lost what it knew of the group, for the ledger."""
+        """Return the peer and how often it has lost its state of the Paxos group, for the ledger."""
         computer = self.cluster.computers[peer]
         return peer, computer.doubted + (computer.forgotten if self.node.options.is_memory(group) else 0)
 
@@ -262,7 +300,7 @@ class Process:
         node = self.node
         try:
             late = 0.0 if self._deadline is None else self.clock.now() - max(self._deadline, self._armed_at)
-            if late > LATE_S:  # as runtime.drive does: blame nobody for the time in which this loop stood still
+            if late > LATE_S:  # like runtime.drive: do not blame peers for this loop's own stall
                 self.cluster.count("loop_stalls")
                 node.loop_lag(late)
             news = late >= 0.0 or node.unflushed
@@ -281,15 +319,15 @@ class Process:
         self.turns += 1
         self.facts += len(inbox)
         self._free_at = self.world.now + TURN_COST_S + FACT_COST_S * len(inbox)
-        self._rest()
-        self._look()
+        self._check_spinning()
+        self._end_turn()
         if node.stopped:
             self.cluster.exited(self)
         elif self._deadline is not None:
             self._arm(self._deadline)
 
     def _handle(self, call: str | Callable[..., None], arguments: tuple[Any, ...]) -> bool:
-        """One fact of the inbox: noted, then told to the node. Whether it asks for an end of the turn."""
+        """Record one event and pass it to the node. Return whether it requires a flush."""
         note = self.world.note
         if call == "peer_message":
             sender, message, payload = arguments
@@ -309,7 +347,7 @@ class Process:
                     self.cluster.log_starts.asked(message)
                 elif isinstance(message, Produce | Spool):
                     self.cluster.on_batches(self.id, message, arguments[3])
-            elif call not in ("log_synced", "log_written"):  # noted when it was
+            elif call not in ("log_synced", "log_written"):  # those were recorded when they happened
                 note(self.name, call)
             getattr(self.node, call)(*arguments)
         else:
@@ -317,30 +355,31 @@ class Process:
             call(*arguments)
         return True
 
-    def stirs(self) -> None:
-        """The node sends or writes something. A real one does not end a turn in which it said that nothing is new."""
+    def check_flushed(self) -> None:
+        """Check that the node sends or writes only in a turn that a real node would have flushed."""
         if self._idle:
             self._idle = False
             self.cluster.findings.violate(
-                "left-waiting", f"node {self.id}: after news of no use there was work", Focus(self.id)
+                "left-waiting", f"node {self.id}: it had work after reporting that an event needed none", Focus(self.id)
             )
 
-    def _rest(self) -> None:
-        """A deadline that stays in the past, or work that is never done, makes a real node spin."""
+    def _check_spinning(self) -> None:
+        """Report a deadline that stays in the past, or endless work, which would make a real node spin."""
         if self._deadline is None or self._deadline > self._armed_at:
             self._hurried = 0
             return
         self._hurried += 1
         if self._hurried == RESTLESS_TURNS:
             owner, ago_s = self.node.requests.owner_of(self._deadline), self._armed_at - self._deadline
-            text = f"node {self.id}: {RESTLESS_TURNS} turns without rest for a deadline of {owner}, {ago_s:.3f} s ago"
+            text = f"node {self.id}: {RESTLESS_TURNS} turns with an expired deadline of {owner}, {ago_s:.3f} s ago"
             self.cluster.findings.violate("restless", text, Focus(self.id))
 
-    def _look(self) -> None:
-        """The end of a turn: the checks look, the disk begins to write, a trap may close."""
+    def _end_turn(self) -> None:
+        """End a turn: run the checks, start the disk write, and call the faults' trap."""
         self.cluster.ledger.turn_ended(self)
         if self.node.counters.get(INTERNAL_REBUILDS):
-            text = f"node {self.id} rebuilt derived state after an internal error"
+            causes = [detail for _, name, _, detail in self.node.events if name == "queue-state-rebuilt"]
+            text = f"node {self.id} rebuilt derived state after an internal error: {causes}"
             self.cluster.findings.violate("node-failed", text, Focus(self.id))
         self.wal.turn_ended()
         if self.cluster.on_turn is not None:
@@ -373,7 +412,7 @@ class Process:
         self._due()
 
     def kill(self) -> None:
-        """No further turn; what the disk has not synced is lost as ``SimDisk`` decides."""
+        """Stop all turns. ``SimDisk`` decides what happens to unsynced writes."""
         self.alive = False
         self._inbox.clear()
         self.wal.crash()
@@ -392,7 +431,7 @@ class _Port:
 
     def send(self, peer: NodeId, message: Message, payload: Buffer = b"") -> None:
         assert isinstance(message, PeerMessage)
-        self._process.stirs()
+        self._process.check_flushed()
         self._network.send(self._process, peer, message, payload)
 
     def beat(self, peer: NodeId, message: Message) -> None:

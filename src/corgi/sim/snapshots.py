@@ -6,22 +6,19 @@ A committed snapshot survives kills and power losses. An unfinished one is lost 
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TYPE_CHECKING
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ports import SnapshotName, Stored
 from corgi.sim.disk import SimDisk
+from corgi.sim.host import StorageHost
 from corgi.sim.world import World
-
-if TYPE_CHECKING:
-    from corgi.sim.process import Process
 
 
 class SimSnapshots:
     """Every call takes as long as a disk sync, and chunks are written in order."""
 
-    def __init__(self, world: World, disk: SimDisk, process: Process) -> None:
+    def __init__(self, world: World, disk: SimDisk, process: StorageHost) -> None:
         self.world = world
         self.disk = disk
         self.process = process

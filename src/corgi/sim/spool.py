@@ -3,21 +3,19 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import TYPE_CHECKING
 
 from corgi.base.errors import CorgiError
 from corgi.base.ports import SpoolName, Stored
-
-if TYPE_CHECKING:
-    from corgi.sim.process import Process
+from corgi.sim.disk import SimDisk
+from corgi.sim.host import StorageHost
 
 
 class SimSpool:
     """Every call takes as long as a disk sync."""
 
-    def __init__(self, process: Process) -> None:
+    def __init__(self, process: StorageHost, disk: SimDisk) -> None:
         self._process = process
-        self._disk = process.computer.disk
+        self._disk = disk
         self._unsynced: dict[SpoolName, tuple[int, bytes]] = {}
 
     def sizes(self) -> dict[SpoolName, int]:

@@ -6,7 +6,6 @@ A restart must find every synced record, unless a recovery superseded it, a snap
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 import msgspec
 
@@ -18,12 +17,10 @@ from corgi.paxos.messages import Rejoined
 from corgi.sim.checks.disk_memory import DiskMemory
 from corgi.sim.checks.findings import Findings, Focus, focus_of, show
 from corgi.sim.checks.messages import MessageChecks
+from corgi.sim.checks.observed import ObservedProcess
 from corgi.sim.checks.votes import Votes
 from corgi.state.settings import has_delays
 from corgi.wire.messages import Produce, ProduceReply, WireMessage
-
-if TYPE_CHECKING:
-    from corgi.sim.process import Process
 
 _PROMISING = (RecordKind.PROMISE, RecordKind.ACCEPT, RecordKind.STATE)
 
@@ -143,7 +140,7 @@ class Ledger:
         memory.settling = {vote for vote in memory.settling if vote[0] not in self._memory}
         self.votes.forget_unheard(node, memory, groups=self._memory)
 
-    def restarted_with_loss(self, process: Process, group: GroupId, first: Slot) -> None:
+    def restarted_with_loss(self, process: ObservedProcess, group: GroupId, first: Slot) -> None:
         """Record that a memory group continues although a majority may have lost votes.
 
         All nodes have promised the new leader. Values chosen from ``first`` on, which no node has applied, may be gone.
@@ -243,7 +240,7 @@ class Ledger:
 
     # ---- replicas
 
-    def turn_ended(self, process: Process) -> None:
+    def turn_ended(self, process: ObservedProcess) -> None:
         """Compare the node's view of chosen slots with the durable votes."""
         seen = process.seen
         process.held = {group.id for group in process.node.groups if group.held}
@@ -271,13 +268,13 @@ class Ledger:
                     text = f"node {process.id} applied {group.machine.applied} of group {number}, chosen {prefix}"
                     self.findings.violate("chosen-without-quorum", text, Focus(process.id, number))
 
-    def _group_created(self, process: Process, group: GroupId, founders: tuple[NodeId, ...]) -> None:
+    def _group_created(self, process: ObservedProcess, group: GroupId, founders: tuple[NodeId, ...]) -> None:
         """Register a new Paxos group, in which earlier disk losses do not matter."""
         self.votes.founders[group] = ReplicaSet(Slot(0), founders)
         for node in founders:
             self.messages.granted[(*process.peer_losses(node, group), group)] = Ballot(0)
 
-    def _compare(self, process: Process, group: GroupId, applied: Slot, digest: int) -> None:
+    def _compare(self, process: ObservedProcess, group: GroupId, applied: Slot, digest: int) -> None:
         known = self._digests.setdefault((group, applied), (digest, process.id))
         if known[0] != digest:
             text = f"group {group} after slot {applied}: node {process.id} differs from node {known[1]}"
@@ -285,7 +282,7 @@ class Ledger:
 
     # ---- clients
 
-    def answered(self, process: Process, request: WireMessage, reply: WireMessage) -> None:
+    def answered(self, process: ObservedProcess, request: WireMessage, reply: WireMessage) -> None:
         """Check that a node has applied the appends that it confirms."""
         if not isinstance(request, Produce) or not isinstance(reply, ProduceReply) or request.acks != 2:
             return

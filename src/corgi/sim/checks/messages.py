@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from corgi.base.command import Buffer, iter_commands, peek_command, split_commands
 from corgi.base.ids import Ballot, GroupId, NodeId, Origin, Slot, ballot_node, origin_node
 from corgi.base.ports import FaultyRecord, LogRecord, RecordKind
@@ -21,10 +19,8 @@ from corgi.paxos.messages import (
     SlotRead,
 )
 from corgi.sim.checks.findings import Findings, Focus, show
+from corgi.sim.checks.observed import ObservedProcess
 from corgi.sim.checks.votes import Votes
-
-if TYPE_CHECKING:
-    from corgi.sim.process import Process
 
 
 class MessageChecks:
@@ -42,7 +38,7 @@ class MessageChecks:
         self._changes: dict[tuple[GroupId, Ballot], Slot] = {}
         self._proposed: dict[tuple[GroupId, Slot], list[Buffer]] = {}
 
-    def sent(self, process: Process, peer: NodeId, message: PeerMessage, payload: Buffer) -> None:
+    def sent(self, process: ObservedProcess, peer: NodeId, message: PeerMessage, payload: Buffer) -> None:
         """Check a message that a node sends."""
         if isinstance(message, Accepted):
             vote = (message.group, message.slot, message.ballot)
@@ -73,13 +69,13 @@ class MessageChecks:
             key = (*process.peer_losses(peer, message.group), message.group)
             self.granted[key] = min(message.ballot, self.granted.get(key, message.ballot))
 
-    def beaten(self, process: Process, message: Heartbeat) -> None:
+    def beaten(self, process: ObservedProcess, message: Heartbeat) -> None:
         """Check the commit indexes in a leader's heartbeat."""
         for lead in message.leads:
             if lead.quorum_age_ms >= 0 and ballot_node(lead.ballot) == process.id:
                 self._check_commit(process, lead.group, lead.ballot, lead.prefix)
 
-    def _check_commit(self, process: Process, group: GroupId, ballot: Ballot, commit: Slot) -> None:
+    def _check_commit(self, process: ObservedProcess, group: GroupId, ballot: Ballot, commit: Slot) -> None:
         """Check a commit index: voters of this ballot will treat their votes up to it as chosen."""
         announced = self._committed.get((group, ballot), 0)
         if commit <= announced:
@@ -135,7 +131,7 @@ class MessageChecks:
                 text = f"node {node} proposes a change of the replica set in {message}, with slots open before it"
                 self._findings.violate("change-out-of-turn", text, Focus(node, group, slot))
 
-    def _check_doubt(self, process: Process, group: GroupId, ballot: Ballot) -> None:
+    def _check_doubt(self, process: ObservedProcess, group: GroupId, ballot: Ballot) -> None:
         memory = group in self._memory
         if memory and process.node.groups[group].replica.acceptor.lossy:
             return  # it declares the loss, and counts only together with all other nodes

@@ -1,4 +1,4 @@
-"""Mutants of topics with queues: each lets go of one rule of ADR 13."""
+"""Mutants of queue topics. Each breaks one rule of ADR 13."""
 
 from __future__ import annotations
 
@@ -101,8 +101,9 @@ QUEUES = replace(PLAIN, queues=True, short=True)
 
 QUEUE_MUTANTS: dict[str, Mutant] = {
     "take-over-too-early": Mutant(
-        "a new leader gives nothing out before the workers of the last one have told what they have",
-        (do_not_wait_for_absent_workers, hear_nothing_of_what_workers_have),  # most come back at once, and tell
+        "a new leader delivers nothing until the previous workers have reported their messages",
+        # most workers reattach at once and report their messages
+        (do_not_wait_for_absent_workers, hear_nothing_of_what_workers_have),
         ("queue-in-two-hands",),
         rate=0.2,
         options=replace(QUEUES, nodes=3, faults=("kill", "pause")),
@@ -124,7 +125,7 @@ QUEUE_MUTANTS: dict[str, Mutant] = {
         options=replace(QUEUES, faults=("kill", "power")),
     ),
     "hold-on-after-the-session": Mutant(
-        "a worker lets its messages go when nobody has confirmed for a session that it is alive",
+        "a worker drops its messages when its session expires unconfirmed",
         (hold_on_after_the_session, use_what_others_have),
         ("queue-held-too-long", "queue-in-two-hands", "queue-again"),
         rate=0.3,
@@ -145,7 +146,7 @@ QUEUE_MUTANTS: dict[str, Mutant] = {
         options=replace(QUEUES, nodes=3, faults=("kill", "pause")),
     ),
     "deaths-do-not-count": Mutant(
-        "a try counts if its worker dies",
+        "an attempt counts if its worker dies",
         (blame_no_message_for_a_death,),
         ("queue-attempts",),
         rate=0.8,
