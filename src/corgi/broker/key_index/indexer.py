@@ -174,7 +174,10 @@ class Indexer:
         log = self.index.log
         if log.cleaned.commands != self._shrunk_at:
             for run in self.index.runs:
-                if log.bytes_from(log.find(run.first), log.find(run.end)) * SHRINK_RATIO < run.footer.log_bytes:
+                stop = log.find(run.end)
+                if stop < log.count and log.entry(stop).base_offset < run.end:
+                    stop += 1  # the run ends inside this batch, which ``log_bytes`` includes
+                if log.bytes_from(log.find(run.first), stop) * SHRINK_RATIO < run.footer.log_bytes:
                     return run
             self._shrunk_at = log.cleaned.commands
         return None
