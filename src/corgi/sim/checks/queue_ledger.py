@@ -33,6 +33,8 @@ class PartitionRecord:
     def __init__(self) -> None:
         self.messages: dict[int, Stored] = {}  # by offset
         self.deleted: set[int] = set()
+        self.retries_max = 0  # the most entries that a retry table has had
+        self.overtakes = 0  # values that moved the log start past an unsettled message
         self.batches: dict[int, list[int]] = {}  # the offsets in the newest copy of each batch, by base offset
         self.start = self.end = Offset(0)
         self.version = 0  # changes when batches are rewritten
@@ -64,11 +66,18 @@ class QueueLedger:
                 continue
             record = self.partitions[key]
             before, record.settled = record.settled, dict(machine.settled.by_partition.get(key, {}))
-            for group in record.settled:
+            for group, one in record.settled.items():
+                record.retries_max = max(record.retries_max, len(one.tries))
                 record.joined_at.setdefault(group, log.start)
             if (record.start, record.end, record.version) != (log.start, log.end, log.cleaned.commands):
                 deleted = self._read(record, log, slot, value)
                 record.deleted |= deleted
+                record.overtakes += any(
+                    offset < log.start and not one.has(offset) and not before.get(group, one).has(offset)
+                    for group, one in record.settled.items()
+                    if group in (cleanup_groups(log.config) or before)
+                    for offset in deleted
+                )
                 self._check_deleted(log, deleted, (before, record.settled))
 
     def _read(self, record: PartitionRecord, log: PartitionLog, slot: Slot, value: Buffer) -> set[int]:

@@ -59,6 +59,6 @@ def _missing(history: QueueHistory, place: Place, value: bytes, kinds: set[str])
     """Name what the trace has to contain and does not, if anything."""
     if history.dead[place.group][value] and "dead" not in kinds and history.colocated:
         return "its dead letter"
-    if not kinds & FINAL and place.offset >= history.joined_at.get(place[:2], 0):
+    if not kinds & FINAL and not (history.skipped(place) and history.was_deleted(place)):
         return "an outcome"
     return ""

@@ -93,6 +93,7 @@ class QueueHistory:
     expires: bool = False  # retention or queue limits may remove unhandled messages
     keeps_expired: bool = False  # ... and then they go to the dead letters
     colocated: bool = True  # the dead letters share the topic's Paxos groups, so they are stored exactly once
+    counts_attempts: bool = True  # false once a retry table was full
     undeclared: set[str] = field(default_factory=set)  # consumer groups for which cleanup="settled" does not wait
     sends: list[Send] = field(default_factory=list)
     bursts: list[list[bytes]] = field(default_factory=list)  # delayed messages of one key and due time, in order
@@ -248,12 +249,13 @@ def queue_attempts(history: QueueHistory) -> Iterator[Violation]:
     for place, tries in history.by_message():
         for before, after in pairwise(tries):
             reported = before.outcome == HANDLING_FAILED and not _disturbed(history, before, after)
-            if reported and after.attempt <= before.attempt:
+            if reported and history.counts_attempts and after.attempt <= before.attempt:
                 text = f"{place}: attempt {before.attempt} failed, and {after.worker} began attempt {after.attempt}"
                 yield Violation("queue-attempts", text, after.started)
         for before, between, after in zip(tries, tries[1:], tries[2:], strict=False):
             died = before.outcome == between.outcome == DIED and before.term == between.term == after.term
-            if died and after.attempt <= before.attempt and not history.was_reset(place.group, 0.0, after.started):
+            counted = history.counts_attempts and not history.was_reset(place.group, 0.0, after.started)
+            if died and counted and after.attempt <= before.attempt:
                 text = (
                     f"{place}: two workers died in attempt {before.attempt}, and {after.worker} began {after.attempt}"
                 )

@@ -22,11 +22,14 @@ from corgi.sim.clients.queue_publisher import QueuePublisher
 from corgi.sim.clients.queue_workers import QueueWorker, draw
 from corgi.sim.clients.share_members import ShareGroup
 from corgi.sim.world import World
+from corgi.state import settled
 from corgi.state.machine import Machine as StateMachine
 from corgi.state.settled import Settled, SettledKey
 
 SHARE = 0.15  # of the seeds have queues
 QUIET_POLLS = 10  # a message that is due may still be on its way between two Paxos groups
+RETENTION_LOSSES = "queue_messages_lost_to_retention"
+OVERTAKES_MIN = 3  # a leader that dies right after a deletion does not report it
 POLL_S = 0.02  # between checks of which worker holds which message
 
 
@@ -150,6 +153,7 @@ class QueueTopic(QueueContext):
         clocks_right = not coverage["clock_jumps"] and not coverage["wrong_years"]
         history.sends += self.delayed.sends(self._processes(), clocks_right=clocks_right)
         history.bursts = self.delayed.bursts
+        history.counts_attempts = all(self.record(n).retries_max < settled.TRIES_MAX for n in range(self.partitions))
         found = self._drop_deleted_topics()
         if self._phase != "over":
             return found + check_queues(history, over=False)  # the run reports separately that it is stuck
@@ -158,13 +162,25 @@ class QueueTopic(QueueContext):
         self.count("timers_cancelled", len(self.delayed.cancelled))
         self.count("queue_messages_handled", len(history.handled))
         self.count("queue_dead_letters", sum(dead.total() for dead in history.dead.values()))
-        found += check_queues(history)
+        if coverage["disk_full"]:
+            history.keeps_expired = False  # retention must free space before a dead letter can be stored
+        found += check_queues(history) + self._check_retention_reports()
         if self.shares is not None:
             found += self.shares.verify(history)
         if clocks_right:
             found += check_traces(history)
             found += [Violation(*one, self.world.now) for one in self._if_clocks_are_right]
         return found
+
+    def _check_retention_reports(self) -> list[Violation]:
+        """Check that the nodes counted the unhandled messages that retention deleted."""
+        overtakes = sum(self.record(partition).overtakes for partition in range(self.partitions))
+        counted = self.context.connections.cluster.coverage[RETENTION_LOSSES]
+        counted += sum(int(process.node.counters.get(RETENTION_LOSSES, 0)) for process in self._processes())
+        if counted or overtakes < OVERTAKES_MIN:
+            return []
+        text = f"retention deleted unhandled messages {overtakes} times, but {RETENTION_LOSSES} is 0"
+        return [Violation("retention-unreported", text, self.world.now)]
 
     def _add_final_state(self) -> None:
         history = self.history

@@ -7,6 +7,7 @@ from corgi.sim.mutants.consensus import CONSENSUS_MUTANTS
 from corgi.sim.mutants.delays import DELAY_MUTANTS
 from corgi.sim.mutants.groups import GROUP_MUTANTS
 from corgi.sim.mutants.mutant import Mutant
+from corgi.sim.mutants.queue_features import QUEUE_FEATURE_MUTANTS
 from corgi.sim.mutants.queues import QUEUE_MUTANTS
 from corgi.sim.mutants.replica_sets import REPLICA_SET_MUTANTS
 from corgi.sim.mutants.requests import REQUEST_MUTANTS
@@ -25,6 +26,7 @@ MUTANTS: dict[str, Mutant] = {
     **CLASSIC_MUTANTS,
     **DELAY_MUTANTS,
     **QUEUE_MUTANTS,
+    **QUEUE_FEATURE_MUTANTS,
     **CLEANUP_MUTANTS,
     **SPOOL_MUTANTS,
 }
