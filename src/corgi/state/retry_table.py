@@ -62,6 +62,10 @@ class RetryTable(Mapping[int, Try]):
         page, i = found
         return Try(page.times[i], page.attempts[i])
 
+    def get(self, offset: int, default: None = None, /) -> Try | None:  # type: ignore[override]
+        found = self._locate(offset)
+        return default if found is None else Try(found[0].times[found[1]], found[0].attempts[found[1]])
+
     def __contains__(self, offset: object) -> bool:
         return bool(self._count) and isinstance(offset, int) and self._locate(offset) is not None
 

@@ -30,6 +30,7 @@ class Partition:
     """One partition with its dispatcher, and a plain record of which worker has which message."""
 
     crowded = False
+    packing = True
 
     def __init__(self) -> None:
         self.log = PartitionLog(TopicId(20), 0)
@@ -270,7 +271,7 @@ def reopen_one(partition: Partition, chance: random.Random) -> None:
 @pytest.mark.parametrize("seed", range(60))
 def test_every_message_is_given_out_in_the_order_of_its_queue(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     chance = random.Random(seed)
-    for name in ("KNOWN_MAX", "SKIP_MAX", "SCAN_STEP", "STEP_QUEUES", "ACTIVE_MAX", "READY_MIN"):
+    for name in ("KNOWN_MAX", "SKIP_MAX", "SCAN_STEP", "STEP_QUEUES", "UNPACKED_MIN", "READY_MIN"):
         if chance.random() < 0.6:
             monkeypatch.setattr(dispatch, name, chance.randrange(1, 5))
     partition, now = Partition(), 0
@@ -295,7 +296,7 @@ def test_every_message_is_given_out_in_the_order_of_its_queue(seed: int, monkeyp
             else:
                 partition.dispatch.give_back(worker)
                 partition.drop(worker)
-        partition.crowded = chance.random() < 0.3
+        partition.crowded, partition.packing = chance.random() < 0.3, chance.random() < 0.7
         if step % 20 == 0:
             reopen_one(partition, chance)
         if step == 50:
@@ -371,7 +372,7 @@ def drain(partition: Partition, worker: Worker, until: int, scans: int = 10_000)
 
 @pytest.mark.parametrize("scans", [10_000, 0], ids=["scan ahead", "scan behind"])
 def test_a_new_key_is_served_within_two_rounds_of_busy_queues(scans: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dispatch, "ACTIVE_MAX", 50)
+    monkeypatch.setattr(dispatch, "UNPACKED_MIN", 50)
     monkeypatch.setattr(dispatch, "SCAN_STEP", 20)
     partition, worker = Partition(), Worker("one")
     partition.publish(*[1 + n % 300 for n in range(30_000)])
@@ -389,7 +390,7 @@ def test_queues_that_wait_for_a_retry_do_not_stop_the_scan_and_are_packed() -> N
         failures = Settlement(tries=tuple(tries[at : at + 5_000]))
         partition.dispatch.settled = settle(partition.dispatch.settled, failures, partition.log.end)
     drain(partition, worker, count + 1)
-    assert (partition.dispatch.waiting, len(partition.dispatch._queues)) == (count, 1)
+    assert (partition.dispatch.waiting, partition.dispatch.unpacked) == (count, 1)
     partition.advance(600_000)
     assert len(partition.dispatch.take(worker, 10)) == 10
 

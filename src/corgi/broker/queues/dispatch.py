@@ -30,14 +30,16 @@ from corgi.state.settled import Settled
 
 __all__ = ["Dispatch", "Queue", "Taker"]
 
-KNOWN_MAX = 64  # messages of one queue that are looked up in advance
+KNOWN_MAX = 16  # messages of one queue that are looked up in advance
 RUN_MAX = 64  # messages of one queue that a worker receives at once
 READ_MAX = 500  # messages that the reader of a queue receives at once
 SKIP_MAX = 8_192  # settled messages that one lookup passes over
 SETTLING_MS = 100  # between checks of a message whose settlement is being written
-SCAN_STEP = 2_048  # offsets: up to 3 ms
-STEP_QUEUES = 1_000  # queues that one call wakes, checks or passes over
-ACTIVE_MAX = 2_000  # ready queues beyond this number are packed into the table
+SCAN_STEP = 2_048  # offsets: 0.5 ms, or up to 10 ms if each belongs to a new queue
+QUEUE_COST = 2_048  # an operation on a queue takes as long as sending this many bytes,
+LOOKUP_COST = 4 * QUEUE_COST  # and a lookup in the index this many
+STEP_QUEUES = 250  # queues that one call wakes, checks or passes over
+UNPACKED_MIN = 500  # this many queues may always be objects; more only while the node has memory for them
 READY_MIN = 2_000  # this many queues may always be ready; more only while the node has capacity
 WAITING_MAX = 4_000_000  # the scan pauses while this many queues wait for a retry
 _NAME_BITS = 63
@@ -51,6 +53,11 @@ class DispatchHost(Protocol):
     @property
     def crowded(self) -> bool:
         """Whether no more than READY_MIN queues should be ready."""
+        ...
+
+    @property
+    def packing(self) -> bool:
+        """Whether ready queues beyond UNPACKED_MIN should be packed into the table."""
         ...
 
     def steady_ms(self) -> int:
@@ -94,6 +101,7 @@ class Dispatch:
         self._source = source
         self._host = host
         self._broken = False
+        self._cost = 0
         self._queues: dict[int, Queue] = {}
         self._table = QueueTable()
         self._rounds = Rounds()
@@ -108,10 +116,19 @@ class Dispatch:
         self._broken = True
         self._host.fail(error)
 
+    def take_cost(self) -> int:
+        """Return the cost of the work since the last call, in bytes of the delivery schedule's budget."""
+        cost, self._cost = self._cost, 0
+        return cost
+
     @property
     def lined(self) -> int:
         """The number of queues that are ready for any worker."""
         return self._rounds.count + len(self._unplaced)
+
+    @property
+    def unpacked(self) -> int:
+        return len(self._queues)
 
     @property
     def waiting(self) -> int:
@@ -186,6 +203,9 @@ class Dispatch:
         lasts = dict(zip(names, offsets, strict=True))
         firsts = lasts if len(lasts) == len(names) else dict(zip(reversed(names), reversed(offsets), strict=True))
         lasts.pop(UNREADABLE, None)
+        self._cost += QUEUE_COST * (len(lasts) + len(names) // 32)
+        tries = self.settled.tries
+        wall_ms, steady_ms = (self._host.wall_ms(), self._host.steady_ms()) if tries else (0, 0)
         for name, last in lasts.items():
             queue = self._queues.get(name)
             if queue is None:
@@ -199,7 +219,14 @@ class Dispatch:
                 queue.known.append(first)
                 queue.next = Offset(first + 1)
             queue.more |= last >= queue.next
-            if not queue.lined:
+            if queue.lined:
+                continue
+            tried = tries.get(first) if wall_ms and queue.known == [first] else None
+            if tried and tried.not_before_ms > wall_ms and not (queue.out or queue.until_ms or queue.cleared == first):
+                queue.cleared = first  # it is waiting for a retry, so it does not take a turn from another queue
+                self._wait(queue, steady_ms + tried.not_before_ms - wall_ms)
+                self._pack(queue)
+            else:
                 self._make_ready(queue, new=True)
 
     def _skip(self, first: int, end: int) -> None:
@@ -218,6 +245,7 @@ class Dispatch:
 
     def _look_up(self, queue: Queue, limit: int) -> None:
         """Find the next messages of a queue. It may find none although ``queue.more`` remains set."""
+        self._cost += LOOKUP_COST
         end = self._end()
         first = max(queue.next, self.settled.floor, self._source.log.start, self.too_old)
         offsets, first = self._source.find(queue.name, first, end, limit)
@@ -274,7 +302,7 @@ class Dispatch:
         """Look up a ready queue's next message, which determines its position in the round."""
         if queue := self._whose_turn(name):
             if not queue.known and queue.more:
-                self._look_up(queue, KNOWN_MAX if len(self._queues) <= ACTIVE_MAX else 2)
+                self._look_up(queue, 2 if self._packs() else KNOWN_MAX)
             self._rest(queue)
 
     def _give(self, queue: Queue, taker: Taker, limit: int) -> list[Offset]:
@@ -282,6 +310,7 @@ class Dispatch:
             return []
         given: list[Offset] = []
         settled, oldest = self.settled, max(self.too_old, self._source.log.start)
+        any_failed = bool(settled.tries)
         while len(given) < limit:
             if not queue.known and queue.more:
                 self._look_up(queue, max(limit - len(given), KNOWN_MAX))
@@ -290,7 +319,7 @@ class Dispatch:
             offset = queue.known.pop(0)
             if offset < oldest or settled.has(offset) or offset in self._in_flight:
                 continue
-            failed_before = offset in settled.tries
+            failed_before = any_failed and offset in settled.tries
             if (failed_before or self.pauses or self.settling) and (until_ms := self._blocked_until(queue, offset)):
                 queue.known.insert(0, offset)
                 if not given and not queue.out:
@@ -339,7 +368,8 @@ class Dispatch:
     def _lease(self, queue: Queue, taker: Taker, offsets: Sequence[Offset]) -> None:
         if offsets:
             queue.worker = taker
-            queue.out = sorted([*queue.out, *offsets])
+            queue.out += offsets
+            queue.out.sort()
             for offset in offsets:
                 taker.out[offset] = self._in_flight[offset] = queue
 
@@ -576,6 +606,7 @@ class Dispatch:
     # -- the states of a queue ----------------------------------------------------------------------------------------
 
     def _load(self, name: int) -> Queue | None:
+        self._cost += QUEUE_COST
         queue = self._queues.get(name)
         if queue is None and self._table.count and (queue := self._table.pop(name)):
             self._queues[name] = queue
@@ -594,7 +625,7 @@ class Dispatch:
             self._hand_to_rival(queue)
             if queue.out:
                 return
-        if queue.until_ms or (queue.lined and len(self._queues) > ACTIVE_MAX):
+        if queue.until_ms or (queue.lined and self._packs()):
             self._pack(queue)
         elif queue.known or queue.more:
             self._make_ready(queue)
@@ -610,10 +641,13 @@ class Dispatch:
             queue.lined = True
             if new or queue.known:
                 self._rounds.add(queue.name, NEW if new else queue.known[0])
-                if len(self._queues) > ACTIVE_MAX:
+                if self._packs():
                     self._pack(queue)
             else:
                 self._unplaced.append(queue.name)
+
+    def _packs(self) -> bool:
+        return len(self._queues) > UNPACKED_MIN and self._host.packing
 
     def _pack(self, queue: Queue) -> None:
         if queue.reader is None:

@@ -36,6 +36,7 @@ BEGIN_S = 5.0  # for the barrier with which a new leader starts
 LOOK_S = 0.1  # between checks of timers and absent workers
 REBUILD_PAUSE_S = 1.0  # a partition whose state failed is not used again before this
 READY_QUEUES_MAX = 1_000_000  # in all dispatchers of a node, at 32 bytes each
+UNPACKED_QUEUES_MAX = 25_000  # of those; an unpacked queue takes up to 1 KiB, and needs fewer lookups
 OPENED_BYTES = 16 * MIB  # batches from which only some records have been taken so far
 MEMORY_BYTES = 16 * MIB  # recent messages of queues with many readers
 
@@ -259,12 +260,14 @@ class Leading(Service):
         self._look_at = now + LOOK_S
         for ticked in self.when_ticked:
             ticked(now)
-        ready = 0
+        ready = unpacked = 0
         for part in self.partitions.values():
             ready += sum([work.dispatch.lined for work in part.following])
+            unpacked += sum([work.dispatch.unpacked for work in part.following])
             for work in list(part.timed):
                 self._check(work, now)
         capacity = self._shared.capacity
+        capacity.packing = unpacked >= UNPACKED_QUEUES_MAX
         was_crowded, capacity.crowded = capacity.crowded, ready >= READY_QUEUES_MAX
         if was_crowded and not capacity.crowded:
             for part in self.partitions.values():

@@ -96,7 +96,7 @@ class Lister:
         return found[:limit]
 
     def _info(self, name: int, length: int, offsets: list[int]) -> QueueInfo:
-        not_before_ms, attempts = self._settled.tries.get(offsets[0], (0, 0))
+        not_before_ms, attempts = self._settled.tries.get(offsets[0]) or (0, 0)
         worker = self._worker_of(name)
         return QueueInfo(length, Offset(offsets[0]), attempts, not_before_ms, worker, tuple(map(Offset, offsets)))
 

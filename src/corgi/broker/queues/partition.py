@@ -18,7 +18,6 @@ from corgi.broker.queues.queue_files import QueueFiles
 from corgi.broker.queues.sources import Source, Unkeyed
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.tasks import NoClient
-from corgi.delivery.limits import TAIL_TURN_BYTES
 from corgi.delivery.turns import Job, Turn
 from corgi.delivery.values import Values
 from corgi.state.index import PartitionLog
@@ -27,7 +26,6 @@ from corgi.state.settled import Settled
 ANNOUNCE_STEP = 16_384  # new messages that are matched against the readers in one step
 MEMORY_FROM_READERS = 4  # a queue with this many readers moves to memory,
 MEMORY_UNTIL_READERS = 2  # and stays there while it has this many
-STEP_COST = TAIL_TURN_BYTES // 4  # of a scan step in the schedule's budget
 
 
 class Consumer(Taker, Job, Protocol):
@@ -37,9 +35,10 @@ class Consumer(Taker, Job, Protocol):
 
 
 class Capacity:
-    """``crowded``: the node's dispatchers together hold as many ready queues as they may."""
+    """Whether the node's dispatchers together have reached their limits; see ``DispatchHost``."""
 
     crowded = False
+    packing = False
 
 
 class Shared(NamedTuple):
@@ -126,6 +125,10 @@ class GroupWork:
     @property
     def crowded(self) -> bool:
         return self.part.index is None or self.part.shared.capacity.crowded
+
+    @property
+    def packing(self) -> bool:
+        return self.part.shared.capacity.packing
 
     def steady_ms(self) -> int:
         return int(self.part.shared.host.clock.now() * 1000)
@@ -237,13 +240,12 @@ class Partition:
             work = next(iter(self.due))
             del self.due[work]
             self.following.pop(work, None)
-            scanned_from = work.dispatch.scanned_to
             work.dispatch.step()
             work.look()
             work.stir()
             if work.absent or work.dispatch.skipped or work.dispatch.next_ms is not None:
                 self.timed[work] = None
-            turn.spend(1, min((work.dispatch.scanned_to - scanned_from) * 1024, STEP_COST))
+            turn.spend(1, work.dispatch.take_cost())
         return more or bool(self.due)
 
     def _announce(self, turn: Turn) -> bool:

@@ -117,7 +117,7 @@ class Worker:
         self._taken = [offset for offset in self._taken if offset in self.out]  # the rest returned with a failed one
         if not self._taken:
             self._take()
-            turn.spend(1, len(self._taken) * MESSAGE_COST)
+            turn.spend(1, len(self._taken) * MESSAGE_COST + self.at.dispatch.take_cost())
         if self._taken:
             self._send(turn)
             return bool(self._taken) or self._credit() > 0
