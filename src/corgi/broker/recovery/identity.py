@@ -57,7 +57,7 @@ REAFFIRM_RETRY_S = 1.0
 class Standing(StrEnum):
     """Whether this node's votes may count."""
 
-    ASKING = "asking"  # it is asking its peers what they remember of it
+    ASKING = "asking"  # waiting for its peers to check its disk
     RECOVERING = "recovering"
     VOTING = "voting"
 
@@ -185,7 +185,7 @@ class Identity:
         self._ctx.network.send(peer, self._found)
 
     def _recall_of(self) -> Recall:
-        """Describe what the disk held at startup.
+        """Describe the disk's contents at startup.
 
         Later contents must not be used. Chosen values learned while asking make the log longer, which would hide that
         the disk has forgotten votes.
@@ -235,7 +235,7 @@ class Identity:
             self._patience_until = self._ctx.clock.now() + RECALL_PATIENCE_S
 
     def _heard_all(self) -> None:
-        """Let memory groups proceed once all their members have reported what the lost disk may have promised."""
+        """Let memory groups proceed once all their members have reported their promises."""
         options = self._ctx.options
         members = [self._known_sets.members(group) for group in options.memory if group in self._nonces]
         needed = {peer for one in members if options.node in one.bit for peer in one.others(options.node)}

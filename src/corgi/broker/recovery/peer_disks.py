@@ -1,4 +1,4 @@
-"""What a node remembers about its peers' disks, so that it can tell a restarted peer what it has lost (``identity``).
+"""A node's record of its peers' disks, used to detect that a restarted peer has lost data (``identity``).
 
 For each peer: the incarnation of its disk, its highest promises and votes seen since this process started, and how far
 its log was durable. The incarnation and that position are logged, the position about once a second.
@@ -17,7 +17,7 @@ MARK_S = 1.0  # minimum interval between records of a peer's log position
 
 
 class PeerDisk:
-    """What this node remembers of one peer."""
+    """The known state of one peer's disk."""
 
     __slots__ = ("ballots", "durable_to", "incarnation", "mark_at", "marked_to", "slots")
 
@@ -30,7 +30,7 @@ class PeerDisk:
         self.mark_at = 0.0  # earliest time for the next such record
 
     def forgotten(self, recall: Recall) -> str:
-        """Return what the peer's known disk should contain but does not, or ""."""
+        """Describe any promise, vote or synced data that is missing from the peer's disk, or return ""."""
         reason = ""
         for group, ballot, slot in recall.marks:
             if not 0 <= group < len(self.ballots):
@@ -45,7 +45,7 @@ class PeerDisk:
 
 
 class PeerDisks:
-    """``of`` maps each peer to what is remembered about its disk."""
+    """``of`` maps each peer to the known state of its disk."""
 
     def __init__(self, ctx: NodeContext) -> None:
         self._ctx = ctx
