@@ -212,7 +212,7 @@ def test_transactions_and_consistent_topics_are_not_spooled(story: Story) -> Non
 
     story.end()
     story.do(story.topics.create("strict"))
-    with pytest.raises(CorgiError, match="neither"):
+    with pytest.raises(CorgiError, match="cannot be combined"):
         story.do(story.topics.alter("t", delays=True))
     story.cut()
     plain = encode_batch([(None, b"1", (), 1)])
