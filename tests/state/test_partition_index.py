@@ -70,7 +70,7 @@ def test_against_a_list(steps: list[tuple[int, int, int, int]], taken_back: int)
             marks.append(log.mark())
         compare(log, twin)
         kept = min(taken_back, len(steps))
-        log.take_back(marks[kept])
+        log.roll_back(marks[kept])
         del twin[kept:]
         compare(log, twin)
         for _, records, time_ms, _ in steps:
@@ -179,7 +179,7 @@ def test_compaction_leaves_holes(seed: int) -> None:
             kept = list(twin)
             for _ in range(random.choice([1, 5])):
                 add(log, twin, slot, 2, 3, 1)
-            log.take_back(mark)
+            log.roll_back(mark)
             twin = kept
         elif step == "trim":
             offset = random.randrange(log.end)  # the newest stays, and with it the newest time

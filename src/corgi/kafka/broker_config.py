@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from corgi.base.limits import BATCH_BYTES_DEFAULT, PARTITIONS_MAX, PRODUCER_IDLE_S, TRANSACTION_IDLE_S
-from corgi.kafka.topic_config import APPLIED, Kind, Source, Told
+from corgi.kafka.topic_config import APPLIED, Kind, Source, ConfigEntry
 
 if TYPE_CHECKING:
     from corgi.kafka.context import KafkaContext
@@ -15,7 +15,7 @@ def _ms(seconds: float) -> str:
     return str(int(seconds * 1000))
 
 
-def broker_entries(context: KafkaContext, listener: str) -> list[Told]:
+def broker_entries(context: KafkaContext, listener: str) -> list[ConfigEntry]:
     """Return this node's keys, sorted by name, as seen from a listener."""
     options, nodes = context.options, context.replication()
     own = context.node.options.node
@@ -45,10 +45,10 @@ def broker_entries(context: KafkaContext, listener: str) -> list[Told]:
         ("transactional.id.expiration.ms", _ms(TRANSACTION_IDLE_S), Kind.INT, "when an idle id expires"),
         ("message.max.bytes", str(BATCH_BYTES_DEFAULT), Kind.INT, "the default batch size limit"),
     )
-    found = {key: Told(key, value, True, Source.STATIC_BROKER, kind, what) for key, value, kind, what in configured}
-    found |= {key: Told(key, value, True, Source.DEFAULT, kind, what) for key, value, kind, what in always}
+    found = {key: ConfigEntry(key, value, True, Source.STATIC_BROKER, kind, what) for key, value, kind, what in configured}
+    found |= {key: ConfigEntry(key, value, True, Source.DEFAULT, kind, what) for key, value, kind, what in always}
     for applied in APPLIED.values():
         key = applied.broker_key
         if key:
-            found.setdefault(key, Told(key, applied.default, True, Source.DEFAULT, applied.kind, applied.what))
+            found.setdefault(key, ConfigEntry(key, applied.default, True, Source.DEFAULT, applied.kind, applied.what))
     return sorted(found.values(), key=lambda one: one.key)

@@ -49,7 +49,7 @@ class Kind(IntEnum):
 
 
 @dataclass(frozen=True, slots=True)
-class Told:
+class ConfigEntry:
     """One key as reported to clients. ``broker_key`` is the broker-level key that holds its default."""
 
     key: str
@@ -221,13 +221,13 @@ class TopicKeys:
     def __init__(self, nodes: int) -> None:
         self._fixed = _fixed(nodes)
 
-    def told(self, config: Mapping[str, str]) -> list[Told]:
+    def told(self, config: Mapping[str, str]) -> list[ConfigEntry]:
         """Return all keys of a topic with these settings, sorted by name."""
         found = []
         for key, applied in APPLIED.items():
             value = config.get(applied.setting)
             found.append(
-                Told(
+                ConfigEntry(
                     key,
                     applied.default if value is None else value,
                     read_only=False,
@@ -246,15 +246,15 @@ class TopicKeys:
             hint = config.get(key)  # has no effect, but is reported as it was set
             source = Source.DEFAULT if hint is None else Source.TOPIC
             read_only = key not in KAFKA_HINTS
-            found.append(Told(key, value if hint is None else hint, read_only, source, fixed.kind, what))
+            found.append(ConfigEntry(key, value if hint is None else hint, read_only, source, fixed.kind, what))
         source = Source.TOPIC if "durability" in config else Source.DEFAULT
         told = "memory" if lazy else "fsync"
         what = "fsync or memory: whether an acknowledged write is synced to disk; chosen when the topic is created"
-        found.append(Told(DURABILITY, told, read_only=True, source=source, kind=Kind.STRING, what=what))
+        found.append(ConfigEntry(DURABILITY, told, read_only=True, source=source, kind=Kind.STRING, what=what))
         source = Source.TOPIC if "queues" in config else Source.DEFAULT
         told = "true" if has_queues(config) else "false"
         what = "whether all records with one key are a queue; chosen when the topic is created"
-        found.append(Told(QUEUES, told, read_only=True, source=source, kind=Kind.BOOLEAN, what=what))
+        found.append(ConfigEntry(QUEUES, told, read_only=True, source=source, kind=Kind.BOOLEAN, what=what))
         return sorted(found, key=lambda one: one.key)
 
     def settings(self, wanted: Mapping[str, str | None], level: Level = levels.NEWEST) -> dict[str, str | None]:

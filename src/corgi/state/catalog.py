@@ -51,7 +51,7 @@ class Catalog:
         self.level = levels.FIRST
         self._state, self._applied = state, state.topics
         self._followed = True  # the catalog equals the local replica's view, so its list of changes is enough
-        self._untold = self.topics.watch()
+        self._unreported = self.topics.watch()
         # An end offset, and the topics that changed next
         self._journal: deque[tuple[Offset, list[str]]] = deque(maxlen=JOURNAL_MAX)
 
@@ -111,8 +111,8 @@ class Catalog:
 
     def take_topic_changes(self) -> list[str]:
         """Return the names of the topics created, altered or deleted since the previous call."""
-        names = list(dict.fromkeys(self._untold.values()))
-        self._untold.clear()
+        names = list(dict.fromkeys(self._unreported.values()))
+        self._unreported.clear()
         return names
 
     def _commit(self, changes: Changes, end: Offset) -> None:

@@ -73,7 +73,7 @@ class Cursor(NamedTuple):
 
 NEW = Cursor()
 
-LeaderEpochTold = Annotated[int, Meta(ge=-1, le=2**31 - 1)]
+ReportedEpoch = Annotated[int, Meta(ge=-1, le=2**31 - 1)]
 _Text = Annotated[str, Meta(max_length=NAME_MAX)]
 
 
@@ -99,7 +99,7 @@ class CheckpointRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ranges: tuple[tuple[Natural, Natural], ...] = ()
     metadata: Annotated[str, Meta(max_length=METADATA_MAX)] = ""
     reset: bool = False
-    leader_epoch: LeaderEpochTold = NO_LEADER_EPOCH
+    leader_epoch: ReportedEpoch = NO_LEADER_EPOCH
     beyond: bool = False
 
 
@@ -147,7 +147,7 @@ class Cursors:
                 self._by_group.setdefault(group, {})[topic, partition, number] = None
             found[group, number] = cursor
         elif found is not None and found.pop((group, number), None) is not None:
-            self._left(group, (topic, partition, number))
+            self._unindex(group, (topic, partition, number))
             if not found:
                 del self.by_partition[topic, partition]
 
@@ -155,11 +155,11 @@ class Cursors:
         """Delete the cursors of closed partitions."""
         for topic, partition in partitions:
             for group, number in self.by_partition.pop((topic, partition), ()):
-                self._left(group, (topic, partition, number))
+                self._unindex(group, (topic, partition, number))
         for key in [key for key in self._held if (key.topic, key.partition) in partitions]:
             del self._held[key]
 
-    def _left(self, group: str, unit: tuple[TopicId, int, int]) -> None:
+    def _unindex(self, group: str, unit: tuple[TopicId, int, int]) -> None:
         """Remove a deleted cursor from its consumer group's index."""
         units = self._by_group[group]
         del units[unit]
@@ -202,12 +202,12 @@ class Cursors:
         if owner_epoch <= cursor.owner_epoch:
             raise CorgiError("consumer-fenced", f"owner epoch {owner_epoch} is not above {cursor.owner_epoch}")
         self._check_free(key)
-        self._check_room(key)
+        self._check_capacity(key)
         self.put(key, cursor._replace(owner_epoch=owner_epoch, member=member))
 
     def stage(
         self,
-        told: CheckpointKey,
+        record_key: CheckpointKey,
         value: bytes | None,
         partitions: Mapping[tuple[TopicId, int], PartitionLog],
         log_time_ms: int,
@@ -217,7 +217,7 @@ class Cursors:
 
         ``partitions`` are those open in this Paxos group. Raises CorgiError, the same on every replica.
         """
-        key, record = decode_checkpoint(told, value)
+        key, record = decode_checkpoint(record_key, value)
         if record is None:
             self._check_free(key)
             if self.get(key).member:
@@ -225,15 +225,15 @@ class Cursors:
             return key, None
         log = partitions.get((key.topic, key.partition))
         end = None if log is None else end_for(log, beyond=record.beyond, level=level)
-        owner, place = (record.owner_epoch, record.member), (record.offset, record.ranges, record.metadata)
-        cursor = self.move(key, owner, place, end, log_time_ms, reset=record.reset)
+        owner, checkpoint = (record.owner_epoch, record.member), (record.offset, record.ranges, record.metadata)
+        cursor = self.move(key, owner, checkpoint, end, log_time_ms, reset=record.reset)
         return key, cursor if record.leader_epoch < 0 else cursor._replace(leader_epoch=record.leader_epoch)
 
     def move(
         self,
         key: CursorKey,
         owner: tuple[int, str],
-        place: tuple[int, tuple[Range, ...], str],
+        checkpoint: tuple[int, tuple[Range, ...], str],
         end: Offset | None,
         log_time_ms: int,
         *,
@@ -242,11 +242,11 @@ class Cursors:
     ) -> Cursor:
         """Return the cursor with a new checkpoint, or raise CorgiError if that is not allowed.
 
-        ``place`` is the offset, ranges and metadata. ``end`` is the end of the partition, or None if it is not open.
+        ``checkpoint`` is the offset, ranges and metadata. ``end`` is the end of the partition, or None if it is not open.
         ``holder`` is the producer whose lock on the cursor does not prevent the move.
         """
         cursor = self.get(key)
-        offset, ranges, metadata = place
+        offset, ranges, metadata = checkpoint
         if owner != (cursor.owner_epoch, cursor.member):
             raise CorgiError("consumer-fenced", f"{owner[1]!r} with owner epoch {owner[0]} no longer owns the cursor")
         if end is None:
@@ -257,7 +257,7 @@ class Cursors:
             raise CorgiError("offset-out-of-range", f"the checkpoint at {last} is past the end of the partition, {end}")
         if offset < cursor.offset and not reset:
             raise CorgiError("checkpoint-moved", f"the checkpoint is already at {cursor.offset}, past {offset}")
-        self._check_room(key)
+        self._check_capacity(key)
         epoch, member = owner
         moved = (epoch, member, cursor.version + 1, offset, ranges, metadata, log_time_ms, NO_LEADER_EPOCH)
         return new(Cursor, moved)
@@ -295,7 +295,7 @@ class Cursors:
             return False
         raise CorgiError("checkpoint-moved", f"the checkpoint has version {cursor.version}, not {guard.version}")
 
-    def _check_room(self, key: CursorKey) -> None:
+    def _check_capacity(self, key: CursorKey) -> None:
         present = self.by_partition.get((key.topic, key.partition))
         if present is not None and len(present) >= CURSORS_MAX and (key.group, key.slice) not in present:
             raise CorgiError("overloaded", f"a partition has at most {CURSORS_MAX} cursors")

@@ -20,11 +20,11 @@ from corgi.state.timer_history import TimerHistory
 from corgi.state.timer_table import TimerTable
 
 # Process-local fields: pending notifications for readers and snapshots, and the undo log of the current command.
-_OF_THE_PROCESS = frozenset(
+_PROCESS_LOCAL = frozenset(
     {"_moved", "_opened", "_topic_changes", "_undo", "_watches"}
     | {"added", "before_change", "changed", "dropped", "why_ended", "moved", "renewed", "stored", "timeline", "work"}
 )
-_TOLD_ELSEWHERE = frozenset({"digest"})  # covers everything applied, including rejected commands
+_COMPARED_SEPARATELY = frozenset({"digest"})  # covers everything applied, including rejected commands
 _IN_ORDER = frozenset({"by_producer", "open"})  # dictionaries whose order is significant
 
 _encode = msgspec.msgpack.Encoder(order="deterministic").encode
@@ -56,7 +56,7 @@ def _plain(thing: object) -> object:
         case dict():
             return [(key, _plain(value)) for key, value in sorted(thing.items())]
     names = vars(thing) if hasattr(thing, "__dict__") else type(thing).__slots__  # type: ignore[attr-defined]
-    return {name: _field(name, getattr(thing, name)) for name in names if name not in _OF_THE_PROCESS | _TOLD_ELSEWHERE}
+    return {name: _field(name, getattr(thing, name)) for name in names if name not in _PROCESS_LOCAL | _COMPARED_SEPARATELY}
 
 
 def _field(name: str, value: object) -> object:

@@ -1,6 +1,6 @@
 """The replicated state of a group, and the only code path that appends a record batch to a partition.
 
-Invariant: a rejected batch changes nothing, and ``take_back`` undoes exactly the changes made since ``recording``.
+Invariant: a rejected batch changes nothing, and ``roll_back`` undoes exactly the changes made since ``recording``.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ from corgi.base.tuples import new
 from corgi.state.consumer_groups import ConsumerGroups
 from corgi.state.cursors import SETTLEMENT, Cursors, read_checkpoint
 from corgi.state.index import LIES_ELSEWHERE, Dropped, FrozenLog, Mark, PartitionLog
-from corgi.state.nodes import Nodes, is_of_nodes
+from corgi.state.nodes import Nodes, has_node_records
 from corgi.state.outcomes import AppendResult, Window
 from corgi.state.partition_transactions import Aborted, PartitionTransactions
 from corgi.state.producer_names import ProducerNames
@@ -119,9 +119,9 @@ class GroupState:
             return _NOT_OPEN
         if length < HEADER_BYTES:
             return _CORRUPT
-        told, magic, attributes, delta, newest_ms, producer_id, epoch, first, count = _BATCH(value, at)
+        declared, magic, attributes, delta, newest_ms, producer_id, epoch, first, count = _BATCH(value, at)
         if (
-            told + LENGTH_OVERHEAD != length
+            declared + LENGTH_OVERHEAD != length
             or length > log.batch_bytes_max
             or magic != MAGIC
             or delta < 0
@@ -129,7 +129,7 @@ class GroupState:
             or not 0 <= attributes <= _CODEC_MAX
             or log.transactions is not None
         ):
-            is_batch = told + LENGTH_OVERHEAD == length and magic == MAGIC and delta >= 0 and count == delta + 1
+            is_batch = declared + LENGTH_OVERHEAD == length and magic == MAGIC and delta >= 0 and count == delta + 1
             refused = self._examine(log, is_batch, length, attributes, producer_id, epoch)
             if refused is not None:
                 return refused
@@ -335,7 +335,7 @@ class GroupState:
     def keep(self) -> None:
         self._undo = None
 
-    def take_back(self) -> None:
+    def roll_back(self) -> None:
         """Undo the appends since ``recording``, in reverse order."""
         undo, self._undo = self._undo or [], None
         for step in reversed(undo):
@@ -363,13 +363,13 @@ class GroupState:
                 undone.append(undo)
         if undone is not None:
             mark, stored = log.mark(), self.stored
-            undone.append(lambda: self._take_back(log, mark, stored))
+            undone.append(lambda: self._roll_back(log, mark, stored))
             if producer_id >= 0:
                 undone.append(_producer_before(log, producer_id))
         return None
 
-    def _take_back(self, log: PartitionLog, mark: Mark, stored: int) -> None:
-        log.take_back(mark)
+    def _roll_back(self, log: PartitionLog, mark: Mark, stored: int) -> None:
+        log.roll_back(mark)
         self.stored = stored
 
     def _change_topics(self, batch: Buffer, base_offset: Offset) -> Undo:
@@ -377,7 +377,7 @@ class GroupState:
         if topics is None:
             raise CorgiError("partition-not-open")
         end_before = topics.end
-        if self.level >= levels.REPLICA_SETS and is_of_nodes(batch):
+        if self.level >= levels.REPLICA_SETS and has_node_records(batch):
             nodes = self.nodes.commit(self.nodes.stage(batch))
             topics.end = Offset(base_offset + parse_header(batch).record_count)
             return lambda: (self.nodes.commit(nodes), topics.commit({}, end_before))
@@ -386,13 +386,13 @@ class GroupState:
         return lambda: topics.commit(before, end_before)
 
     def _move_cursor(self, batch: Buffer, _base_offset: Offset) -> Undo:
-        told, value = read_checkpoint(batch)
-        if told.kind == SETTLEMENT and self.level >= levels.QUEUES:
-            return self._settle(SettledKey(told.group, TopicId(told.topic), told.partition), value)
-        if told.kind == TRACE_NOTE and self.level >= levels.TRACE_NOTES:
+        record_key, value = read_checkpoint(batch)
+        if record_key.kind == SETTLEMENT and self.level >= levels.QUEUES:
+            return self._settle(SettledKey(record_key.group, TopicId(record_key.topic), record_key.partition), value)
+        if record_key.kind == TRACE_NOTE and self.level >= levels.TRACE_NOTES:
             return lambda: None
         cursors = self.cursors
-        key, cursor = cursors.stage(told, value, self.partitions, self.log_time_ms, self.level)
+        key, cursor = cursors.stage(record_key, value, self.partitions, self.log_time_ms, self.level)
         before = cursors.find(key)
         cursors.put(key, cursor)
         return lambda: cursors.put(key, before)

@@ -244,7 +244,7 @@ class PartitionLog:
         """Return the batch with index ``i``, from 0 to ``count`` - 1."""
         if not 0 <= i < self.count:
             raise IndexError(i)
-        block, j = self._place(i)
+        block, j = self._locate(i)
         base = block.offset + block.offsets[j]
         if block.spans is not None:
             records = block.spans[j]
@@ -283,7 +283,7 @@ class PartitionLog:
     def mark(self) -> Mark:
         return new(Mark, (self.count, self.end, self.epoch, len(self._epochs)))
 
-    def take_back(self, mark: Mark) -> None:
+    def roll_back(self, mark: Mark) -> None:
         """Remove the batches appended since ``mark`` was made."""
         blocks = bisect_left(self._starts, mark.batches)
         if blocks < len(self._blocks):
@@ -407,7 +407,7 @@ class PartitionLog:
         dropped = self.held()
         self.open = False
         self._number(0)
-        self.take_back(Mark(0, self.end, self.epoch, 0))
+        self.roll_back(Mark(0, self.end, self.epoch, 0))
         self._sealed_bytes = 0
         self.producers = {}
         self.transactions = None
@@ -466,7 +466,7 @@ class PartitionLog:
         if self._blocks:
             self._sealed_bytes -= sum(self._blocks[0].lengths[: frozen.skip])
 
-    def _place(self, i: int) -> tuple[Block, int]:
+    def _locate(self, i: int) -> tuple[Block, int]:
         """Return the block of entry ``i``, and the entry's index in it."""
         if i >= self._tail_start and self._tail is not None:
             return self._tail, i - self._tail_start
@@ -474,7 +474,7 @@ class PartitionLog:
         return self._blocks[number], i - self._starts[number]
 
     def _base(self, i: int) -> int:
-        block, j = self._place(i)
+        block, j = self._locate(i)
         return block.offset + block.offsets[j]
 
     def _number(self, start: int) -> None:

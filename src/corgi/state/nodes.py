@@ -64,7 +64,7 @@ class Invite(msgspec.Struct, frozen=True, array_like=True):
     replaces: NodeId = NodeId(0)
 
 
-class Place(msgspec.Struct, frozen=True, array_like=True):
+class GroupPlacement(msgspec.Struct, frozen=True, array_like=True):
     """The desired replicas of a Paxos group. The first of ``nodes`` is the preferred leader.
 
     If ``nodes`` is an intermediate step of a move, ``goal`` is the final set.
@@ -81,7 +81,7 @@ class Policy(msgspec.Struct, frozen=True, array_like=True):
     paused: bool = False
 
 
-Value = NodeRecord | Invite | Place | Policy
+Value = NodeRecord | Invite | GroupPlacement | Policy
 Change = tuple[str, str, Value | None]  # kind, subject, new value
 
 
@@ -90,19 +90,19 @@ class View(NamedTuple):
 
     nodes: dict[NodeId, NodeRecord]
     invites: dict[str, Invite]
-    places: dict[GroupId, Place]
+    places: dict[GroupId, GroupPlacement]
     highest: NodeId
     policy: Policy = Policy()
     version: int = 0  # the number of batches applied
-    further: tuple[Place, ...] = ()  # the initial replicas of the Paxos groups created after the bootstrap
+    further: tuple[GroupPlacement, ...] = ()  # the initial replicas of the Paxos groups created after the bootstrap
 
 
 _encode = msgspec.msgpack.Encoder().encode
 _FORMS: dict[str, msgspec.msgpack.Decoder[Value]] = {
     _NODE: msgspec.msgpack.Decoder(NodeRecord),
     _INVITE: msgspec.msgpack.Decoder(Invite),
-    _FURTHER: msgspec.msgpack.Decoder(Place),
-    _PLACE: msgspec.msgpack.Decoder(Place),
+    _FURTHER: msgspec.msgpack.Decoder(GroupPlacement),
+    _PLACE: msgspec.msgpack.Decoder(GroupPlacement),
     _POLICY: msgspec.msgpack.Decoder(Policy),
 }
 
@@ -115,7 +115,7 @@ def invite_change(digest: str, invite: Invite | None) -> Change:
     return _INVITE, digest, invite
 
 
-def place_change(group: GroupId, place: Place | None) -> Change:
+def place_change(group: GroupId, place: GroupPlacement | None) -> Change:
     return _PLACE, str(group), place
 
 
@@ -128,7 +128,7 @@ def unchanged_since(view: View) -> Change:
     return _VERSION, str(view.version), None
 
 
-def further_change(index: int, founders: Place) -> Change:
+def further_change(index: int, founders: GroupPlacement) -> Change:
     """Return the change that adds a Paxos group. ``index`` counts the groups created after the bootstrap."""
     return _FURTHER, str(index), founders
 
@@ -143,7 +143,7 @@ def encode_changes(changes: list[Change], timestamp_ms: int) -> bytes:
     )
 
 
-def is_of_nodes(batch: Buffer) -> bool:
+def has_node_records(batch: Buffer) -> bool:
     """Return whether a batch of `__meta` has node records; topic names contain no NUL. Raises "corrupt-batch"."""
     if parse_header(batch).attributes & ATTRIBUTE_CODEC:
         return False
@@ -217,7 +217,7 @@ def _change_node(view: View, node: NodeId, record: object) -> View:
 
 
 def _add_group(view: View, index: int, founders: object) -> View:
-    if not isinstance(founders, Place) or len(set(founders.nodes)) != len(founders.nodes) or index >= GROUPS_MAX:
+    if not isinstance(founders, GroupPlacement) or len(set(founders.nodes)) != len(founders.nodes) or index >= GROUPS_MAX:
         raise CorgiError("invalid-argument", "a Paxos group needs distinct initial replicas, and cannot be deleted")
     if index != len(view.further) or not view.nodes.keys() >= set(founders.nodes):
         raise CorgiError("unsettled", "the Paxos groups or nodes were changed concurrently")
@@ -239,7 +239,7 @@ def _change_place(view: View, group: GroupId, place: object) -> None:
     if place is None:
         view.places.pop(group, None)
         return
-    assert isinstance(place, Place)
+    assert isinstance(place, GroupPlacement)
     if group >= GROUPS_MAX or len(set(place.nodes)) != len(place.nodes):
         raise CorgiError("invalid-argument", "a placement needs a valid Paxos group and distinct nodes")
     view.places[group] = place

@@ -48,12 +48,12 @@ class ProducerNames:
         if parse_header(batch).attributes & ATTRIBUTE_CODEC:
             raise CorgiError("corrupt-batch", "batches of __events must not be compressed")
         try:
-            told = [(record.key or b"", (record.value or b"").decode()) for record in decode_batch(batch)]
+            names = [(record.key or b"", (record.value or b"").decode()) for record in decode_batch(batch)]
         except (CorgiError, UnicodeDecodeError):
             raise CorgiError("corrupt-batch", "a batch of __events does not decode") from None
-        if not all(len(key) == _KEY.size and 0 < len(name) <= NAME_CHARS_MAX for key, name in told):
+        if not all(len(key) == _KEY.size and 0 < len(name) <= NAME_CHARS_MAX for key, name in names):
             raise CorgiError("invalid-argument", "a record of __events has an invalid producer id or name")
-        self.put(told)
+        self.put(names)
 
     def put(self, names: Iterable[tuple[bytes, str]]) -> None:
         """Add names, and evict the oldest ones beyond NAMES_MAX."""

@@ -45,7 +45,7 @@ MALFORMED = errors.INVALID_ARGUMENT
 Verdict = tuple[int, str]
 _DONE: Verdict = (errors.OK, "")
 _ITEM_VERSION = 1
-LOOKS_PER_WORK = 16  # scanning this many partitions costs as much as changing one
+VISITS_PER_WORK = 16  # scanning this many partitions costs as much as changing one
 
 
 def apply_rule(state: GroupState, kind: int, body: Buffer) -> Verdict:
@@ -80,7 +80,7 @@ def apply_atomic(state: GroupState, value: Buffer, body_at: int, end: int) -> tu
         else:
             result = state.append(value, *append)
         if result.error:
-            state.take_back()
+            state.roll_back()
             return (result.error, ""), (AppendResult(result.error, Offset(-1)),) * len(data.appends)
         results.append(result)
     state.keep()
@@ -275,7 +275,7 @@ def _producers_expired(state: GroupState, body: Buffer) -> Verdict:
     if expired is None:
         return MALFORMED, "a mark of expired producers does not decode"
     below = state.producers_expired_below = max(state.producers_expired_below, expired.below)
-    state.work += len(state.partitions) // LOOKS_PER_WORK
+    state.work += len(state.partitions) // VISITS_PER_WORK
     for log in state.partitions.values():
         silent = [
             producer_id

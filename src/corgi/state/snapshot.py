@@ -256,11 +256,11 @@ def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
     pieces = list(settled.pieces.items())
     workers = list(settled.workers.items())
     for first in range(0, max(len(pieces), 1), SETTLED_PIECES):
-        told = [
+        section = [
             (number, b"" if bits is FULL else bits.to_bytes((bits.bit_length() + 7) // 8, "little"))
             for number, bits in pieces[first : first + SETTLED_PIECES]
         ]
-        yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, told))]
+        yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, section))]
     for first in range(0, len(workers), PIECE):
         yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, (), (), workers[first : first + PIECE]))]
     entries = settled.tries.entries()
@@ -397,13 +397,13 @@ class Restorer:
     def _take_level(self, level: int) -> None:
         self.state.level = Level(level)
 
-    def _take_cluster(self, told: tuple[ReplicaSet, View]) -> None:
-        self.state.replica_set, nodes = told
+    def _take_cluster(self, section: tuple[ReplicaSet, View]) -> None:
+        self.state.replica_set, nodes = section
         self.state.nodes.commit(nodes)
 
-    def _take_log_time(self, told: _LogTime) -> None:
-        self.state.log_time_was_ms = told.was_ms
-        self.state.timeline = Timeline(told.marks)
+    def _take_log_time(self, section: _LogTime) -> None:
+        self.state.log_time_was_ms = section.was_ms
+        self.state.timeline = Timeline(section.marks)
 
     def _take_topics(self, topics: list[Topic]) -> None:
         self._topics.update({topic.name: topic for topic in topics})
@@ -412,12 +412,12 @@ class Restorer:
         for key, cursor in cursors:
             self.state.cursors.put(key, cursor)
 
-    def _take_settled(self, told: _Settled) -> None:
-        present = self.state.settled.find(told.key) or Settled(Offset(told.floor))
-        pieces, tries, workers = dict(present.pieces), present.tries.updated(told.tries), dict(present.workers)
-        pieces.update({number: int.from_bytes(bits, "little") if bits else FULL for number, bits in told.pieces})
-        workers.update(told.workers)
-        self.state.settled.put(told.key, Settled(present.floor, pieces, tries, workers))
+    def _take_settled(self, section: _Settled) -> None:
+        present = self.state.settled.find(section.key) or Settled(Offset(section.floor))
+        pieces, tries, workers = dict(present.pieces), present.tries.updated(section.tries), dict(present.workers)
+        pieces.update({number: int.from_bytes(bits, "little") if bits else FULL for number, bits in section.pieces})
+        workers.update(section.workers)
+        self.state.settled.put(section.key, Settled(present.floor, pieces, tries, workers))
 
     def _take_timers(self, section: TimerSection) -> None:
         section.restore(self.state.timers)
@@ -428,52 +428,52 @@ class Restorer:
     def _take_producer_names(self, names: list[tuple[bytes, str]]) -> None:
         self.state.producer_names.put(names)
 
-    def _take_state(self, told: _State) -> None:
+    def _take_state(self, section: _State) -> None:
         state = self.state
-        if (told.group, told.groups) != (state.group, state.groups):
-            raise ValueError(f'f"it belongs to group {told.group} of {told.groups}"')
+        if (section.group, section.groups) != (state.group, state.groups):
+            raise ValueError(f'f"it belongs to group {section.group} of {section.groups}"')
         self._begun = True
-        state.applied = Slot(told.applied)
-        state.log_time_ms = told.log_time_ms
+        state.applied = Slot(section.applied)
+        state.log_time_ms = section.log_time_ms
         state.timeline.mark(state.applied, state.log_time_ms)
-        state.epoch = LeaderEpoch(told.epoch)
-        state.leader_node, state.leader_ballot = told.leader_node, told.leader_ballot
-        state.closed_version = told.closed_version
-        state.producers_expired_below = told.producers_expired_below
-        state.digest = told.digest
-        self._topics_end = Offset(told.topics_end)
+        state.epoch = LeaderEpoch(section.epoch)
+        state.leader_node, state.leader_ballot = section.leader_node, section.leader_ballot
+        state.closed_version = section.closed_version
+        state.producers_expired_below = section.producers_expired_below
+        state.digest = section.digest
+        self._topics_end = Offset(section.topics_end)
 
-    def _take_window(self, told: _Window) -> None:
-        origin = Origin(told.origin)
+    def _take_window(self, section: _Window) -> None:
+        origin = Origin(section.origin)
         window = self.state.windows.get(origin >> 48)
         if window is None:
             window = self.state.windows[origin >> 48] = Window(origin)
-        window.settled = told.settled
-        for counter, error, appends, timestamp_ms, detail in told.outcomes:
+        window.settled = section.settled
+        for counter, error, appends, timestamp_ms, detail in section.outcomes:
             results = tuple(AppendResult(code, Offset(offset)) for code, offset in appends)
             window.outcomes[counter] = Outcome(origin, counter, error, results, timestamp_ms, detail)
 
-    def _take_transactions(self, told: _Transactions) -> None:
-        for fence in told.fences:
+    def _take_transactions(self, section: _Transactions) -> None:
+        for fence in section.fences:
             self.state.transactions.restore(fence)
-        self.state.transaction_records.commit(dict(told.records))
-        for topic, partition, aborted in told.aborted:
+        self.state.transaction_records.commit(dict(section.records))
+        for topic, partition, aborted in section.aborted:
             self._aborted.setdefault((topic, partition), []).extend(aborted)
 
-    def _take_partition(self, told: _Partition) -> None:
+    def _take_partition(self, section: _Partition) -> None:
         self._check_last()
         frozen = FrozenLog(
-            TopicId(told.topic), told.partition, Offset(told.start), Offset(told.end), LeaderEpoch(told.epoch),
-            told.version, told.batch_bytes_max, told.batches, told.skip, told.config,
-            [LeaderEpoch(epoch) for epoch in told.epochs], [Offset(start) for start in told.epoch_starts], [], [],
-            Cleaned(told.cleaned[0], Offset(told.cleaned[1]), Offset(told.cleaned[2]), told.cleaned[3]),
+            TopicId(section.topic), section.partition, Offset(section.start), Offset(section.end), LeaderEpoch(section.epoch),
+            section.version, section.batch_bytes_max, section.batches, section.skip, section.config,
+            [LeaderEpoch(epoch) for epoch in section.epochs], [Offset(start) for start in section.epoch_starts], [], [],
+            Cleaned(section.cleaned[0], Offset(section.cleaned[1]), Offset(section.cleaned[2]), section.cleaned[3]),
         )  # fmt: skip
         self.partitions[frozen.topic, frozen.partition] = frozen
-        self._wanted = [(frozen, told.producers, told.blocks)]
+        self._wanted = [(frozen, section.producers, section.blocks)]
 
-    def _take_producers(self, told: list[_ProducerWithHoles]) -> None:
+    def _take_producers(self, section: list[_ProducerWithHoles]) -> None:
         producers = self._wanted[0][0].producers
-        for one in told:
+        for one in section:
             producer = Producer(one.epoch)
             producer.next_sequence = one.next_sequence
             producer.log_time_ms = one.log_time_ms

@@ -170,17 +170,17 @@ class Topics:
             present = before[name] = self.by_name.get(name)
             if present is not None:
                 del self.by_id[present.topic]
-                self._tell(present)
+                self._notify(present)
             if topic is None:
                 self.by_name.pop(name, None)
             else:
                 self.by_name[name] = topic
                 self.by_id[topic.topic] = topic
-                self._tell(topic)
+                self._notify(topic)
         self.end = end
         return before
 
-    def _tell(self, topic: Topic) -> None:
+    def _notify(self, topic: Topic) -> None:
         for changed in self._watches:
             changed[topic.topic] = topic.name
 

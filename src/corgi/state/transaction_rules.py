@@ -35,7 +35,7 @@ from corgi.state.cursors import (
     NO_LEADER_EPOCH,
     Cursor,
     CursorKey,
-    LeaderEpochTold,
+    ReportedEpoch,
     check_ranges,
     end_for,
 )
@@ -75,7 +75,7 @@ class StagedCheckpoint(msgspec.Struct, frozen=True, array_like=True, gc=False):
     ranges: tuple[tuple[Natural, Natural], ...] = ()
     metadata: Annotated[str, Meta(max_length=METADATA_MAX)] = ""
     reset: bool = False
-    leader_epoch: LeaderEpochTold = NO_LEADER_EPOCH
+    leader_epoch: ReportedEpoch = NO_LEADER_EPOCH
     beyond: bool = False
 
 

@@ -11,7 +11,7 @@ import pytest
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.membership.move_plan import Facts, GroupFacts, Plan
 from corgi.client.nodes import _plan
-from corgi.state.nodes import Place
+from corgi.state.nodes import GroupPlacement
 from corgi.wire.messages import GroupStatus, StatusReply
 from corgi.wire.node_messages import GroupPlace, ListNodesReply, ReplicaMove
 
@@ -23,7 +23,7 @@ def ids(*nodes: int) -> frozenset[NodeId]:
 def founded(nodes: int, founders: int = 3, replicas: int = 3) -> Facts:
     """Eight durable groups and two memory groups, all on the founders."""
     sets = [tuple(NodeId(1 + (g + i) % founders) for i in range(founders)) for g in range(10)]
-    groups = {GroupId(g): GroupFacts(found, Place(found), replicas, g >= 8) for g, found in enumerate(sets)}
+    groups = {GroupId(g): GroupFacts(found, GroupPlacement(found), replicas, g >= 8) for g, found in enumerate(sets)}
     return Facts(groups, {NodeId(node): f"host-{node}" for node in range(1, nodes + 1)})
 
 
@@ -70,7 +70,7 @@ def settled(facts: Facts) -> Facts:
 def test_what_is_done_is_what_was_planned() -> None:
     plan = planned(founded(9))
     after, copied = carried_out(plan.facts, random.Random(1))
-    assert {n: group.place for n, group in after.groups.items()} == {n: Place(goal) for n, goal in plan.goals.items()}
+    assert {n: group.place for n, group in after.groups.items()} == {n: GroupPlacement(goal) for n, goal in plan.goals.items()}
     assert copied == len(plan.moves) == 18
     assert {move.reason for move in plan.moves} == {"balance"}
 

@@ -1,6 +1,6 @@
 """The plan from the current replica placement to the desired one: goals, moves with their reasons, and next steps.
 
-A node starts copying a group as soon as the group's recorded ``Place`` names it. So each ``Place`` is one step, with at
+A node starts copying a group as soon as the group's recorded ``GroupPlacement`` names it. So each ``GroupPlacement`` is one step, with at
 most one new node. The goal is recorded with it, and is kept while it remains valid, whichever node plans next.
 
 Invariants: a node copies one group at a time. No step leaves a group with fewer replicas than both its current set and
@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from corgi.base.ids import GroupId, NodeId
 from corgi.broker.membership.placement import Placement, Requirement, alike, placing
-from corgi.state.nodes import Place
+from corgi.state.nodes import GroupPlacement
 from corgi.wire.node_messages import ReplicaMove
 
 NOBODY = NodeId(0)
@@ -26,7 +26,7 @@ class GroupFacts(NamedTuple):
     """A group's ``present`` replica set, the ``place`` that it is moving to, and its desired number of ``replicas``."""
 
     present: tuple[NodeId, ...]
-    place: Place
+    place: GroupPlacement
     replicas: int
     memory: bool = False
 
@@ -76,7 +76,7 @@ class Plan:
         still: Collection[GroupId] = (),
         reasons: Collection[str] = REASONS,
         slow: Collection[GroupId] = (),
-    ) -> dict[GroupId, Place]:
+    ) -> dict[GroupId, GroupPlacement]:
         """Return the placement to record now.
 
         New moves start only for these ``reasons``, and only to ``ready`` nodes. Stalled groups (``still``) are left
@@ -181,11 +181,11 @@ class Plan:
         misses = len(group.present) < len(goal) or any(map(self._is_gone, {*group.present} - {*goal}))
         return move.reason == "missing" or not misses
 
-    def _place(self, number: GroupId, nodes: Sequence[NodeId]) -> Place:
+    def _place(self, number: GroupId, nodes: Sequence[NodeId]) -> GroupPlacement:
         """Build a group's next step. The final preferred leader comes first as soon as it has the group."""
         before, goal = self.facts.groups[number].place.nodes, self.goals[number]
         step = [node for node in nodes if node in self.facts.labels] or before
-        return Place(goal) if {*step} == {*goal} else Place(_ordered(step, (goal[0], *before)), goal)
+        return GroupPlacement(goal) if {*step} == {*goal} else GroupPlacement(_ordered(step, (goal[0], *before)), goal)
 
 
 def _ordered(nodes: Sequence[NodeId], like: Sequence[NodeId]) -> tuple[NodeId, ...]:

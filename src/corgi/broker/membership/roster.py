@@ -21,7 +21,7 @@ from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.replication.group import Group
 from corgi.broker.storage.repair import Repairs
-from corgi.state.nodes import NodeRecord, Place, View
+from corgi.state.nodes import NodeRecord, GroupPlacement, View
 
 
 class Roster:
@@ -52,7 +52,7 @@ class Roster:
         self.note_founders: Callable[[tuple[NodeId, ...]], None] = lambda _: None  # writes the folder durably
 
     @property
-    def places(self) -> dict[GroupId, Place]:
+    def places(self) -> dict[GroupId, GroupPlacement]:
         """The recorded placement of the groups."""
         return self._seen.places
 

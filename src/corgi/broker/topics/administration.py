@@ -49,10 +49,10 @@ ANCHOR_MAX = 2**31 - 1
 MEMORY_PATIENCE_S = 5.0
 ASK_AGAIN_S = 0.02  # between queries to Paxos groups hosted elsewhere
 ASKED_S = 1.0  # the timeout of each such query
-RISING_LOOK_S = 0.05  # between checks of the feature level while it is being raised
+LEVEL_CHECK_S = 0.05  # between checks of the feature level while it is being raised
 
 _META_GROUP = GroupId(0)
-_STANDING = (
+_MEMORY_GROUPS_STALLED = (
     "the memory groups do not respond, so a topic with durability=memory cannot be created; if a majority of the "
     "nodes lost power, start each of those once with --accept-loss memory"
 )
@@ -101,17 +101,17 @@ class _Waiting:
         self.version = version
         self.left = {group: some for group in range(groups) if (some := list(topic.partitions_in(GroupId(group))))}
 
-    def look(self, group: PaxosGroup) -> bool:
+    def check_local(self, group: PaxosGroup) -> bool:
         """Remove the finished partitions of a local Paxos group. Return whether all partitions are finished."""
         if not group.held:
             return not self.left
         partitions = group.machine.partitions
         left = self.left.get(group.id, [])
         found = {p: log.version for p in left if (log := partitions.get((self.topic.topic, p))) is not None}
-        return self.told(group.id, found)
+        return self.answered(group.id, found)
 
-    def told(self, group: GroupId, versions: Mapping[int, int]) -> bool:
-        """As ``look``, given the versions of the Paxos group's open partitions."""
+    def check_versions(self, group: GroupId, versions: Mapping[int, int]) -> bool:
+        """As ``check_local``, given the versions of the Paxos group's open partitions."""
         left = self.left.get(group)
         while left:
             version = versions.get(left[-1])
@@ -176,7 +176,7 @@ class Administration(Service):
             if message.colocate_with and message.anchor != -1:
                 raise CorgiError("invalid-argument", "colocate_with determines the anchor; set only one of the two")
         except CorgiError as error:
-            if error.code == "unsettled" and message.timeout_ms > RISING_LOOK_S * 1000:
+            if error.code == "unsettled" and message.timeout_ms > LEVEL_CHECK_S * 1000:
                 self._rising.append((self._host.clock.now(), message, done))
             else:
                 done(error.kind.number, error.message, None)
@@ -223,7 +223,7 @@ class Administration(Service):
             self.when_opened([by_id[topic].name for topic in opened if topic in by_id])
             self._reconciler.partitions_changed(group, opened)
             for topic in opened:
-                self._look(topic, group)
+                self._check_group(topic, group)
         self._reconciler.drive(group, self._host.clock.now())
 
     def leader_changed(self, group: PaxosGroup) -> None:
@@ -234,8 +234,8 @@ class Administration(Service):
         if self._asking:
             deadline = self._ask_at if deadline is None else min(deadline, self._ask_at)
         if self._rising:
-            look_at = self._rising[0][0] + RISING_LOOK_S
-            deadline = look_at if deadline is None else min(deadline, look_at)
+            check_at = self._rising[0][0] + LEVEL_CHECK_S
+            deadline = check_at if deadline is None else min(deadline, check_at)
         for waiting in self._waiting.values():
             for one in waiting:
                 if deadline is None or one.request.deadline < deadline:
@@ -247,7 +247,7 @@ class Administration(Service):
             asking, self._asking = self._asking, []
             for one in asking:
                 self._ask(one)
-        if self._rising and now >= self._rising[0][0] + RISING_LOOK_S:
+        if self._rising and now >= self._rising[0][0] + LEVEL_CHECK_S:
             rising, self._rising = self._rising, []
             for since, message, done in rising:
                 left_ms = message.timeout_ms - int((now - since) * 1000)
@@ -298,7 +298,7 @@ class Administration(Service):
             beside = self._found(request, message.colocate_with)
             if beside is None:
                 return
-            if unlike := _unlike(beside, message):
+            if unlike := _colocation_error(beside, message):
                 request.done(errors.INVALID_ARGUMENT, unlike, None)
                 return
             if "replicas" in beside.config:
@@ -307,7 +307,7 @@ class Administration(Service):
             guards.append(guard_topic_at(beside.name, beside.topic, beside.version))
         record = TopicRecord(0, message.partitions, anchor, groups, config, first)
         if in_memory(config):
-            self._when_memory_goes(request, lambda: self._submit(request, message.name, record, guards, None))
+            self._when_memory_groups_respond(request, lambda: self._submit(request, message.name, record, guards, None))
         else:
             self._submit(request, message.name, record, guards, None)
 
@@ -336,14 +336,14 @@ class Administration(Service):
         self._host.submit(_META_GROUP, CommandKind.DATA, body, made, timeout_s=self._left_s(request))
         return None
 
-    def _when_memory_goes(self, request: _Request, then: Callable[[], None]) -> None:
+    def _when_memory_groups_respond(self, request: _Request, then: Callable[[], None]) -> None:
         """Call ``then`` if all memory groups respond. A topic that cannot be opened would block other requests."""
         left = set(range(self._groups, self._groups + self._memory_groups))
 
         def passed(group: int, outcome: Outcome) -> None:
             if outcome.error and left:
                 left.clear()
-                request.done(errors.RECOVERING, _STANDING, None)
+                request.done(errors.RECOVERING, _MEMORY_GROUPS_STALLED, None)
             elif left:
                 left.discard(group)
                 if not left:
@@ -474,18 +474,18 @@ class Administration(Service):
         groups, topic = self._host.groups, waiting.topic.topic
         if waiting not in self._waiting.get(topic, ()):
             return
-        if any(waiting.look(group) for group in groups):
+        if any(waiting.check_local(group) for group in groups):
             self._finish(waiting, errors.OK, "")
             return
         asked = [GroupId(group) for group in waiting.left if not groups[group].held]
         if not asked and not self._host.meta.nodes.view.nodes:
             return
 
-        def told(found: Told[Opened]) -> None:
+        def answered(found: Told[Opened]) -> None:
             if waiting not in self._waiting.get(topic, ()):
                 return
             for group, rows in found.rows.items():
-                if waiting.told(group, {row.partition: row.version for row in rows}):
+                if waiting.check_versions(group, {row.partition: row.version for row in rows}):
                     self._finish(waiting, errors.OK, "")
                     return
             if not self._asking:
@@ -493,11 +493,11 @@ class Administration(Service):
             self._asking.append(waiting)
 
         left_s = min(self._left_s(waiting.request), ASKED_S)
-        self._questions.ask(None, OPENED, dict.fromkeys(asked, topic), left_s, told, current=False)
+        self._questions.ask(None, OPENED, dict.fromkeys(asked, topic), left_s, answered, current=False)
 
-    def _look(self, topic: TopicId, group: PaxosGroup) -> None:
+    def _check_group(self, topic: TopicId, group: PaxosGroup) -> None:
         for waiting in list(self._waiting.get(topic, ())):
-            if waiting.look(group):
+            if waiting.check_local(group):
                 self._finish(waiting, errors.OK, "")
 
     def _check_existence(self, topic: TopicId) -> None:
@@ -535,7 +535,7 @@ class Administration(Service):
         return info
 
 
-def _unlike(beside: Topic, message: CreateTopic) -> str:
+def _colocation_error(beside: Topic, message: CreateTopic) -> str:
     """Return why the new topic cannot be colocated with ``beside``, or ""."""
     if beside.partitions != message.partitions:
         has = f"{beside.name!r} has {beside.partitions} partitions"

@@ -133,9 +133,9 @@ class Compaction:
         if found is not None:
             late = found.waiting and now >= found.waiting_until
             if late or not found.group.replica.leading or not found.log.open:
-                self._give_up()
+                self._abandon()
         elif now >= self.look_at:
-            self._look(now)
+            self._find_work(now)
 
     def step(self) -> bool:
         """Run a slice of the pass at the end of an event loop iteration. Return whether more work is ready."""
@@ -152,9 +152,9 @@ class Compaction:
             batches += 1
         return self._retired is not None
 
-    def _look(self, now: float) -> None:
+    def _find_work(self, now: float) -> None:
         """Check some partitions, and start a pass on the first that needs one."""
-        room = PARTITIONS_PER_LOOK
+        allowance = PARTITIONS_PER_LOOK
         now_ms = self._host.wall_ms()
         for group, log in self._round:
             if group.replica.leading:
@@ -163,8 +163,8 @@ class Compaction:
                     self._pass = _Pass(group, log, work, self._host.options.compaction_keys_bytes_max)
                     self._host.count("compaction_passes")
                     return
-            room -= 1
-            if not room:
+            allowance -= 1
+            if not allowance:
                 return
         self.look_at = now + self._host.options.compaction_interval_s
         self._round = self._partitions()
@@ -179,7 +179,7 @@ class Compaction:
         """Process the next batch and return its size. After the last one, go to the next step."""
         log, to = found.log, found.work.to
         if not log.open or log.cleaned.commands != found.before:
-            self._give_up()
+            self._abandon()
             return 0
         i = log.find(found.position)
         entry = log.entry(i) if i < log.count else None
@@ -239,7 +239,7 @@ class Compaction:
 
     def _take(self, found: _Pass, slot: Slot, value: Buffer | CorgiError) -> Buffer | None:
         if isinstance(value, CorgiError):
-            self._give_up()
+            self._abandon()
             return None
         found.slot, found.value = slot, value
         return value
@@ -274,13 +274,13 @@ class Compaction:
         if found is not self._pass:
             return
         if outcome.error != errors.OK:
-            self._give_up()
+            self._abandon()
         elif last:
             self._end()
         else:
             found.before += 1
 
-    def _give_up(self) -> None:
+    def _abandon(self) -> None:
         self._host.count("compaction_passes_given_up")
         self.look_at = self._host.clock.now() + REST_S
         self._round = iter(())

@@ -39,15 +39,15 @@ class Deletions(Service):
 
     def received(self, client: ClientSession, correlation: int, message: DeleteRecords) -> None:
         """Start a deletion. Raises CorgiError "invalid-argument" or "overloaded"."""
-        patience_s = timeout_s(message.timeout_ms)
+        wait_s = timeout_s(message.timeout_ms)
         check_count("partitions", len(message.partitions), REQUEST_PARTITIONS_MAX)
         wanted: list[Wanted] = []
         for topic, partition, offset in message.partitions:
             check_range("offset", offset, END, INT64_MAX)
             if topic >= FIRST_USER_TOPIC:
                 wanted += [(topic, partition, END), (topic, partition, START)]
-        deletion = _Deletion(self._host, self._router, self._offsets, client, correlation, message, patience_s)
-        self._offsets.find(client, wanted, patience_s, deletion.begin)
+        deletion = _Deletion(self._host, self._router, self._offsets, client, correlation, message, wait_s)
+        self._offsets.find(client, wanted, wait_s, deletion.begin)
 
 
 class _Deletion:
@@ -61,7 +61,7 @@ class _Deletion:
         client: ClientSession,
         correlation: int,
         message: DeleteRecords,
-        patience_s: float,
+        wait_s: float,
     ) -> None:
         self._host = host
         self._router = router
@@ -69,7 +69,7 @@ class _Deletion:
         self._client = client
         self._correlation = correlation
         self._wanted = message.partitions
-        self._until = host.clock.now() + patience_s
+        self._until = host.clock.now() + wait_s
         self._errors = [OK] * len(message.partitions)
         self._least = [NO_OFFSET] * len(message.partitions)  # lower bounds for the reply, because a replica may lag
         self._waiting = 1
@@ -119,8 +119,8 @@ class _Deletion:
     def _answer(self, found: Mapping[Wanted, Answer]) -> None:
         if self._client.closed:
             return
-        told = []
+        results = []
         for failed, least, (topic, partition, _) in zip(self._errors, self._least, self._wanted, strict=True):
             error, start = (failed, NO_OFFSET) if failed else found[topic, partition, START][:2]
-            told.append((error, NO_OFFSET if error else max(start, least)))
-        self._client.reply(self._correlation, DeleteRecordsReply(tuple(told)))
+            results.append((error, NO_OFFSET if error else max(start, least)))
+        self._client.reply(self._correlation, DeleteRecordsReply(tuple(results)))

@@ -33,7 +33,7 @@ CONFIRM_S = 5.0
 META_GROUP = GroupId(0)
 
 
-class _News:
+class _Pending:
     """A watcher's pending notifications: Paxos groups with a new leader, and changed topics."""
 
     __slots__ = ("groups", "topics")
@@ -62,7 +62,7 @@ class MetadataQueries(Service):
         self._host = host
         self._administration = administration
         self._barriers = barriers
-        self._watchers: dict[ClientSession, _News] = {}
+        self._watchers: dict[ClientSession, _Pending] = {}
         self._waiting: dict[ClientSession, None] = {}  # watchers whose connections are congested
         self._leaders: dict[GroupId, None] = {}
         self._names: dict[str, None] = {}
@@ -77,7 +77,7 @@ class MetadataQueries(Service):
         if message.topics:
             check_count("topics", len(message.topics), REQUEST_PARTITIONS_MAX)
         if message.watch:
-            self._watchers.setdefault(client, _News())
+            self._watchers.setdefault(client, _Pending())
         names = message.topics
         if names is None:
             missing = awaits_topics(self._host)
@@ -104,7 +104,7 @@ class MetadataQueries(Service):
         """Send a congested watcher its pending notifications."""
         if client in self._waiting:
             del self._waiting[client]
-            self._tell(client, self._watchers[client])
+            self._notify(client, self._watchers[client])
 
     def leader_changed(self, group: PaxosGroup) -> None:
         self._leaders[group.id] = None
@@ -118,17 +118,17 @@ class MetadataQueries(Service):
     def flush(self) -> None:
         """Notify the watchers of the changes in this event loop iteration."""
         if self._host.options is not self._options:
-            self._look_at_nodes()
+            self._check_nodes()
         if not (self._leaders or self._names):
             return
-        for client, news in list(self._watchers.items()):
-            news.groups.update(self._leaders)
-            news.topics.update(self._names)
-            self._tell(client, news)
+        for client, pending in list(self._watchers.items()):
+            pending.groups.update(self._leaders)
+            pending.topics.update(self._names)
+            self._notify(client, pending)
         self._leaders.clear()
         self._names.clear()
 
-    def _look_at_nodes(self) -> None:
+    def _check_nodes(self) -> None:
         """Report changed nodes as a change of all topics, because 0.1.0 clients refresh only the topics they use."""
         before, now = self._options, self._host.options
         self._options = now
@@ -139,17 +139,17 @@ class MetadataQueries(Service):
         replica = group.replica
         return GroupInfo(replica.leader, replica.ballot, replicas_of(group))
 
-    def _tell(self, client: ClientSession, news: _News) -> None:
+    def _notify(self, client: ClientSession, pending: _Pending) -> None:
         if client.buffered() >= CLIENT_BUFFER_HIGH:
             self._waiting[client] = None
             return
-        if news.groups:
-            replicas = [(number, self._host.groups[number].replica) for number in news.groups]
+        if pending.groups:
+            replicas = [(number, self._host.groups[number].replica) for number in pending.groups]
             client.push(LeaderChanged(tuple([(number, r.leader, r.ballot) for number, r in replicas])), ())
-            news.groups.clear()
-        if news.topics:
-            client.push(TopicsChanged(tuple(news.topics)), ())
-            news.topics.clear()
+            pending.groups.clear()
+        if pending.topics:
+            client.push(TopicsChanged(tuple(pending.topics)), ())
+            pending.topics.clear()
 
     def _answer(self, client: ClientSession, correlation: int, names: tuple[str, ...] | None, error: int) -> None:
         node = self._host

@@ -36,11 +36,11 @@ Wanted = tuple[TopicId, int, int]  # topic, partition, and a timestamp or one of
 Answer = tuple[int, Offset, int]  # error, offset, time
 
 
-class PlacesIn(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class OffsetQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
     wanted: tuple[Wanted, ...]
 
 
-class Place(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class OffsetResult(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The result of one lookup. ``error`` is set if the partition is not open."""
 
     wanted: Wanted
@@ -49,13 +49,13 @@ class Place(msgspec.Struct, frozen=True, array_like=True, gc=False):
     time_ms: int = NO_TIME
 
 
-def _router(group: PaxosGroup, asked: PlacesIn) -> Iterator[Place]:
+def _find_offsets(group: PaxosGroup, asked: OffsetQuery) -> Iterator[OffsetResult]:
     for wanted in asked.wanted:
         log = group.machine.partitions.get(wanted[:2])
         if log is None or not log.open:
-            yield Place(wanted, PARTITION_NOT_OPEN)
+            yield OffsetResult(wanted, PARTITION_NOT_OPEN)
         else:
-            yield Place(wanted, OK, *_find(log, wanted[2]))
+            yield OffsetResult(wanted, OK, *_find(log, wanted[2]))
 
 
 def _find(log: PartitionLog, timestamp: int) -> tuple[Offset, int]:
@@ -71,7 +71,7 @@ def _find(log: PartitionLog, timestamp: int) -> tuple[Offset, int]:
     return log.end, NO_TIME
 
 
-PLACES = Kind(4, PlacesIn, Place, _router)
+PLACES = Kind(4, OffsetQuery, OffsetResult, _find_offsets)
 
 
 class OffsetQueries(Service):
@@ -89,7 +89,7 @@ class OffsetQueries(Service):
 
     def received(self, client: ClientSession, correlation: int, message: ListOffsets) -> None:
         """Answer a ListOffsets request. Raises CorgiError "invalid-argument" or "overloaded"."""
-        patience_s = timeout_s(message.timeout_ms)
+        wait_s = timeout_s(message.timeout_ms)
         check_count("partitions", len(message.partitions), REQUEST_PARTITIONS_MAX)
         for _, _, timestamp in message.partitions:
             check_range("time", timestamp, COMPACTED, INT64_MAX)
@@ -97,17 +97,17 @@ class OffsetQueries(Service):
         def answer(found: Mapping[Wanted, Answer]) -> None:
             client.reply(correlation, ListOffsetsReply(tuple([found[wanted] for wanted in message.partitions])))
 
-        self.find(client, message.partitions, patience_s, answer)
+        self.find(client, message.partitions, wait_s, answer)
 
     def find(
         self,
         client: ClientSession | None,
         wanted: Sequence[Wanted],
-        patience_s: float,
+        wait_s: float,
         then: Callable[[Mapping[Wanted, Answer]], None],
     ) -> None:
         """Look up the offsets and pass them to ``then``. Raises CorgiError "overloaded"."""
-        until = self._host.clock.now() + patience_s
+        until = self._host.clock.now() + wait_s
         found: dict[Wanted, Answer] = {}
         certain: dict[GroupId, list[Wanted]] = {}
         moving: dict[GroupId, list[Wanted]] = {}
@@ -119,30 +119,30 @@ class OffsetQueries(Service):
                 continue
             (moving if one[2] in MOVES_UP else certain).setdefault(group, []).append(one)
 
-        def told(asked: Mapping[GroupId, list[Wanted]], places: Told[Place]) -> None:
-            found.update({one.wanted: self._known(one) for one in places.all()})
-            for group, error in places.errors.items():
+        def collect(asked: Mapping[GroupId, list[Wanted]], results: Told[OffsetResult]) -> None:
+            found.update({one.wanted: self._known(one) for one in results.all()})
+            for group, error in results.errors.items():
                 found.update(dict.fromkeys(asked[group], (error, NO_OFFSET, NO_TIME)))
 
-        def with_moving(places: Told[Place]) -> None:
-            told(moving, places)
+        def with_moving(results: Told[OffsetResult]) -> None:
+            collect(moving, results)
             left_s = max(until - self._host.clock.now(), 0.001)
             self._questions.ask(client, PLACES, _asked(certain), left_s, with_all)
 
-        def with_all(places: Told[Place]) -> None:
-            told(certain, places)
+        def with_all(results: Told[OffsetResult]) -> None:
+            collect(certain, results)
             then(found)
 
-        self._questions.ask(client, PLACES, _asked(moving), patience_s, with_moving, current=False)
+        self._questions.ask(client, PLACES, _asked(moving), wait_s, with_moving, current=False)
 
-    def _known(self, place: Place) -> Answer:
+    def _known(self, result: OffsetResult) -> Answer:
         """Return a lookup's answer, or an error if the topic has been deleted since."""
         try:
-            self._router.group_to_read(*place.wanted[:2])
+            self._router.group_to_read(*result.wanted[:2])
         except CorgiError as gone:
             return gone.kind.number, NO_OFFSET, NO_TIME
-        return place.error, place.offset, place.time_ms
+        return result.error, result.offset, result.time_ms
 
 
-def _asked(wanted: Mapping[GroupId, list[Wanted]]) -> dict[GroupId, PlacesIn]:
-    return {group: PlacesIn(tuple(some)) for group, some in wanted.items()}
+def _asked(wanted: Mapping[GroupId, list[Wanted]]) -> dict[GroupId, OffsetQuery]:
+    return {group: OffsetQuery(tuple(some)) for group, some in wanted.items()}

@@ -29,10 +29,10 @@ SWEEP_DELAY_S = 0.050  # a new leader first serves the writes that waited for it
 class _Work:
     """The pending work of one Paxos group. ``sweep_at`` is when to check all topics, or None."""
 
-    __slots__ = ("busy", "doubtful", "not_before", "sweep_at")
+    __slots__ = ("busy", "to_check", "not_before", "sweep_at")
 
     def __init__(self) -> None:
-        self.doubtful: dict[TopicId, None] = {}
+        self.to_check: dict[TopicId, None] = {}
         self.busy: set[TopicId] = set()
         self.not_before = 0.0
         self.sweep_at: float | None = None
@@ -50,12 +50,12 @@ class PartitionReconciler:
         ids = dict.fromkeys(topics)
         for group in self._host.groups:
             if group.replica.leading:
-                self._of(group).doubtful.update(ids)
+                self._of(group).to_check.update(ids)
 
     def partitions_changed(self, group: PaxosGroup, topics: Iterable[TopicId]) -> None:
         """Schedule a check of topics whose partitions changed in ``group``, perhaps from an outdated view."""
         if group.replica.leading:
-            self._of(group).doubtful.update(dict.fromkeys(topics))
+            self._of(group).to_check.update(dict.fromkeys(topics))
 
     def leader_changed(self, group: PaxosGroup) -> None:
         self._of(group).sweep_at = self._host.clock.now() + SWEEP_DELAY_S
@@ -67,7 +67,7 @@ class PartitionReconciler:
             if self._host.groups[group].replica.leading:
                 if work.sweep_at is not None:
                     deadlines.append(work.sweep_at)
-                if work.doubtful and len(work.busy) < COMMANDS_IN_FLIGHT:
+                if work.to_check and len(work.busy) < COMMANDS_IN_FLIGHT:
                     deadlines.append(max(work.not_before, self._host.clock.now()))
         return min(deadlines, default=None)
 
@@ -81,26 +81,26 @@ class PartitionReconciler:
         if work is None:
             return
         if not group.replica.leading:
-            work.doubtful.clear()  # the next leader checks everything
+            work.to_check.clear()  # the next leader checks everything
             work.sweep_at = None
         elif work.sweep_at is not None and now >= work.sweep_at:
             work.sweep_at = None
-            work.doubtful.update(dict.fromkeys(self._topics().by_id))
-            work.doubtful.update(dict.fromkeys(group.machine.held))
-        looked_at = 0
+            work.to_check.update(dict.fromkeys(self._topics().by_id))
+            work.to_check.update(dict.fromkeys(group.machine.held))
+        checked = 0
         while (
-            work.doubtful
+            work.to_check
             and now >= work.not_before
             and len(work.busy) < COMMANDS_IN_FLIGHT
-            and looked_at < PARTITIONS_PER_TURN
+            and checked < PARTITIONS_PER_TURN
         ):
-            topic, _ = work.doubtful.popitem()
+            topic, _ = work.to_check.popitem()
             if topic not in work.busy:  # a busy topic is checked again when its outcome arrives
-                looked_at += self._look(group, work, topic)
-        if not (work.doubtful or work.busy or work.sweep_at):
+                checked += self._reconcile(group, work, topic)
+        if not (work.to_check or work.busy or work.sweep_at):
             del self._work[group.id]
 
-    def _look(self, group: PaxosGroup, work: _Work, topic: TopicId) -> int:
+    def _reconcile(self, group: PaxosGroup, work: _Work, topic: TopicId) -> int:
         """Submit the next command for one topic, if it needs one. Return the number of partitions checked."""
         topics = self._topics()
         partitions = group.machine.partitions
@@ -126,7 +126,7 @@ class PartitionReconciler:
     def _submit(self, group: PaxosGroup, work: _Work, topic: TopicId, kind: CommandKind, body: bytes) -> None:
         def done(outcome: Outcome) -> None:
             work.busy.discard(topic)
-            work.doubtful[topic] = None
+            work.to_check[topic] = None
             if outcome.error:
                 work.not_before = self._host.clock.now() + RETRY_S
 

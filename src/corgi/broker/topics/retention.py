@@ -51,7 +51,7 @@ class Retention:
             for group in self._host.groups:
                 if group.id not in self._rounds and group.id not in self._busy:
                     self._rounds[group.id] = iter(list(group.machine.partitions.values()))
-        room = PARTITIONS_PER_LOOK
+        allowance = PARTITIONS_PER_LOOK
         for number in list(self._rounds):
             group = self._host.groups[number]
             if number in self._busy:
@@ -59,22 +59,22 @@ class Retention:
             if not group.replica.leading:
                 del self._rounds[number]
                 continue
-            room = self._look(group, self._rounds[number], room)
-            if room <= 0:
+            allowance = self._check(group, self._rounds[number], allowance)
+            if allowance <= 0:
                 return
             del self._rounds[number]
 
-    def _look(self, group: PaxosGroup, logs: Iterator[PartitionLog], room: int) -> int:
-        """Propose the log starts that are due among the next ``room`` partitions. Return the unused budget."""
+    def _check(self, group: PaxosGroup, logs: Iterator[PartitionLog], allowance: int) -> int:
+        """Propose the log starts that are due among the next ``allowance`` partitions. Return the unused budget."""
         starts: list[tuple[TopicId, int, Offset]] = []
         now_ms = self._settled_ms()
         for log in logs:
-            room -= 1
+            allowance -= 1
             start = self._hold(group, log, due(log, now_ms, group.machine.timeline, self._host.options.trace_bytes))
             if start > log.start:
                 starts.append((log.topic, log.partition, start))
-            if room <= 0 or len(starts) == PARTITIONS_PER_COMMAND:
-                room = 0
+            if allowance <= 0 or len(starts) == PARTITIONS_PER_COMMAND:
+                allowance = 0
                 break
         if starts:
             self._busy.add(group.id)
@@ -87,7 +87,7 @@ class Retention:
                 timeout_s=SUBMIT_TIMEOUT_S,
                 makes_room=True,
             )
-        return room
+        return allowance
 
     def _done(self, group: GroupId, _outcome: Outcome) -> None:
         """Ignore the outcome: the next round proposes again if the command failed."""

@@ -18,7 +18,7 @@ from corgi.kafka.codec import Body, Int8, Int16, Int32, Repeated, Since
 from corgi.kafka.errors import Code, code_of
 from corgi.kafka.results import RESOURCES_MAX, too_many, with_topics
 from corgi.kafka.topic_config import Kind as ValueKind
-from corgi.kafka.topic_config import Source, Told
+from corgi.kafka.topic_config import Source, ConfigEntry
 
 TOPIC, BROKER, GROUP = 2, 4, 32
 _FLEXIBLE = 4
@@ -140,9 +140,9 @@ def _refusal(call: Call[Request], wanted: Resource) -> Code:
     return call.refusal(Operation.DESCRIBE_CONFIGS, kinds[wanted.kind], name)
 
 
-def _group_entries(stored: Mapping[str, str]) -> list[Told]:
+def _group_entries(stored: Mapping[str, str]) -> list[ConfigEntry]:
     return [
-        Told(
+        ConfigEntry(
             key, stored.get(key, setting.default), False, Source.GROUP if key in stored else Source.DEFAULT,
             _value_kind(setting), setting.description, default=setting.default,
         )
@@ -156,12 +156,12 @@ def _value_kind(setting: Setting) -> ValueKind:
     return ValueKind.BOOLEAN if setting.choices == BOOLEANS else ValueKind.STRING
 
 
-def _configs(request: Request, wanted: Resource, told: list[Told]) -> tuple[Config, ...]:
+def _configs(request: Request, wanted: Resource, told: list[ConfigEntry]) -> tuple[Config, ...]:
     keys = None if wanted.keys is None else frozenset(wanted.keys)
     return tuple([_config(request, one) for one in told if keys is None or one.key in keys])
 
 
-def _config(request: Request, told: Told) -> Config:
+def _config(request: Request, told: ConfigEntry) -> Config:
     synonyms = []
     if request.synonyms:
         if told.source != Source.DEFAULT:
