@@ -18,7 +18,7 @@ from corgi.broker.recovery.identity import Identity
 from corgi.paxos.messages import Refuse
 from corgi.sim.cluster import Cluster, ClusterOptions, address_of
 from corgi.sim.world import World
-from corgi.state.nodes import NodeRecord, GroupPlacement, encode_changes, node_change, place_change
+from corgi.state.nodes import GroupPlacement, NodeRecord, encode_changes, node_change, place_change
 from corgi.wire.messages import CreateTopic
 
 MEMORY = BUSY + 1

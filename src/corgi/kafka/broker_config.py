@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import TYPE_CHECKING
 
 from corgi.base.limits import BATCH_BYTES_DEFAULT, PARTITIONS_MAX, PRODUCER_IDLE_S, TRANSACTION_IDLE_S
-from corgi.kafka.topic_config import APPLIED, Kind, Source, ConfigEntry
+from corgi.kafka.topic_config import APPLIED, ConfigEntry, Kind, Source
 
 if TYPE_CHECKING:
     from corgi.kafka.context import KafkaContext
@@ -45,7 +45,9 @@ def broker_entries(context: KafkaContext, listener: str) -> list[ConfigEntry]:
         ("transactional.id.expiration.ms", _ms(TRANSACTION_IDLE_S), Kind.INT, "when an idle id expires"),
         ("message.max.bytes", str(BATCH_BYTES_DEFAULT), Kind.INT, "the default batch size limit"),
     )
-    found = {key: ConfigEntry(key, value, True, Source.STATIC_BROKER, kind, what) for key, value, kind, what in configured}
+    found = {
+        key: ConfigEntry(key, value, True, Source.STATIC_BROKER, kind, what) for key, value, kind, what in configured
+    }
     found |= {key: ConfigEntry(key, value, True, Source.DEFAULT, kind, what) for key, value, kind, what in always}
     for applied in APPLIED.values():
         key = applied.broker_key

@@ -242,7 +242,7 @@ class Cursors:
     ) -> Cursor:
         """Return the cursor with a new checkpoint, or raise CorgiError if that is not allowed.
 
-        ``checkpoint`` is the offset, ranges and metadata. ``end`` is the end of the partition, or None if it is not open.
+        ``checkpoint`` is the offset, ranges and metadata. ``end`` is the partition's end, or None if it is closed.
         ``holder`` is the producer whose lock on the cursor does not prevent the move.
         """
         cursor = self.get(key)

@@ -56,7 +56,9 @@ def _plain(thing: object) -> object:
         case dict():
             return [(key, _plain(value)) for key, value in sorted(thing.items())]
     names = vars(thing) if hasattr(thing, "__dict__") else type(thing).__slots__  # type: ignore[attr-defined]
-    return {name: _field(name, getattr(thing, name)) for name in names if name not in _PROCESS_LOCAL | _COMPARED_SEPARATELY}
+    return {
+        name: _field(name, getattr(thing, name)) for name in names if name not in _PROCESS_LOCAL | _COMPARED_SEPARATELY
+    }
 
 
 def _field(name: str, value: object) -> object:

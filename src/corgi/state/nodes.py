@@ -217,7 +217,11 @@ def _change_node(view: View, node: NodeId, record: object) -> View:
 
 
 def _add_group(view: View, index: int, founders: object) -> View:
-    if not isinstance(founders, GroupPlacement) or len(set(founders.nodes)) != len(founders.nodes) or index >= GROUPS_MAX:
+    if (
+        not isinstance(founders, GroupPlacement)
+        or len(set(founders.nodes)) != len(founders.nodes)
+        or index >= GROUPS_MAX
+    ):
         raise CorgiError("invalid-argument", "a Paxos group needs distinct initial replicas, and cannot be deleted")
     if index != len(view.further) or not view.nodes.keys() >= set(founders.nodes):
         raise CorgiError("unsettled", "the Paxos groups or nodes were changed concurrently")

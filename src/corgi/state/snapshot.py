@@ -463,7 +463,8 @@ class Restorer:
     def _take_partition(self, section: _Partition) -> None:
         self._check_last()
         frozen = FrozenLog(
-            TopicId(section.topic), section.partition, Offset(section.start), Offset(section.end), LeaderEpoch(section.epoch),
+            TopicId(section.topic), section.partition, Offset(section.start), Offset(section.end),
+            LeaderEpoch(section.epoch),
             section.version, section.batch_bytes_max, section.batches, section.skip, section.config,
             [LeaderEpoch(epoch) for epoch in section.epochs], [Offset(start) for start in section.epoch_starts], [], [],
             Cleaned(section.cleaned[0], Offset(section.cleaned[1]), Offset(section.cleaned[2]), section.cleaned[3]),

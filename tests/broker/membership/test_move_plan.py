@@ -70,7 +70,9 @@ def settled(facts: Facts) -> Facts:
 def test_what_is_done_is_what_was_planned() -> None:
     plan = planned(founded(9))
     after, copied = carried_out(plan.facts, random.Random(1))
-    assert {n: group.place for n, group in after.groups.items()} == {n: GroupPlacement(goal) for n, goal in plan.goals.items()}
+    assert {n: group.place for n, group in after.groups.items()} == {
+        n: GroupPlacement(goal) for n, goal in plan.goals.items()
+    }
     assert copied == len(plan.moves) == 18
     assert {move.reason for move in plan.moves} == {"balance"}
 

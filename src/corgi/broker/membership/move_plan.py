@@ -1,6 +1,6 @@
 """The plan from the current replica placement to the desired one: goals, moves with their reasons, and next steps.
 
-A node starts copying a group as soon as the group's recorded ``GroupPlacement`` names it. So each ``GroupPlacement`` is one step, with at
+A node starts copying a group as soon as the group's recorded placement names it. So each placement is one step, with at
 most one new node. The goal is recorded with it, and is kept while it remains valid, whichever node plans next.
 
 Invariants: a node copies one group at a time. No step leaves a group with fewer replicas than both its current set and

@@ -22,8 +22,8 @@ from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
 from corgi.broker.service.service import Service
 from corgi.state.nodes import (
     Change,
+    GroupPlacement,
     NodeRecord,
-    Place,
     View,
     encode_changes,
     node_change,
@@ -147,7 +147,9 @@ class ReplicaMover(Service):
     # -- planning ------------------------------------------------------------------------------------------------------
 
     def _facts_of(self, group: PaxosGroup) -> GroupFacts:
-        place = self._view.places.get(group.id) or Place(replicas_of(group) or self._host.options.first_replicas)
+        place = self._view.places.get(group.id) or GroupPlacement(
+            replicas_of(group) or self._host.options.first_replicas
+        )
         known = group.held or group.newest_set.nodes  # otherwise no leader has announced it yet
         present = replicas_of(group) if known else place.nodes
         return GroupFacts(present, place, self.replicas_of(group.id), self._host.options.is_memory(group.id))

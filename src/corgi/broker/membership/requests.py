@@ -35,9 +35,9 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.state.nodes import (
     Change,
+    GroupPlacement,
     Invite,
     NodeRecord,
-    Place,
     View,
     encode_changes,
     further_change,
@@ -242,7 +242,7 @@ class MembershipRequests(Service):
         if replicas > len(there):
             raise CorgiError("no-quorum", f"{replicas} replicas need {replicas} nodes, but {len(there)} are reachable")
         sets = place({GroupId(first + i): Requirement((), replicas) for i in range(options.groups)}, there)
-        made = [further_change(group - options.first_groups, Place(nodes)) for group, nodes in sets.items()]
+        made = [further_change(group - options.first_groups, GroupPlacement(nodes)) for group, nodes in sets.items()]
         return first, encode_changes([unchanged_since(view), *self._founders(view), *made], self._host.wall_ms())
 
     # -- recording changes ---------------------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.replication.group import Group
 from corgi.broker.storage.repair import Repairs
-from corgi.state.nodes import NodeRecord, GroupPlacement, View
+from corgi.state.nodes import GroupPlacement, NodeRecord, View
 
 
 class Roster:

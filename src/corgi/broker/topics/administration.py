@@ -108,7 +108,7 @@ class _Waiting:
         partitions = group.machine.partitions
         left = self.left.get(group.id, [])
         found = {p: log.version for p in left if (log := partitions.get((self.topic.topic, p))) is not None}
-        return self.answered(group.id, found)
+        return self.check_versions(group.id, found)
 
     def check_versions(self, group: GroupId, versions: Mapping[int, int]) -> bool:
         """As ``check_local``, given the versions of the Paxos group's open partitions."""

@@ -29,7 +29,7 @@ SWEEP_DELAY_S = 0.050  # a new leader first serves the writes that waited for it
 class _Work:
     """The pending work of one Paxos group. ``sweep_at`` is when to check all topics, or None."""
 
-    __slots__ = ("busy", "to_check", "not_before", "sweep_at")
+    __slots__ = ("busy", "not_before", "sweep_at", "to_check")
 
     def __init__(self) -> None:
         self.to_check: dict[TopicId, None] = {}

@@ -17,8 +17,8 @@ from corgi.kafka.broker_config import broker_entries
 from corgi.kafka.codec import Body, Int8, Int16, Int32, Repeated, Since
 from corgi.kafka.errors import Code, code_of
 from corgi.kafka.results import RESOURCES_MAX, too_many, with_topics
+from corgi.kafka.topic_config import ConfigEntry, Source
 from corgi.kafka.topic_config import Kind as ValueKind
-from corgi.kafka.topic_config import Source, ConfigEntry
 
 TOPIC, BROKER, GROUP = 2, 4, 32
 _FLEXIBLE = 4
