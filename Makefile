@@ -37,8 +37,9 @@ lint: $(READY) ## Run every check that runs no code: style, types, imports
 docs: $(READY) ## Build the manual in build/manual/site; make docs ARGS=--serve also serves it
 	$(BIN)/python -m tools.manual $(ARGS)
 
-demo: $(READY) ## Run the demonstration
+demo: $(READY) ## Run the demos: a stream of flights (ARGS), then the flights as a job queue (JOB_ARGS)
 	$(BIN)/python examples/demo/flights.py $(ARGS)
+	$(BIN)/python examples/demo/job_queue.py $(JOB_ARGS)
 
 bench: $(READY) ## Measure a cluster on this machine: make bench ARGS="echo --rate 2000"
 	$(BIN)/python -m corgi bench $(ARGS)

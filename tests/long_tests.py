@@ -15,6 +15,7 @@ LONG = (
     "test_kafka_failover",
     "test_failover",
     "test_demo",
+    "test_job_queue_demo",
     "test_moves",
     "test_group_failover",
     "test_foreign_clients",
