@@ -1,4 +1,4 @@
-"""docs/guides/kafka.md against the program: every API in its versions, every configuration key that is understood."""
+"""The Kafka pages of the manual list every API with its versions, and every topic and group setting."""
 
 from __future__ import annotations
 
@@ -6,14 +6,16 @@ import fnmatch
 import re
 from pathlib import Path
 
+from corgi.broker.service.group_settings import SETTINGS
 from corgi.kafka.table import APIS
 from corgi.kafka.topic_config import APPLIED, TopicKeys
 
-TEXT = (Path(__file__).resolve().parents[2] / "docs/guides/kafka.md").read_text(encoding="utf-8")
-SERVED, KEYS = TEXT.split("## What is served")[1].split("## Configuration keys understood")
+DOCS = Path(__file__).resolve().parents[2] / "docs"
+TEXT = (DOCS / "reference/kafka.md").read_text(encoding="utf-8")
+SERVED, KEYS = TEXT.split("## Supported APIs")[1].split("## Topic configuration keys")
 
 
-def test_every_api_stands_there_with_its_versions() -> None:
+def test_every_api_is_listed_with_its_versions() -> None:
     told: dict[int, tuple[str, tuple[int, int]]] = {}
     for names, keys, versions in re.findall(r"^\| (\w[\w, ]+) \| ([\d, ]+) \| ([\d, -]+) \|", SERVED, re.MULTILINE):
         ranges = [tuple(map(int, (text + "-" + text).split("-")[:2])) for text in versions.split(", ")]
@@ -24,9 +26,15 @@ def test_every_api_stands_there_with_its_versions() -> None:
     assert told == {key: (api.name, api.versions) for key, api in APIS.items()}
 
 
-def test_every_configuration_key_stands_there() -> None:
+def test_every_configuration_key_is_listed() -> None:
     rows = re.findall(r"^\| (`.+?`) \|", KEYS, re.MULTILINE)
     named = [name for row in rows for name in re.findall(r"`([^`]+)`", row)]
     known = {*APPLIED, *(told.key for told in TopicKeys(3).told({}))}
     assert [name for name in named if not fnmatch.filter(known, name)] == []
     assert [key for key in known if not any(fnmatch.fnmatch(key, name) for name in named)] == []
+
+
+def test_every_group_setting_is_listed() -> None:
+    section = (DOCS / "guides/kafka.md").read_text(encoding="utf-8").split("## Group settings")[1].split("\n## ")[0]
+    rows = re.findall(r"^\| (`.+?`) \|", section, re.MULTILINE)
+    assert {name for row in rows for name in re.findall(r"`([^`]+)`", row)} == set(SETTINGS)
