@@ -5,11 +5,13 @@ from __future__ import annotations
 import asyncio
 import subprocess
 import threading
+import time
 from collections import defaultdict
 from typing import NamedTuple
 
 import pytest
-from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource
+from confluent_kafka import Producer, ShareConsumer
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, NewTopic
 from foreign import command, environment
 
 from corgi.client.corgi import connect
@@ -69,7 +71,7 @@ def test_members_of_all_clients_take_each_message_once_in_the_order_of_its_key(
 ) -> None:
     """Some messages are released once, and some rejected. One member of each client is killed, and a node."""
     asyncio.run(_publish(cluster, topic, range(MESSAGES // 2)))
-    _set_lock(cluster.kafka, "5000")
+    _configure(cluster.kafka, "app", {"share.record.lock.duration.ms": "5000"})  # killed members hold their locks
     said = threading.Condition()
     sharers = [Sharer(client, cluster.kafka, topic, i, said) for client in clients for i in range(2)]
     try:
@@ -88,11 +90,59 @@ def test_members_of_all_clients_take_each_message_once_in_the_order_of_its_key(
     _check_order(sharers)
 
 
-def _set_lock(servers: str, lock_ms: str) -> None:
-    """What members had that were killed comes again when their locks are over."""
-    group = ConfigResource(ConfigResource.Type.GROUP, "app")
-    kind = AlterConfigOpType.SET
-    group.add_incremental_config(ConfigEntry("share.record.lock.duration.ms", lock_ms, incremental_operation=kind))
+def test_read_committed_waits_for_open_transactions_and_skips_aborted_ones(cluster: LocalCluster, topic: str) -> None:
+    servers = {"bootstrap.servers": cluster.kafka}
+    admin = AdminClient(servers)
+    admin.create_topics([NewTopic(topic, 1)])[topic].result(WAIT_S)
+    consumers = {}
+    for level in ("read_committed", "read_uncommitted"):
+        group = f"{topic}-{level}"
+        _configure(cluster.kafka, group, {"share.isolation.level": level, "share.auto.offset.reset": "earliest"})
+        consumers[level] = ShareConsumer({**servers, "group.id": group})
+        consumers[level].subscribe([topic])
+    producer = Producer({**servers, "transactional.id": topic})
+    producer.init_transactions(WAIT_S)
+
+    def send(*values: bytes) -> None:
+        producer.begin_transaction()
+        for value in values:
+            producer.produce(topic, value)
+        assert producer.flush(WAIT_S) == 0
+
+    def read(level: str, last: bytes) -> list[bytes]:
+        values: list[bytes] = []
+        deadline = time.monotonic() + WAIT_S
+        while last not in values and time.monotonic() < deadline:
+            values += [message.value() for message in consumers[level].poll(POLL_S)]
+        consumers[level].commit_sync(WAIT_S)
+        return values
+
+    with consumers["read_committed"], consumers["read_uncommitted"]:
+        send(b"first")
+        producer.commit_transaction(WAIT_S)
+        send(*[b"aborted"] * 1_200, b"open")
+        assert len(read("read_uncommitted", b"open")) == 1_202
+        assert read("read_committed", b"first") == [b"first"]
+        producer.abort_transaction(WAIT_S)
+        send(b"last")
+        producer.commit_transaction(WAIT_S)
+        assert read("read_committed", b"last") == [b"last"]
+        send(b"aborted at the end")
+        producer.abort_transaction(WAIT_S)
+        asyncio.run(_until_no_lag(cluster, f"{topic}-read_committed", consumers["read_committed"]))
+
+
+async def _until_no_lag(cluster: LocalCluster, group: str, consumer: ShareConsumer) -> None:
+    """Aborted messages and transaction markers are settled too, although no member receives them."""
+    async with asyncio.timeout(WAIT_S), connect(cluster.native) as mq:
+        while (await mq.groups.describe(group)).lag:
+            assert not list(consumer.poll(POLL_S))
+
+
+def _configure(servers: str, name: str, settings: dict[str, str]) -> None:
+    group = ConfigResource(ConfigResource.Type.GROUP, name)
+    for key, value in settings.items():
+        group.add_incremental_config(ConfigEntry(key, value, incremental_operation=AlterConfigOpType.SET))
     admin = AdminClient({"bootstrap.servers": servers})
     for done in admin.incremental_alter_configs([group]).values():
         done.result(WAIT_S)

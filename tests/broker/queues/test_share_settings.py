@@ -8,6 +8,8 @@ from tests.broker.queues.share_world import TOPIC, Member, World
 from corgi.base import dead_letters as d
 from corgi.base.levels import Level
 from corgi.base.records import encode_batch
+from corgi.broker.queues import share_acquisition
+from corgi.broker.queues.reading import Picked
 from corgi.broker.queues.share_acquisition import response_limit
 from corgi.broker.queues.share_sessions import ACCEPT, REJECT, RENEW, Acknowledgements, RequestedPartition
 from corgi.broker.service.group_settings import ATTEMPTS, LOCKS_MAX, RENEW_ENABLED, START
@@ -146,3 +148,12 @@ def test_a_change_waits_for_a_new_cluster_to_reach_its_feature_level(monkeypatch
         assert errors == []
     world.run(0.2)
     assert (errors, node.services.group_configs.share_settings("app").locks_max) == ([0], 5)
+
+
+def test_an_internal_error_while_reading_does_not_stall_the_fetch(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = world_with(2)
+    member = Member(world, "one")
+    with monkeypatch.context() as patched:
+        patched.setattr(share_acquisition, "pick", lambda *_: Picked())  # what pick returns after containing one
+        assert (member.ask(), member.has) == ("", {})
+    assert (member.ask(), member.has) == ("", {0: 1, 1: 1})

@@ -16,7 +16,7 @@ from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.coordinator import Coordinator
-from corgi.broker.consumers.questions import GroupPlaces
+from corgi.broker.consumers.questions import GroupProgress
 from corgi.broker.consumers.terms import Term, Terms
 from corgi.broker.service.all_of import AllOf, Done
 from corgi.broker.service.host import ServiceHost
@@ -54,7 +54,7 @@ class GroupChanges:
 
     def delete(self, name: str, timeout_s: float, done: Done) -> None:
         """Delete a group that has no members, along with its cursors. Raises "not-leader"."""
-        self._with_places(name, lambda places: self._delete(name, places, timeout_s, done), done)
+        self._with_progress(name, lambda places: self._delete(name, places, timeout_s, done), done)
 
     def reset(self, name: str, offsets: tuple[tuple[TopicId, int, Offset], ...], timeout_s: float, done: Done) -> None:
         """Set a group's checkpoints. Owners lose the units and get them back afterwards.
@@ -62,13 +62,13 @@ class GroupChanges:
         Raises "not-leader", or an error for an unknown partition.
         """
         wanted = [(self._router.to_write(*place[:2]).group, *place) for place in offsets]
-        self._with_places(name, lambda places: self._reset(name, places, wanted, timeout_s, done), done)
+        self._with_progress(name, lambda places: self._reset(name, places, wanted, timeout_s, done), done)
 
-    def _with_places(self, name: str, then: Callable[[GroupPlaces], None], done: Done) -> None:
+    def _with_progress(self, name: str, then: Callable[[GroupProgress], None], done: Done) -> None:
         """Look up the group's cursors and call ``then``. Any error that it raises is passed to ``done``."""
-        self._coordinator.ask_places(None, name, then, lambda error: done(error.kind.number, error.message))
+        self._coordinator.query_progress(None, name, then, lambda error: done(error.kind.number, error.message))
 
-    def _delete(self, name: str, places: GroupPlaces, timeout_s: float, done: Done) -> None:
+    def _delete(self, name: str, places: GroupProgress, timeout_s: float, done: Done) -> None:
         """Raises the errors of ``Coordinator.group``, and "group-not-empty"."""
         group = self._coordinator.group(name, places)
         term = self._terms.of(name)
@@ -108,7 +108,7 @@ class GroupChanges:
     def _reset(
         self,
         name: str,
-        places: GroupPlaces,
+        places: GroupProgress,
         offsets: Sequence[tuple[GroupId, TopicId, int, Offset]],
         timeout_s: float,
         done: Done,

@@ -25,7 +25,7 @@ from corgi.broker.consumers.questions import (
     OPEN,
     SETTLED,
     CursorsOf,
-    GroupPlaces,
+    GroupProgress,
     Partition,
     PartitionCursors,
     Partitions,
@@ -81,7 +81,7 @@ class Coordinator(Service):
         """Return the group if it has members or a record. Raises "not-leader" if another node coordinates it."""
         return self._group(self._terms.begun(name), name)
 
-    def group(self, name: str, places: GroupPlaces) -> ConsumerGroup:
+    def group(self, name: str, places: GroupProgress) -> ConsumerGroup:
         """Like ``find``, but also return a group that only has progress in ``places``. Also raises "unknown-group"."""
         group = self.find(name)
         if group is None:
@@ -91,11 +91,11 @@ class Coordinator(Service):
             group = term.groups[name] = self._new(term, name, None)
         return group
 
-    def ask_places(
+    def query_progress(
         self,
         client: ClientSession | None,
         name: str,
-        then: Callable[[GroupPlaces], None],
+        then: Callable[[GroupProgress], None],
         refuse: Callable[[CorgiError], None],
     ) -> None:
         """Pass ``then`` the group's cursors and settled sets, and the state of the partitions that it is assigned.
@@ -119,7 +119,7 @@ class Coordinator(Service):
             try:
                 cursors.check()
                 settled.check()
-                then(GroupPlaces(cursors, settled))
+                then(GroupProgress(cursors, settled))
             except CorgiError as error:
                 refuse(error)
 

@@ -129,7 +129,7 @@ class ShareRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
     settings: dict[str, str] | None
 
 
-class GroupPlaces:
+class GroupProgress:
     """A consumer group's progress: its cursors and its settled sets."""
 
     __slots__ = ("partitions", "sets")

@@ -24,7 +24,7 @@ from corgi.broker.consumers.questions import (
     CURSORS,
     NAMES,
     CursorsOf,
-    GroupPlaces,
+    GroupProgress,
     Named,
     NamesOf,
     Partition,
@@ -136,7 +136,7 @@ class GroupRequests(Service):
         def refuse(error: CorgiError) -> None:
             client.reply(correlation, g.DescribeGroupReply(error.kind.number, error.message))
 
-        def told(places: GroupPlaces) -> None:
+        def told(places: GroupProgress) -> None:
             described, units = self._describe(name, places)
             cursors = places.partitions
             self._infos(
@@ -144,11 +144,11 @@ class GroupRequests(Service):
             )
 
         try:
-            self._coordinator.ask_places(client, name, told, refuse)
+            self._coordinator.query_progress(client, name, told, refuse)
         except CorgiError as error:
             refuse(error)
 
-    def _describe(self, name: str, places: GroupPlaces) -> tuple[g.DescribeGroupReply, Collection[g.Unit]]:
+    def _describe(self, name: str, places: GroupProgress) -> tuple[g.DescribeGroupReply, Collection[g.Unit]]:
         """Return the description without cursors, and the units whose cursors must be added."""
         now = self._host.clock.now()
         having = _units(places.partitions)

@@ -80,6 +80,7 @@ class Acquisition:
     def _offered(self, share: Share, settings: ShareSettings, wanted: int) -> list[Offset]:
         """Take up to ``wanted`` messages from the dispatcher, and dead-letter those that have no delivery left."""
         work = share.at
+        work.read_committed = settings.read_committed
         if settings.locks_max is None:
             wanted = min(wanted, MEMBER_LOCKS_DEFAULT - len(share.out))
         else:
@@ -115,6 +116,7 @@ class Acquisition:
                 return False
             if picked.error is not None:
                 part.error, part.text = picked.error.kind.number, picked.error.message
+            if not picked.offsets:
                 break
         return True
 

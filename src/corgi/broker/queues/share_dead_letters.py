@@ -74,7 +74,7 @@ class ShareDeadLetters:
                 self._host.note("dead-letters-failed", work.part.group, BY_NUMBER[error].meaning)
                 for offset in offsets:
                     work.dispatch.failed(offset, 0)
-                self._leading.open_again(work, offsets[0])
+                work.dispatch.reopen(offsets)
             work.stir()
             then(error)
 

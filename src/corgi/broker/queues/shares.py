@@ -157,6 +157,7 @@ class Shares(Service):
 
     def _attach(self, session: ShareSession, partition: Partition) -> Share:
         work = self._leading.group_work(partition, session.group)
+        work.read_committed = self.settings(session.group).read_committed
         share: Share | None = work.shares.get(session.member)
         if share is not None and share.session is session and not share.ended:
             return share  # an earlier request has attached it in the meantime
@@ -332,11 +333,11 @@ class Shares(Service):
         self._write_finished(exchange)
 
     def _roll_back(self, part: SharePart, share: Share) -> None:
-        """The write may or may not be in the log: the member gets nothing, and the dispatcher rescans the offsets."""
+        """The write may or may not be in the log: the member gets nothing, and the dispatcher checks them again."""
         offsets = [*part.accepted, *part.taken, *[Offset(offset) for offset, _, _ in (*part.released, *part.locked)]]
         if not share.ended:
             share.give_back(offsets)
-            self._leading.open_again(share.at, min(offsets))
+            share.at.dispatch.reopen(offsets)
         for offset in offsets:
             share.locks.pop(offset, None)
         part.acquired.clear()

@@ -15,7 +15,7 @@ from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.broker.consumers.group import ConsumerGroup
 from corgi.broker.consumers.protocol import TYPE, encode_assignment, encode_subscription
-from corgi.broker.consumers.questions import GroupPlaces
+from corgi.broker.consumers.questions import GroupProgress
 from corgi.broker.consumers.terms import CoordinatedGroup, Term
 from corgi.kafka.acls import NOT_ASKED
 from corgi.kafka.api import Api, Call, bodies
@@ -94,9 +94,9 @@ def _describe(call: Call[Request], name: str, done: Callable[[Group], None]) -> 
         if native is not None:
             done(_native(call, native))
         else:
-            services.coordinator.ask_places(None, name, told, refuse)
+            services.coordinator.query_progress(None, name, told, refuse)
 
-    def told(places: GroupPlaces) -> None:
+    def told(places: GroupProgress) -> None:
         done(_native(call, services.coordinator.group(name, places)))
 
     def refuse(error: CorgiError) -> None:
