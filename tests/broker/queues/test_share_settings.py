@@ -8,6 +8,7 @@ from tests.broker.queues.share_world import TOPIC, Member, World
 from corgi.base import dead_letters as d
 from corgi.base.levels import Level
 from corgi.base.records import encode_batch
+from corgi.broker.key_index import census
 from corgi.broker.queues import share_acquisition
 from corgi.broker.queues.reading import Picked
 from corgi.broker.queues.share_acquisition import response_limit
@@ -157,3 +158,15 @@ def test_an_internal_error_while_reading_does_not_stall_the_fetch(monkeypatch: p
         patched.setattr(share_acquisition, "pick", lambda *_: Picked())  # what pick returns after containing one
         assert (member.ask(), member.has) == ("", {})
     assert (member.ask(), member.has) == ("", {0: 1, 1: 1})
+
+
+def test_a_topic_without_queues_does_not_import_numpy_on_the_event_loop(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(census, "np", None)
+    world = World()
+    world.read_keys()
+    world.publish(None, None)
+    member = Member(world, "one")
+    member.ask()
+    member.ask({1: ACCEPT}, fetch=False)  # the settled set now has a gap
+    world.publish(*[None] * 200)
+    assert (member.ask(), len(member.has)) == ("", 11)

@@ -50,6 +50,8 @@ def unsettled(settled: Settled, offsets: list[int]) -> list[int]:
         return offsets
     if len(offsets) <= SCALAR_MAX:
         return [offset for offset in offsets if not settled.has(offset)]
+    if offsets[-1] - offsets[0] + 1 == len(offsets):  # always so without queues, where numpy has not been preloaded
+        return list(settled.open_in(offsets[0], offsets[-1] + 1))
     column = np.array(offsets, np.int64)
     kept: list[int] = column[OpenMask(settled, offsets[0], offsets[-1] + 1)(column)].tolist()
     return kept
