@@ -11,7 +11,7 @@ from corgi.base.ids import NodeId
 from corgi.base.limits import FLIGHT_BYTES_MAX, MIB, SEGMENT_BYTES, TAIL_BYTES_MAX, VALUE_BYTES_MAX
 from corgi.broker.consumers.terms import kept_in
 from corgi.client.consume.group_subscription import group_subscription
-from corgi.client.consume.replaying import replay_pieces
+from corgi.client.consume.replay import replay_pieces
 from corgi.client.core.options import ClientOptions
 from corgi.client.publish.atomic import AtomicBlocks
 from corgi.client.publish.publishing import Publisher

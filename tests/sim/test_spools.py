@@ -13,7 +13,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.records import encode_batch, restamped
 from corgi.broker.node import Node
-from corgi.client.consume.replaying import replay
+from corgi.client.consume.replay import replay
 from corgi.client.publish.publishing import Publisher
 from corgi.client.topics import Topics, ask_for
 from corgi.history.model import History

@@ -9,7 +9,7 @@ from time import time
 
 import msgspec
 
-from corgi.client.consume.replaying import replay
+from corgi.client.consume.replay import replay
 from corgi.client.groups import GroupUnit
 from corgi.client.shell import Shell
 from corgi.client.topics import Topics, info_of

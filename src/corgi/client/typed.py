@@ -14,7 +14,7 @@ from corgi.client.consume.delivered import location
 from corgi.client.consume.group_subscription import GroupSubscription
 from corgi.client.consume.options import GroupOptions, HandlerOptions, QueueOptions
 from corgi.client.consume.queue_reader import QueueReader
-from corgi.client.consume.replaying import ReplayFrom, ReplayTo
+from corgi.client.consume.replay import ReplayFrom, ReplayTo
 from corgi.client.consume.runner import BlockingHandler, Handler, RunStatistics
 from corgi.client.consume.subscription import Subscription
 from corgi.client.messages import Message, Receipt

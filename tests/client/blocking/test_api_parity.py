@@ -30,8 +30,8 @@ PAIRS = [
 ]
 INTERNAL = {"topic_known", "next_batch", "Nodes.join", "Timers.start"}  # also every name that starts with open_
 ASYNC_ONLY = {"Corgi.run_in"}  # its store is asynchronous
-# A synchronous run always uses threads, and fewer of them. Typed topics replace its decode argument.
-RUN_DIFFERENCES = {"threads", "decode", "concurrency"}
+# A synchronous run always uses threads, and fewer by default, and has no decode. A synchronous topic needs its type.
+RELEASED_DIFFERENCES = {"run": {"threads", "decode", "concurrency"}, "topic": {"type_"}}
 ANY_DEFAULT = object()
 
 
@@ -77,7 +77,7 @@ def test_classes_have_the_same_methods_and_signatures(asynchronous: type, synchr
     assert ours
     assert ours.keys() == theirs.keys()
     found = {name: differences(ours[name], theirs[name]) for name in ours}
-    assert {name: names for name, names in found.items() if names - (RUN_DIFFERENCES if name == "run" else set())} == {}
+    assert {name: names for name, names in found.items() if names - RELEASED_DIFFERENCES.get(name, set())} == {}
 
 
 def test_connect_has_the_same_signature() -> None:

@@ -15,7 +15,7 @@ import corgi
 from corgi import CorgiError, Message
 from corgi.cli.main import main
 from corgi.client import shell
-from corgi.client.consume import streams, waiting
+from corgi.client.consume import idle_warnings, streams
 from corgi.client.consume.delivered import Delivered
 
 
@@ -808,15 +808,15 @@ async def test_a_consumer_is_not_ready_while_what_it_was_given_is_on_its_way(
     await mq.topics.create(name)
     messages = mq.subscribe(name, group=name)
     await messages.ready()
-    given = dict(messages._consumption.units)
-    monkeypatch.setattr(messages._consumption, "units", {})
-    assert not await messages._shared_out()
-    messages._consumption.units.update(given)
+    given = dict(messages._member.units)
+    monkeypatch.setattr(messages._member, "units", {})
+    assert not await messages._is_spare()
+    messages._member.units.update(given)
     await messages.close()
     async with mq.subscribe(name, group=name) as first, mq.subscribe(name, group=name) as spare:
         await first.ready()
         await spare.ready()  # which gets nothing
-        assert not (first._consumption.units and spare._consumption.units)
+        assert not (first._member.units and spare._member.units)
 
 
 async def test_a_group_that_waits_for_a_topic_says_so_and_gets_all_of_it(
@@ -824,7 +824,7 @@ async def test_a_group_that_waits_for_a_topic_says_so_and_gets_all_of_it(
 ) -> None:
     async with asyncio.timeout(20), mq.subscribe(name, group=name) as messages:
         await messages.ready()
-        assert f"waits for topics that do not exist: {name}" in caplog.text
+        assert f"is waiting for topics that do not exist: {name}" in caplog.text
         await mq.topics.create(name)
         await mq.publish(name, b"first")
         assert (await anext(messages)).value == b"first"
@@ -833,17 +833,17 @@ async def test_a_group_that_waits_for_a_topic_says_so_and_gets_all_of_it(
 async def test_a_worker_without_partitions_says_who_holds_them_and_when_it_goes_on(
     mq: corgi.Corgi, name: str, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(waiting, "LOOK_S", 0.05)
+    monkeypatch.setattr(idle_warnings, "POLL_S", 0.05)
     await mq.topics.create(name)
     first = mq.subscribe(name, group=name, start="earliest")
     await first.ready()
     holder = first.statistics().member
     async with asyncio.timeout(20), mq.subscribe(name, group=name, start="earliest") as second:
-        while f"consumer group {name!r}: waits for partitions, all of which others hold" not in caplog.text:
+        while f"consumer group {name!r}: is idle because other members own all partitions" not in caplog.text:
             await mq.topics.offsets(name)  # time passes
-        assert f"{holder} (heard" in caplog.text
+        assert f"{holder} (last heartbeat" in caplog.text
         await first.close()
         await mq.publish(name, b"x")
         assert (await anext(second)).value == b"x"
-        while f"consumer group {name!r}: goes on" not in caplog.text:
+        while f"consumer group {name!r}: has resumed" not in caplog.text:
             await mq.topics.offsets(name)

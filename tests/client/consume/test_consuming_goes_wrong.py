@@ -108,7 +108,7 @@ async def test_a_handler_that_hangs_through_a_rebalance_is_cancelled_and_its_mes
         run = other.run(queue_workers, name, group=name, start="earliest", rebalance_timeout="500ms", stop=elsewhere)
         await asyncio.wait_for(run, 30)
     assert cancelled.is_set()
-    assert "was taken while messages were in work" in caplog.text
+    assert "was reassigned while handlers were running" in caplog.text
     first_stop.set()
     await asyncio.wait_for(first, 30)  # it does not wait longer for the other one than for a rebalance
 
@@ -143,7 +143,7 @@ async def test_retention_that_overtakes_a_group_is_told_and_it_goes_on_at_the_ol
         await asyncio.wait_for(mq.run(rest, name, group=name, order="partition", stop=stop), 30)
     assert seen[0] >= oldest
     assert seen == list(range(seen[0], 21))
-    assert f"retention took offsets 1 to {seen[0] - 1}" in caplog.text
+    assert f"retention deleted offsets 1 to {seen[0] - 1}" in caplog.text
 
 
 async def test_a_handler_that_renews_its_time_may_take_longer(mq: corgi.Corgi, name: str) -> None:

@@ -11,8 +11,8 @@ from corgi.base.batch import PREFIX_BYTES, patched_prefix
 from corgi.base.ids import Offset, TopicId
 from corgi.base.murmur2 import slice_of
 from corgi.base.records import encode_batch
-from corgi.client.consume.consumption import Consumption
 from corgi.client.consume.delivered import AssignedUnit, UnitState
+from corgi.client.consume.group_member import GroupMember
 from corgi.client.consume.partition_stream import PartitionStream
 from corgi.client.consume.streams import Streams
 from corgi.client.core.slices import SLICES_SHARED
@@ -72,7 +72,7 @@ def test_a_unit_that_has_to_go_is_not_begun_anew_by_a_seek() -> None:
     streams = object.__new__(Streams)
     streams._streams = {stream.key: stream}
     streams.open = lambda stream, start: None  # type: ignore[method-assign]
-    consumption = object.__new__(Consumption)
-    consumption.streams = streams
-    consumption.seek("t", 0, 0)
+    member = object.__new__(GroupMember)
+    member.streams = streams
+    member.seek("t", 0, 0)
     assert going.state is UnitState.DRAINING

@@ -111,6 +111,26 @@ async def test_a_second_topic_does_not_wait_for_the_backlog_of_the_first(consume
     assert backlog_handled < 400
 
 
+@variants(["queues-async", "queues-sync"])
+async def test_a_busy_worker_gives_unstarted_messages_to_an_idle_one(consumer: Consumer) -> None:
+    await consumer.mq.publish_many(consumer.topic, [(b"%d" % n, b"") for n in range(12)])
+    busy, attempts = asyncio.Event(), []
+
+    async def stuck(_: Any) -> None:
+        busy.set()
+        await forever()
+
+    async def quick(message: Any) -> None:
+        attempts.append(message.attempt)
+        if len(attempts) == 11:
+            consumer.stop.set()
+
+    consumer.start(stuck, concurrency=1, rebalance_timeout="1ms")
+    await busy.wait()
+    await consumer.start(quick)
+    assert attempts == [1] * 11
+
+
 @everywhere
 @pytest.mark.parametrize("start", ["offset", "mapping", "time"])
 async def test_start_positions_a_new_group(consumer: Consumer, start: str) -> None:

@@ -30,7 +30,7 @@ from corgi.client.blocking.views import Groups, Nodes, Queues, Timer, Timers, To
 from corgi.client.codecs import Codec, Format
 from corgi.client.consume.delivered import BlockingDelivered
 from corgi.client.consume.options import GroupOptions, HandlerOptions, QueueOptions
-from corgi.client.consume.replaying import ReplayFrom, ReplayTo
+from corgi.client.consume.replay import ReplayFrom, ReplayTo
 from corgi.client.consume.runner import BlockingHandler, RunStatistics
 from corgi.client.consume.threads import ExitRequest, future_safe
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES
@@ -438,21 +438,10 @@ class Corgi:
     def settle(self, prepared: OpenTransaction | Check, *, commit: bool) -> None:
         self._thread.call(lambda: self._mq.settle(prepared, commit=commit))
 
-    @overload
-    def topic(self, name: str) -> Topic[bytes]: ...
-    @overload
-    def topic(
-        self, name: str, type_: type[V], *, format: Format = "json", codec: Codec[V] | None = None
-    ) -> Topic[V]: ...
-    @overload
-    def topic(self, name: str, *, codec: Codec[V]) -> Topic[V]: ...
-    def topic(
-        self, name: str, type_: type[V] | None = None, *, format: Format = "json", codec: Codec[V] | None = None
-    ) -> Topic[V] | Topic[bytes]:
+    def topic(self, name: str, type_: type[V], *, format: Format = "json", codec: Codec[V] | None = None) -> Topic[V]:
+        """Like `corgi.Corgi.topic`, but `type_` is required."""
         if codec is not None:
             return Topic(self._thread, self._mq.topic(name, codec=codec))
-        if type_ is None:
-            return Topic(self._thread, self._mq.topic(name))
         return Topic(self._thread, self._mq.topic(name, type_, format=format))
 
     @property

@@ -1,1 +1,1 @@
-"""Consuming: in a group, by iteration or with a handler; without a group; and reading once what is stored."""
+"""Consuming: subscriptions, replay, consumer groups, message sources, the handler runner, retries and dead letters."""

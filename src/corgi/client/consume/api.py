@@ -30,7 +30,7 @@ from corgi.client.consume.options import (
 )
 from corgi.client.consume.queue_reader import QueueReader, read_queue
 from corgi.client.consume.redrive import Redrive
-from corgi.client.consume.replaying import ReplayFrom, ReplayTo, replay, replay_pieces
+from corgi.client.consume.replay import ReplayFrom, ReplayTo, replay, replay_pieces
 from corgi.client.consume.run import run_handler, run_in_store
 from corgi.client.consume.runner import BlockingHandler, Handler, RunStatistics
 from corgi.client.consume.store import LocalStatistics, Store

@@ -1,9 +1,11 @@
-"""A checkpoint and results that lie in several Paxos groups: stored as a transaction, once, whatever happens meanwhile.
+"""Two-phase commits, for an offset and results in different Paxos groups. Each is stored exactly once.
 
-As a story: (1) the decision is asked for and the connection breaks; (2) nobody knows whether it was taken; (3) the
-producer begins anew, so that what was open is aborted and what was decided is carried out; (4) now the version of the
-cursor tells which of the two it was, and it stays so. A consumer that dies between opening and decision holds its unit
-until the cluster aborts the transaction, LIFE_S after it was opened.
+1. The commit decision is requested, and the connection breaks.
+2. The client does not know whether the decision was stored.
+3. It restarts the producer, which aborts an open transaction and completes a decided one.
+4. The cursor's version now shows which of the two happened, and that can no longer change.
+
+A consumer that dies before the decision blocks its unit until the cluster aborts the transaction, after ``LIFE_S``.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ STEP_S = 10.0
 
 
 class CommitTransactions:
-    """Of one consumer; its producers are used again."""
+    """The two-phase commits of one consumer, which reuse their producers."""
 
     def __init__(self, shell: Shell) -> None:
         self._shell = shell
@@ -32,7 +34,7 @@ class CommitTransactions:
         self._producers = OwnProducers(shell)
 
     async def store(self, group: str, member: str, home: int, commit: InFlightCommit) -> CorgiError | None:
-        """Store it; why it is not stored otherwise. ``home``: the Paxos group of the unit."""
+        """Store a commit, or return the reason why it was not stored. ``home`` is the unit's Paxos group."""
         groups = {home, *(part.group for part in commit.parts)}
         identity = self._producers.take(groups)
         entry = commit.entry
@@ -54,7 +56,7 @@ class CommitTransactions:
             )
         except CorgiError as error:
             if identity.id < 0:
-                return error  # nothing has happened, and the producer is given up
+                return error  # the producer was never initialized, so nothing was written
             return await self._outcome(identity, group, member, home, entry, error)
         self._producers.give_back(identity)
         return None
@@ -62,13 +64,13 @@ class CommitTransactions:
     async def _outcome(
         self, identity: Identity, group: str, member: str, home: int, entry: CommitEntry, error: CorgiError
     ) -> CorgiError | None:
-        """What became of a decision that met ``error``."""
+        """Determine the outcome of a transaction that ended with ``error``."""
         backoff = Backoff(0.05, 1.0, self._shell.chance)
         while True:
             try:
                 await self._two_phases.fence(identity)
-                question = Cursors(group, ((entry.topic, entry.partition, entry.slice),))
-                reply = await ask_for(self._shell, question, CursorsReply, group=home)
+                request = Cursors(group, ((entry.topic, entry.partition, entry.slice),))
+                reply = await ask_for(self._shell, request, CursorsReply, group=home)
             except CorgiError as failure:
                 if not (failure.retryable or failure.code == "outcome-unknown"):
                     return failure
@@ -76,7 +78,7 @@ class CommitTransactions:
                 continue
             [cursor] = reply.cursors
             if (cursor.owner_epoch, cursor.member) != (entry.owner_epoch, member):
-                return CorgiError("consumer-fenced", "the unit was given to another consumer meanwhile")
+                return CorgiError("consumer-fenced", "the unit has been reassigned to another consumer")
             if cursor.version == entry.version:
                 self._producers.give_back(identity)
                 return error if error.retryable else CorgiError("outcome-unknown", str(error))

@@ -1,7 +1,7 @@
-"""What goes into one commit of a unit: its checkpoint, and the results of messages that it covers for the first time.
+"""Assembly of one commit: a unit's checkpoint, and the results of the messages that it newly covers.
 
-A commit whose results all lie in the unit's Paxos group is one command. As soon as one of them lies elsewhere it takes
-two phases. Results of a partition are put together into batches as large as their topic takes.
+A commit is one command if all its results are in the unit's Paxos group, and takes two phases otherwise. The results
+for a partition are packed into batches up to their topic's size limit.
 """
 
 from __future__ import annotations
@@ -14,15 +14,15 @@ from corgi.client.consume.delivered import AssignedUnit, Checkpoint, Finished, I
 from corgi.client.publish.transactions import Part, Place
 from corgi.wire.group_messages import CommitEntry
 
-RESULT_BYTES = 512 * KIB  # of one commit; a single message may have more
-PARTS_MAX = 256  # batches of one commit; likewise
-RECORD_OVERHEAD = 64  # no record takes more besides its key, value and headers, and no batch for its header
+RESULT_BYTES = 512 * KIB  # per commit, unless a single message has more
+PARTS_MAX = 256  # batches per commit, with the same exception
+RECORD_OVERHEAD = 64  # upper bound for the framing of a record, and for a batch header
 
 
 def prepare(unit: AssignedUnit, group: int) -> InFlightCommit | None:
-    """What is done now; None if that is stored already. ``group``: the unit's Paxos group."""
-    load = _Load()
-    taken = [] if unit.reset else _take(unit.finished, load)  # a transaction takes no checkpoint back
+    """Return the unit's next commit, or None if there is nothing new. ``group`` is its Paxos group."""
+    load = _ResultBatches()
+    taken = [] if unit.reset else _take(unit.finished, load)  # a transaction cannot move an offset back
     for one in taken:
         unit.progress.done(one.offset)
     checkpoint = unit.progress.checkpoint()
@@ -65,8 +65,8 @@ def _detail(unit: AssignedUnit, checkpoint: Checkpoint, taken: list[Finished]) -
     )
 
 
-class _Load:
-    """Results by batch: of each partition the one that is being filled, and those that are full."""
+class _ResultBatches:
+    """Results packed into batches: one open batch per partition, and the full ones."""
 
     def __init__(self) -> None:
         self.bytes = 0
@@ -98,15 +98,15 @@ def _part(first: Result, records: list[RecordFields]) -> Part:
 
 
 def size_of(fields: RecordFields) -> int:
-    """At most so many bytes does a record take."""
+    """Return an upper bound of a record's encoded size."""
     key, value, headers, _ = fields
     return (
         len(key or b"") + len(value or b"") + RECORD_OVERHEAD + sum(len(h[0]) + len(h[1] or b"") + 10 for h in headers)
     )
 
 
-def _take(finished: list[Finished], load: _Load) -> list[Finished]:
-    """As many as one commit takes, out of the list and into the load."""
+def _take(finished: list[Finished], load: _ResultBatches) -> list[Finished]:
+    """Move as many finished messages as fit in one commit from the list into ``load``."""
     count = 0
     for one in finished:
         size = sum([size_of(result.fields) for result in one.results])

@@ -1,9 +1,12 @@
-"""Checkpoints on their way: coalesced, one in flight for each unit, sent again as they are until the outcome is known.
+"""Coalesced offset commits. Each unit has one in flight, which is resent unchanged until its outcome is known.
 
-As a story: (1) a checkpoint with results is sent and the connection breaks; (2) nobody knows whether it is stored; (3)
-the same is sent again, naming the version of the cursor that it replaces; (4) a cursor that has that checkpoint already
-says so, and the results are not stored twice. So a commit in flight is never changed, and none follows it unanswered.
-What lies in several Paxos groups goes another way, see ``commit_transactions``.
+1. A commit with results is sent, and the connection breaks.
+2. The client does not know whether it was stored.
+3. The client sends the same commit again, naming the cursor version that it replaces.
+4. A cursor that already has this commit reports success, and the results are not stored twice.
+
+A commit in flight must therefore never change, and no other may follow it before its response. Commits that span
+several Paxos groups use ``commit_transactions``.
 """
 
 from __future__ import annotations
@@ -26,17 +29,17 @@ from corgi.wire.group_messages import Commit, CommitReply
 ENTRIES_MAX = 500
 COMMIT_TIMEOUT_MS = 10_000
 ABORT_S = 1.0
-AGAIN = frozenset(("outcome-unknown", "transaction-aborted", "transaction-ended", "transaction-fenced"))
+RESEND_CODES = frozenset(("outcome-unknown", "transaction-aborted", "transaction-ended", "transaction-fenced"))
 logger = logging.getLogger("corgi.client")
 
 
 class CommitListener(Protocol):
-    """Who is told what became of commits."""
+    """Receives the outcomes of commits."""
 
     def stored(self, unit: AssignedUnit, commit: InFlightCommit) -> None: ...
 
     def settled(self, unit: AssignedUnit) -> None:
-        """There was nothing to store."""
+        """There was nothing to commit."""
         ...
 
     def fenced(self, unit: AssignedUnit) -> None:
@@ -44,16 +47,16 @@ class CommitListener(Protocol):
         ...
 
     def moved(self, unit: AssignedUnit) -> None:
-        """The cursor is not where it was taken to be: read it again."""
+        """The cursor has an unexpected version and must be read again."""
         ...
 
     def refused(self, unit: AssignedUnit, error: CorgiError) -> None:
-        """The commit cannot be stored, ever."""
+        """The commit has failed permanently."""
         ...
 
 
 class Committer:
-    """Of one consumer. ``interval_s`` 0: at the end of the turn in which something moved."""
+    """Commits for one consumer. An ``interval_s`` of 0 commits at the end of each event loop iteration."""
 
     def __init__(
         self, shell: Shell, group: str, member: Callable[[], str], interval_s: float, listener: CommitListener
@@ -65,16 +68,16 @@ class Committer:
         self._listener = listener
         self._dirty: dict[AssignedUnit, None] = {}
         self._timer: asyncio.TimerHandle | None = None
-        self._soon = False  # at the end of this turn
+        self._soon = False  # a flush is due at the end of this loop iteration
         self._backoff = Backoff(0.01, 1.0, lambda: 0.5)
         self._transactions = CommitTransactions(shell)
         self._tasks: set[asyncio.Task[None]] = set()
         self.commits = 0
-        self.two_phase = 0  # of them
+        self.two_phase = 0  # commits that used two phases
         self.closed = False
 
     def touch(self, unit: AssignedUnit, *, now: bool = False) -> None:
-        """Its progress moved. Of a unit that is gone nothing is stored: what was in work there is not told any more."""
+        """Schedule a commit of the unit's progress, unless the unit is gone."""
         if unit.state is UnitState.GONE:
             return
         if unit not in self._dirty:
@@ -84,16 +87,16 @@ class Committer:
             self._arm(0.0)
 
     def idle(self, unit: AssignedUnit) -> bool:
-        """Is everything that moved stored?"""
+        """Return whether all of the unit's progress is committed."""
         return unit not in self._dirty and unit.in_flight is None
 
     def forget(self, unit: AssignedUnit) -> None:
-        """The unit is gone."""
+        """Discard the pending commit of a unit that is gone."""
         self._dirty.pop(unit, None)
         unit.in_flight = None
 
     async def close(self) -> None:
-        """Give up what is on its way; one in two phases is aborted, as far as that can be told in a moment."""
+        """Abandon the commits in flight, and briefly try to abort those that use two phases."""
         self.closed = True
         self._dirty.clear()
         if self._timer is not None:
@@ -114,7 +117,7 @@ class Committer:
             self._shell.before_end(self._flush)
 
     def _flush(self) -> None:
-        """Send a commit for each unit that has something to store and none in flight."""
+        """Send a commit for each unit that has progress and no commit in flight."""
         self._soon = False
         if self._timer is not None:
             self._timer.cancel()
@@ -148,10 +151,10 @@ class Committer:
             self._arm(wait_s)
 
     def _prepare(self, unit: AssignedUnit, group: int) -> InFlightCommit | None:
-        """What is to be stored of it is in flight from now on, if there is anything."""
+        """Build the unit's next commit, if there is one, and mark it as in flight."""
         try:
             unit.in_flight = prepare(unit, group)
-        except CorgiError as error:  # a result that no batch takes
+        except CorgiError as error:  # a result cannot be encoded
             del self._dirty[unit]
             self._listener.refused(unit, error)
             return None
@@ -164,22 +167,22 @@ class Committer:
     def _start_transaction(self, group: int, unit: AssignedUnit, commit: InFlightCommit) -> None:
         if not self.two_phase:
             logger.info(
-                "consumer group %r: results of %s/%d lie in other Paxos groups, and are stored in two phases",
+                "consumer group %r: results of %s/%d are in other Paxos groups and need two phases",
                 self._group, unit.topic, unit.partition,
             )  # fmt: skip
         self.two_phase += 1
         self.commits += 1
-        task = self._shell.loop.create_task(self._carry_out(group, unit, commit))
+        task = self._shell.loop.create_task(self._run_transaction(group, unit, commit))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
 
-    async def _carry_out(self, group: int, unit: AssignedUnit, commit: InFlightCommit) -> None:
+    async def _run_transaction(self, group: int, unit: AssignedUnit, commit: InFlightCommit) -> None:
         try:
             outcome = await self._transactions.store(self._group, self._member(), group, commit)
             if outcome is None:
                 report_commit(self._shell, self._group, self._member(), group, commit.entry)
             self._conclude(unit, commit, outcome)
-        except Exception as fault:  # noqa: BLE001 - a fault of the client itself, which nobody awaits
+        except Exception as fault:  # noqa: BLE001 - a bug in the client, in a task that is never awaited
             self._shell.fail(fault)
 
     def _send(self, group: int, commits: list[tuple[AssignedUnit, InFlightCommit]]) -> None:
@@ -198,10 +201,10 @@ class Committer:
         )
 
     def _answered(self, commits: list[tuple[AssignedUnit, InFlightCommit]], answer: Answer) -> None:
-        for place, (unit, commit) in enumerate(commits):
+        for index, (unit, commit) in enumerate(commits):
             error: CorgiError | None
-            if isinstance(answer, CommitReply) and place < len(answer.entries):
-                number = answer.entries[place] or next((number for number, _, _ in answer.results if number), 0)
+            if isinstance(answer, CommitReply) and index < len(answer.entries):
+                number = answer.entries[index] or next((number for number, _, _ in answer.results if number), 0)
                 error = error_from_number(number, answer.message) if number else None
             else:
                 error = answer if isinstance(answer, CorgiError) else CorgiError("malformed-frame")
@@ -219,7 +222,7 @@ class Committer:
             self._listener.stored(unit, commit)
             if unit in self._dirty:
                 self._arm(0.0 if unit.finished or unit.handed or unit.state is UnitState.DRAINING else self._interval_s)
-        elif error.retryable or error.code in AGAIN:
+        elif error.retryable or error.code in RESEND_CODES:
             pause_s = self._backoff.next()
             unit.retry_at = self._shell.loop.time() + pause_s
             self._dirty[unit] = None

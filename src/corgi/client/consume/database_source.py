@@ -27,7 +27,6 @@ from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 from corgi.base.trace_records import FailedAttempt
 from corgi.client.arguments import Duration
-from corgi.client.consume.consumption import Consumption
 from corgi.client.consume.delivered import (
     AssignedUnit,
     Delivered,
@@ -38,6 +37,7 @@ from corgi.client.consume.delivered import (
     location,
 )
 from corgi.client.consume.failures import FailureHandler
+from corgi.client.consume.group_member import GroupMember
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.retry_policy import error_text
 from corgi.client.consume.runner import HandlerRunner
@@ -120,7 +120,7 @@ class DatabaseSource:
         self._started: dict[tuple[str, int], _Backlog] = {}  # from take() until transact()
         self._rotation: deque[_Backlog] = deque()
         self._recoveries: set[asyncio.Task[None]] = set()
-        self._consumption = Consumption(shell, options, self, None, self._find_offset)
+        self._member = GroupMember(shell, options, self, None, self._find_offset)
 
     async def transact(self, first: Delivered[Any]) -> None:
         """Run the transaction of the batch that starts with this message."""
@@ -152,7 +152,7 @@ class DatabaseSource:
 
     @property
     def error(self) -> CorgiError | None:
-        return self._consumption.error
+        return self._member.error
 
     def take(self) -> Delivered[Any] | None:
         self._read()
@@ -199,12 +199,12 @@ class DatabaseSource:
             await self._give_up(unit, error)
         else:
             if (backlog := self._backlogs.get(unit)) is not None:
-                self._consumption.commit(message, (), failure)
+                self._member.commit(message, (), failure)
                 self._finish(backlog, 1)
 
     def statistics(self) -> SourceStatistics:
-        consumption = self._consumption
-        return SourceStatistics(consumption.handovers, consumption.lost_units, consumption.committer.commits, 0)
+        member = self._member
+        return SourceStatistics(member.handovers, member.lost_units, member.committer.commits, 0)
 
     async def close(self) -> None:
         try:
@@ -214,9 +214,9 @@ class DatabaseSource:
         finally:
             for task in self._recoveries:
                 task.cancel()
-            await self._consumption.close()
+            await self._member.close()
 
-    # Events of the consumption
+    # MemberListener
 
     def notify(self) -> None:
         self._runner.notify()
@@ -246,7 +246,7 @@ class DatabaseSource:
     def _read(self) -> None:
         """Distribute the messages that have arrived to their partitions' backlogs."""
         try:
-            while messages := self._consumption.take(fair=True):
+            while messages := self._member.take(fair=True):
                 unit: AssignedUnit = messages[0].held
                 backlog = self._backlogs.get(unit)
                 if backlog is None:
@@ -258,7 +258,7 @@ class DatabaseSource:
                 if not backlog.busy:
                     self._resume(backlog)
         except CorgiError as error:
-            self._consumption.fail(error)
+            self._member.fail(error)
 
     def _resume(self, backlog: _Backlog) -> None:
         backlog.timer = None
@@ -285,7 +285,7 @@ class DatabaseSource:
             backlog.timer = self._shell.loop.call_later(delay_s, self._resume, backlog)
         else:
             self._resume(backlog)
-        self._consumption.finished(unit)
+        self._member.finished(unit)
 
     def _roll_back(self, backlog: _Backlog, delay_s: float, *, batch_size: int) -> None:
         backlog.batch_size = batch_size
@@ -322,22 +322,22 @@ class DatabaseSource:
             if unit.state is not UnitState.GONE:
                 await self._confirm_fenced(unit, error)
         except CorgiError as fault:
-            self._consumption.fail(fault)
+            self._member.fail(fault)
         else:
             if unit.state is not UnitState.GONE:
-                self._consumption.fenced(unit)
+                self._member.fenced(unit)
 
     async def _confirm_fenced(self, unit: AssignedUnit, error: CorgiError) -> None:
         """Raise CorgiError if the cluster still names this consumer as the owner, in conflict with the database."""
-        member = self._consumption.options.member
-        request = Cursors(member.group, (unit.key,))
+        group = self._member.options.member.group
+        request = Cursors(group, (unit.key,))
         reply = await self._until_answered(unit, lambda: ask_for(self._shell, request, CursorsReply))
         cursor = reply.cursors[0]
-        if (cursor.owner_epoch, cursor.member) == (unit.owner_epoch, self._consumption.membership.member):
+        if (cursor.owner_epoch, cursor.member) == (unit.owner_epoch, self._member.membership.member):
             raise CorgiError(
                 "invalid-argument",
                 f"{error.message}, but the cluster's latest owner epoch is {unit.owner_epoch}",
-                hint=f"if the consumer group was deleted and recreated, call database.forget({member.group!r})",
+                hint=f"if the consumer group was deleted and recreated, call database.forget({group!r})",
             )
 
     async def _until_answered(self, unit: AssignedUnit, request: Callable[[], Awaitable[R]]) -> R:
@@ -375,10 +375,10 @@ class DatabaseSource:
         return offset
 
     async def _initial_offset(self, unit: AssignedUnit) -> int:
-        start = self._consumption.options.start
+        start = self._member.options.start
         if isinstance(start, dict):
             start = start.get(unit.partition, Start("earliest"))
-        elif await self._consumption.start_offsets.is_new(unit):
+        elif await self._member.start_offsets.is_new(unit):
             start = Start("earliest")
         if start.kind == "offset":
             return start.number
@@ -388,7 +388,7 @@ class DatabaseSource:
         return (await Topics(self._shell).offsets(unit.topic, at))[unit.partition]
 
     def _identity(self, unit: AssignedUnit) -> LocalUnit:
-        routing, member = self._shell.core.routing, self._consumption.options.member
+        routing, member = self._shell.core.routing, self._member.options.member
         return LocalUnit(routing.cluster, member.group, unit.topic, int(unit.topic_id), unit.partition)
 
 

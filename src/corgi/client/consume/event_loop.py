@@ -14,7 +14,7 @@ from collections import deque
 from collections.abc import Callable, Coroutine, Generator
 from dataclasses import dataclass
 from math import inf
-from typing import Any
+from typing import Any, Protocol
 
 from corgi.client.consume.delivered import Delivered, location
 
@@ -27,7 +27,8 @@ REMEMBERED_SESSIONS = 5  # session timeouts for which a blocking attempt is reme
 
 def precise_clock(loop: asyncio.AbstractEventLoop) -> Callable[[], float]:
     """Return a clock that advances within a loop iteration. The clock of uvloop does not."""
-    return time.monotonic if type(loop).__module__.startswith("uvloop") else loop.time
+    standard = getattr(loop.time, "__func__", None) is asyncio.BaseEventLoop.time  # saves a call per reading
+    return time.monotonic if standard or type(loop).__module__.startswith("uvloop") else loop.time
 
 
 class StartGate:
@@ -63,28 +64,39 @@ class StartGate:
             self._loop.call_soon(self._open, 2 * count)
 
 
+class Stopwatch(Protocol):
+    """When a task last resumed. The task may also reset it."""
+
+    checked_at: float
+
+
 @types.coroutine
 def observed(
-    coroutine: Coroutine[Any, Any, None], resumed: Callable[[], None], suspended: Callable[[], None]
+    coroutine: Coroutine[Any, Any, None],
+    stopwatch: Stopwatch,
+    clock: Callable[[], float],
+    threshold_s: float,
+    report: Callable[[float], None],
 ) -> Generator[Any, Any, None]:
-    """Run a coroutine, with a call before and after each stretch in which it occupies the event loop."""
-    error: BaseException | None = None
+    """Run a coroutine, and report each time that it suspends after occupying the loop for over ``threshold_s``."""
+    step: Callable[[Any], Any] = coroutine.send
+    send, value = step, None
     while True:
-        resumed()
+        stopwatch.checked_at = clock()
         try:
-            awaited = coroutine.send(None) if error is None else coroutine.throw(error)
+            awaited = step(value)
         except StopIteration:
             return
-        finally:
-            error = None
-        suspended()
+        if clock() - stopwatch.checked_at > threshold_s:
+            report(clock() - stopwatch.checked_at)
+        step, value = send, None
         try:
             yield awaited
         except GeneratorExit:
             coroutine.close()
             raise
         except BaseException as thrown:  # noqa: BLE001 - passed on to the coroutine
-            error = thrown
+            step, value = coroutine.throw, thrown
 
 
 @dataclass(slots=True)

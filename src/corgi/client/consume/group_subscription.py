@@ -1,10 +1,4 @@
-"""Consuming in a group by iteration: messages, or batches of them, that the user settles.
-
-async with mq.subscribe("orders", group="billing") as orders:
-    async for m in orders:
-        async with m:        # acknowledged when the block ends well, tried again later when it raises
-            ...
-"""
+"""``mq.subscribe`` in a consumer group: iteration over messages or batches that the application settles."""
 
 from __future__ import annotations
 
@@ -26,11 +20,11 @@ from corgi.client.topics import Topics, ask_for
 from corgi.wire.group_messages import DescribeGroup, DescribeGroupReply
 
 V = TypeVar("V")
-LOOK_S = 0.02
+POLL_S = 0.02
 
 
 class GroupStatistics(NamedTuple):
-    """A snapshot. ``units``: topic, partition, slice, owner epoch and checkpoint of what is held."""
+    """A snapshot of a member. Each of `units` is a topic, partition, slice, owner epoch and committed offset."""
 
     member: str
     units: tuple[tuple[str, int, int, int, int], ...]
@@ -42,10 +36,14 @@ class GroupStatistics(NamedTuple):
 
 
 class Batch(list[Delivered[V]], Generic[V]):
-    """Messages of one unit, in order. ``ack()`` or ``async with batch:`` settles them all."""
+    """Messages of one partition, in order. `ack()` or `async with batch:` settles all that are not settled yet."""
 
     def ack(self) -> None:
-        """All of them are done. Raises "not-delivered" if some are not held any more; the others are acknowledged."""
+        """Acknowledge the messages that were not settled individually.
+
+        Raises:
+            CorgiError: `not-delivered` if this consumer has lost some of them. The others are acknowledged.
+        """
         touched: dict[AssignedUnit, None] = {}
         missing = 0
         for message in self:
@@ -60,9 +58,7 @@ class Batch(list[Delivered[V]], Generic[V]):
         for unit in touched:
             unit.keeper.finished(unit)
         if missing:
-            raise CorgiError(
-                "not-delivered", f"{missing} of {len(self)} messages are not held by this consumer any more"
-            )
+            raise CorgiError("not-delivered", f"{missing} of {len(self)} messages are no longer held by this consumer")
 
     async def __aenter__(self) -> Self:
         return self
@@ -82,10 +78,10 @@ class Batch(list[Delivered[V]], Generic[V]):
 
 
 class GroupSubscription(Generic[V]):
-    """A consumer of a group. Use ``async with``, or await ``close()``: it stores what is done and gives back the rest.
+    """A member of a consumer group, returned by `Corgi.subscribe`. Use it with `async with`, or await `close()`.
 
-    What is handed out and never settled is delivered again, to whoever holds its partition next. A consumer that is not
-    held any more leaves the group when what it has handed out is settled.
+    Messages that are never settled are redelivered to the partition's next owner. A subscription that is
+    garbage-collected leaves the group once its delivered messages are settled.
     """
 
     def __init__(
@@ -99,7 +95,7 @@ class GroupSubscription(Generic[V]):
         self._shell = shell
         self._failures = failures
         self._iteration = GroupIteration(shell, options, failures, decode)
-        self._consumption = self._iteration.consumption
+        self._member = self._iteration.member
 
     def __aiter__(self) -> Self:
         return self
@@ -115,7 +111,7 @@ class GroupSubscription(Generic[V]):
                 raise StopAsyncIteration
 
     async def batches(self) -> AsyncIterator[Batch[V]]:
-        """Batches of messages, each of one partition and in order."""
+        """Yield batches of messages, each from one partition and in order."""
         iteration = self._iteration
         while True:
             if iteration.waiting:
@@ -131,41 +127,47 @@ class GroupSubscription(Generic[V]):
                 return
 
     async def ready(self) -> None:
-        """Wait until this consumer is a member of its group and streams what it was given: what is published from here
-        on is delivered to the group."""
+        """Wait until this consumer has joined and streams its partitions. Later messages then reach the group."""
         while True:
-            if self._consumption.error is not None:
-                raise self._consumption.error
-            if not self._consumption.streaming:
+            if self._member.error is not None:
+                raise self._member.error
+            if not self._member.streaming:
                 await self._iteration.wait()
-            elif self._consumption.units or await self._shared_out():
+            elif self._member.units or await self._is_spare():
                 return
 
     async def seek(self, at: Time | str, *, partition: int | None = None, topic: str | None = None) -> None:
-        """Go on at "earliest", "latest", a time or an offset, in one partition or in all that this consumer holds.
+        """Move to another position, abandon the unsettled messages, and commit the position.
 
-        What is unsettled there is given up, and the checkpoint is set there. Raises "not-delivered" for a partition
-        that this consumer does not hold.
+        Args:
+            at: `"earliest"`, `"latest"`, an aware datetime or an offset.
+            partition: The partition. By default, all that are assigned to this consumer.
+            topic: The topic. By default, all of the subscription's topics.
+
+        Raises:
+            CorgiError: `not-delivered` if the partition is not assigned to this consumer.
         """
         for name in self.topics if topic is None else (topic,):
-            assigned = {one.partition for one in self._consumption.units.values() if one.topic == name}
+            assigned = {one.partition for one in self._member.units.values() if one.topic == name}
             wanted = assigned if partition is None else {partition}
             if type(at) is int:
                 offsets = dict.fromkeys(wanted, at)
             else:
                 offsets = await Topics(self._shell).offsets(name, at)
             for number in wanted:
-                self._consumption.seek(name, number, offsets.get(number, 0))
+                self._member.seek(name, number, offsets.get(number, 0))
 
     def pause(self, partitions: Iterable[int] | None = None) -> None:
-        """Hand out nothing more of these partitions, or of all, until ``resume``; they stay this consumer's."""
-        self._consumption.pause(partitions)
+        """Stop delivering from these partitions, or from all, until `resume`. They stay assigned."""
+        self._member.pause(partitions)
 
     def resume(self, partitions: Iterable[int] | None = None) -> None:
-        self._consumption.resume(partitions)
+        """Resume delivery from these partitions, or from all."""
+        self._member.resume(partitions)
 
     def statistics(self) -> GroupStatistics:
-        consumption = self._consumption
+        """Return the current assignment and counters."""
+        member = self._member
         units = [
             (
                 unit.topic,
@@ -174,24 +176,24 @@ class GroupSubscription(Generic[V]):
                 unit.owner_epoch,
                 -1 if unit.committed is None else unit.committed[0],
             )
-            for unit in consumption.units.values()
+            for unit in member.units.values()
         ]
         return GroupStatistics(
-            consumption.membership.member,
+            member.membership.member,
             tuple(sorted(units)),
-            consumption.handovers,
-            consumption.lost_units,
-            consumption.committer.commits,
+            member.handovers,
+            member.lost_units,
+            member.committer.commits,
             self._failures.retried,
             self._failures.dead,
         )
 
     async def close(self) -> None:
-        """Store the checkpoints and leave the group; an iteration under way stops."""
+        """Commit the offsets, leave the group and end the iteration."""
         await self._iteration.close()
 
     def __del__(self) -> None:
-        iteration: GroupIteration | None = self.__dict__.get("_iteration")  # not there if it was refused
+        iteration: GroupIteration | None = self.__dict__.get("_iteration")  # missing if the constructor raised
         if iteration is not None and not self._shell.loop.is_closed():
             self._shell.loop.call_soon_threadsafe(iteration.abandon)
 
@@ -203,17 +205,19 @@ class GroupSubscription(Generic[V]):
     ) -> None:
         await self.close()
 
-    async def _shared_out(self) -> bool:
-        """Is nothing on its way to a consumer that holds nothing? The group may be at rest while the coordinator's word
-        of what it gave is not here yet."""
-        question = DescribeGroup(self._consumption.options.member.group)
-        coordinator = self._shell.core.routing.home(question.group)
-        told = await ask_for(self._shell, question, DescribeGroupReply, group=coordinator)
-        mine = any(cursor.member == self._consumption.membership.member for cursor in told.cursors)
-        if told.state != "stable" or mine:
-            await asyncio.sleep(LOOK_S)
+    async def _is_spare(self) -> bool:
+        """Return whether the assignment is complete and leaves this member without units.
+
+        The group can be stable while this member's assignment is still in flight.
+        """
+        request = DescribeGroup(self._member.options.member.group)
+        coordinator = self._shell.core.routing.home(request.group)
+        described = await ask_for(self._shell, request, DescribeGroupReply, group=coordinator)
+        mine = any(cursor.member == self._member.membership.member for cursor in described.cursors)
+        if described.state != "stable" or mine:
+            await asyncio.sleep(POLL_S)
             return False
-        return not self._consumption.units
+        return not self._member.units
 
 
 def group_subscription(
@@ -237,9 +241,9 @@ def group_subscription(
     commit_interval: Duration = "100ms",
     read: str = "committed",
 ) -> GroupSubscription[V]:
-    """See ``Corgi.subscribe``. Raises "invalid-argument", "invalid-topic-name"."""
+    """Implement ``Corgi.subscribe`` with a group. Raises "invalid-argument" or "invalid-topic-name"."""
     if semantics == "exactly_once":
-        raise CorgiError("invalid-argument", "exactly_once needs a handler that returns results", hint="mq.run(...)")
+        raise CorgiError("invalid-argument", "exactly_once requires a handler that returns results", hint="mq.run(...)")
     options = consume_options(
         shell,
         topics,

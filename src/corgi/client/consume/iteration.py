@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from corgi.base.trace_records import FailedAttempt
 from corgi.client.arguments import Duration
-from corgi.client.consume.consumption import Consumption
 from corgi.client.consume.delivered import (
     AssignedUnit,
     Delivered,
@@ -34,6 +33,7 @@ from corgi.client.consume.delivered import (
     stored_value,
 )
 from corgi.client.consume.failures import FailureHandler
+from corgi.client.consume.group_member import GroupMember
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.retry_policy import Rejected, error_text, retry_request
 from corgi.client.consume.runner import Decode, decoded_value
@@ -70,7 +70,7 @@ class GroupIteration:
         self._abandoned = False
         self._ending: asyncio.Task[None] | None = None
         self._yielded_at = shell.loop.time()
-        self.consumption = Consumption(shell, options, self, self)
+        self.member = GroupMember(shell, options, self, self)
 
     # Delivery
 
@@ -92,10 +92,10 @@ class GroupIteration:
     async def more(self) -> bool:
         """Wait until there are waiting messages. Return False if the subscription is closed."""
         while not self._closed:
-            messages = self.consumption.take() if self._uncommitted < OPEN_MAX else None
+            messages = self.member.take() if self._uncommitted < OPEN_MAX else None
             if messages and self.at_most_once:
                 self._uncommitted += len(messages)
-                self.consumption.commit_first(messages)
+                self.member.commit_first(messages)
                 continue
             if messages:
                 self.waiting.extend(messages)
@@ -104,8 +104,8 @@ class GroupIteration:
                     await asyncio.sleep(0)
                     self._yielded_at = self._shell.loop.time()
                 return True
-            if self.consumption.error is not None:
-                raise self.consumption.error
+            if self.member.error is not None:
+                raise self.member.error
             if messages is None:
                 self._warn_unsettled("it receives no more")
             await self.wait()
@@ -128,7 +128,7 @@ class GroupIteration:
         """Commit the offsets, leave the group and end the iteration."""
         self._closed = True
         self._changed.set()
-        for unit in list(self.consumption.units.values()):
+        for unit in list(self.member.units.values()):
             self._hand_back(unit)
         self.waiting.clear()
         for timer in self._retries.values():
@@ -136,13 +136,13 @@ class GroupIteration:
         try:
             await self._failures.close()
         finally:
-            await self.consumption.close()
+            await self.member.close()
 
     def _close_if_abandoned(self) -> None:
-        if self._abandoned and not self._closed and not any(one.running for one in self.consumption.units.values()):
+        if self._abandoned and not self._closed and not any(one.running for one in self.member.units.values()):
             self._ending = self._shell.loop.create_task(self.close())
 
-    # Events of the consumption
+    # MemberListener
 
     def notify(self) -> None:
         self._changed.set()
@@ -151,7 +151,7 @@ class GroupIteration:
         self._hand_back(unit)
 
     def dropped(self, unit: AssignedUnit) -> None:
-        if self.consumption.closing:
+        if self.member.closing:
             self._warn_unsettled("they will be redelivered", unit.running)
         unit.running = 0
         self._failures.refresh_topics()
@@ -182,7 +182,7 @@ class GroupIteration:
 
     def finished(self, unit: AssignedUnit) -> None:
         self._settles = True
-        self.consumption.finished(unit)
+        self.member.finished(unit)
         self._changed.set()
         self._close_if_abandoned()
 
@@ -230,7 +230,7 @@ class GroupIteration:
     ) -> None:
         if is_held(message):
             message.held.running -= 1
-            self.consumption.commit(message, results, failure)
+            self.member.commit(message, results, failure)
             self._close_if_abandoned()
 
     # Internals
@@ -241,12 +241,12 @@ class GroupIteration:
 
     def _warn_unsettled(self, consequence: str, more: int = 0) -> None:
         """Warn an application that expects reading alone to commit offsets, as it does in some other clients."""
-        count = more + sum([unit.running for unit in self.consumption.units.values()])
+        count = more + sum([unit.running for unit in self.member.units.values()])
         if count and not self._settles:
             self._settles = True
             logger.warning(
                 "consumer group %r: %d messages delivered and none acknowledged, so %s; %s",
-                self.consumption.options.member.group, count, consequence, HOW_TO_ACK,
+                self.member.options.member.group, count, consequence, HOW_TO_ACK,
             )  # fmt: skip
 
     def _hand_back(self, unit: AssignedUnit) -> None:
@@ -259,7 +259,7 @@ class GroupIteration:
         waiting, self.waiting = self.waiting, deque()
         for message in waiting:
             (back if message.held is unit else self.waiting).append(message)
-        self.consumption.hand_back(back)
+        self.member.hand_back(back)
 
     def _resume(self, message: Delivered[Any]) -> None:
         del self._retries[id(message)]

@@ -17,10 +17,10 @@ from typing import Any
 from corgi.base.errors import CorgiError
 from corgi.base.trace_records import FailedAttempt
 from corgi.client.consume import streams
-from corgi.client.consume.consumption import Consumption
 from corgi.client.consume.dead_letters import restore_retry
 from corgi.client.consume.delivered import AssignedUnit, Delivered, InFlightCommit, Result, UnitState, is_held
 from corgi.client.consume.failures import FailureHandler
+from corgi.client.consume.group_member import GroupMember
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.source import SourceListener, SourceStatistics
 from corgi.client.shell import Shell
@@ -50,13 +50,13 @@ class PartitionSource:
         self._may_have_more = True
         self._acks_until_recheck = 0  # 0 unless reading has stopped at the limit of unsettled messages
         self._closing = False
-        self._consumption = Consumption(shell, options, self, None)
+        self._member = GroupMember(shell, options, self, None)
 
     # Source
 
     @property
     def error(self) -> CorgiError | None:
-        return self._consumption.error
+        return self._member.error
 
     def take(self) -> Delivered[Any] | None:
         rotation = self._rotation
@@ -88,7 +88,7 @@ class PartitionSource:
         unit: AssignedUnit = message.held
         if not self._at_most_once:
             unit.progress.open.pop(message.offset, None)
-            self._consumption.committer.touch(unit)
+            self._member.committer.touch(unit)
         self._leave_lane(message, unit)
 
     def requeue(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
@@ -97,33 +97,33 @@ class PartitionSource:
         unit: AssignedUnit = message.held
         unit.running -= 1
         if unit.state is UnitState.DRAINING:
-            self._consumption.finished(unit)
+            self._member.finished(unit)
 
     async def commit(
         self, message: Delivered[Any], results: Sequence[Result], failure: FailedAttempt | None = None
     ) -> None:
         if is_held(message):
-            self._consumption.commit(message, results, failure)
+            self._member.commit(message, results, failure)
             self._leave_lane(message, message.held)
             if failure is not None:  # the caller is not a worker, which would take the next message itself
                 self._listener.notify()
 
     def statistics(self) -> SourceStatistics:
-        consumption, committer = self._consumption, self._consumption.committer
-        return SourceStatistics(consumption.handovers, consumption.lost_units, committer.commits, committer.two_phase)
+        member, committer = self._member, self._member.committer
+        return SourceStatistics(member.handovers, member.lost_units, committer.commits, committer.two_phase)
 
     async def close(self) -> None:
         self._closing = True
-        for unit in list(self._consumption.units.values()):
+        for unit in list(self._member.units.values()):
             self.drained(unit)
         for timer in self._retries.values():
             timer.cancel()
         try:
             await self._failures.close()
         finally:
-            await self._consumption.close()
+            await self._member.close()
 
-    # Events of the consumption
+    # MemberListener
 
     def notify(self) -> None:
         self._may_have_more = True
@@ -140,7 +140,7 @@ class PartitionSource:
         if self._at_most_once:
             self._uncommitted -= len(unit.handed)
             unit.handed = []
-            self._consumption.hand_back(unstarted)
+            self._member.hand_back(unstarted)
 
     def dropped(self, unit: AssignedUnit) -> None:
         self.drained(unit)
@@ -151,7 +151,7 @@ class PartitionSource:
         if commit.handed:
             self._uncommitted -= len(commit.handed)
             if self._closing or self.error is not None or not unit.may_begin():
-                self._consumption.hand_back(commit.handed)
+                self._member.hand_back(commit.handed)
             else:
                 self._admit(commit.handed)
         self.notify()
@@ -165,20 +165,20 @@ class PartitionSource:
         """Decode one more batch, and further ones as long as no message is ready."""
         while True:
             try:
-                messages = self._consumption.take(fair=True) if self._uncommitted < streams.OPEN_MAX else []
+                messages = self._member.take(fair=True) if self._uncommitted < streams.OPEN_MAX else []
             except CorgiError as error:
-                self._consumption.fail(error)
+                self._member.fail(error)
                 return
             self._acks_until_recheck = RECHECK_ACKS if messages is None else 0
             if not messages:
                 self._may_have_more = False
                 return
             self._may_have_more = True
-            if messages[0].topic in self._consumption.options.optional:
+            if messages[0].topic in self._member.options.optional:
                 messages = [message for message in messages if self._is_due(message)]
             if self._at_most_once:
                 self._uncommitted += len(messages)
-                self._consumption.commit_first(messages)
+                self._member.commit_first(messages)
             else:
                 self._admit(messages)
             if self._rotation:
@@ -210,7 +210,7 @@ class PartitionSource:
         unit.running -= 1
         if unit.state is not UnitState.ACTIVE:
             if unit.state is UnitState.DRAINING and not unit.running:
-                self._consumption.finished(unit)
+                self._member.finished(unit)
             return
         if self._acks_until_recheck:
             self._acks_until_recheck -= 1

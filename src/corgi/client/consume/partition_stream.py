@@ -1,4 +1,4 @@
-"""From the batches of a partition to the messages of those of its units that a consumer holds."""
+"""Decoding of a partition's batches into messages for the units that a consumer owns."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from corgi.client.shell import Shell
 
 
 class PartitionStream:
-    """One partition. ``units``: by slice, those held of it."""
+    """The stream of one partition. ``units`` holds its assigned units by slice."""
 
     def __init__(self, shell: Shell, topic: str, partition: int, slices: int) -> None:
         self.key = (topic, partition)
@@ -25,12 +25,12 @@ class PartitionStream:
         self._shell = shell
         self._slices = slices
         self._keyed = KeyedSlices(slices)
-        self._rest: deque[DecodedRecord] = deque()  # decoded, and no room for it yet
-        self._next = 0  # behind the batch that was taken last
+        self._rest: deque[DecodedRecord] = deque()  # decoded records that exceed the limit of unsettled messages
+        self._next = 0  # the offset after the last batch taken
 
     @property
     def position(self) -> int:
-        """The next offset that will be looked at; units that have to go, or begin further on, stand elsewhere."""
+        """The next offset to decode. A unit that is draining or starts later has another position."""
         if self._rest:
             return self._rest[0].offset
         return -1 if self.subscription is None else self._next
@@ -48,7 +48,7 @@ class PartitionStream:
         *,
         committed: bool = True,
     ) -> None:
-        """Stream from there on, and no longer from where it did."""
+        """Start or restart the stream at ``start``."""
         self.close()
         self._next = start.number if start.kind == "offset" else 0
         self.subscription = self._shell.core.consumer.subscribe(
@@ -68,8 +68,10 @@ class PartitionStream:
             self.subscription = None
 
     def take(self, open_max: int) -> list[Delivered[Any]]:
-        """The messages of the next batch that are wanted, perhaps none. ``open_max`` bounds what one unit has open,
-        0: it does not. Raises "corrupt-batch"."""
+        """Return the assigned messages of the next batch, possibly none. Raises "corrupt-batch".
+
+        ``open_max`` limits the unsettled messages of each unit, and 0 means no limit.
+        """
         if open_max:
             return self._take_some(open_max)
         while self.subscription is not None and (delivery := self.subscription.take()) is not None:
@@ -81,8 +83,8 @@ class PartitionStream:
 
     def _take_some(self, open_max: int) -> list[Delivered[Any]]:
         while self.subscription is not None:
-            room = min([open_max - len(unit.progress.open) for unit in self.units.values()], default=0)
-            if room <= 0:
+            capacity = min([open_max - len(unit.progress.open) for unit in self.units.values()], default=0)
+            if capacity <= 0:
                 break
             if not self._rest:
                 delivery = self.subscription.take()
@@ -92,10 +94,10 @@ class PartitionStream:
                     [one for one in read_batch(delivery.batch, checked=True) if one.offset >= delivery.wanted]
                 )
                 self._next = delivery.next_offset
-            records = [self._rest.popleft() for _ in range(min(room, len(self._rest)))]
+            records = [self._rest.popleft() for _ in range(min(capacity, len(self._rest)))]
             position = self.position
             messages = self._messages(records, position)
-            if messages:  # otherwise all of them are others'
+            if messages:  # otherwise they all belong to other slices
                 return messages
         return []
 

@@ -307,7 +307,8 @@ class QueuePartition:
                 self._forget(offsets)
                 if error is not None:
                     self._warn(len(offsets), error)
-                if error is not None or (retries and self.work.number != number):
+                partial = isinstance(answer, SettleMessagesReply) and answer.refused
+                if error is not None or partial or (retries and self.work.number != number):
                     self._shell.core.queue_workers.renew(self.work)
                 else:
                     self._acknowledged(number, term)

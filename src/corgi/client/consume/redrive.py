@@ -19,7 +19,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.records import RecordFields, encode_batch
 from corgi.client.arguments import NAME_MAX, group_name, topic_name
 from corgi.client.consume.dead_letters import publish_batch
-from corgi.client.consume.replaying import replay, replay_pieces
+from corgi.client.consume.replay import replay, replay_pieces
 from corgi.client.core.progress import RANGES_MAX, Progress
 from corgi.client.core.routing import TopicRoute
 from corgi.client.groups import Groups

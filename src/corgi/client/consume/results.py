@@ -1,4 +1,4 @@
-"""What a handler hands back in exactly-once: records that are stored together with the checkpoint, or not at all."""
+"""The results of an exactly-once handler, which are stored atomically with the acknowledgement."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ Item = Message[bytes] | tuple[Any, ...]
 
 
 class Results:
-    """The ``tx`` that a handler of two arguments gets: ``tx.publish(topic, value, key=...)``."""
+    """The `tx` argument of an exactly-once handler that takes two arguments."""
 
     def __init__(self) -> None:
         self.items: list[tuple[str, bytes | None, bytes | None, Headers | None, int | None]] = []
@@ -36,18 +36,26 @@ class Results:
         headers: Headers | None = None,
         partition: int | None = None,
     ) -> None:
-        """A result. Without ``partition`` it goes to that of the input, if the topic lies where the input lies;
-        otherwise to that of its key. Results that lie in other Paxos groups than the input take two phases.
+        """Add a result.
 
-        Raises "closed" when the handler has returned, "invalid-argument".
+        Args:
+            topic: The result's topic.
+            value: Its value.
+            key: Its key.
+            headers: Its headers.
+            partition: Its partition. By default, that of the input if the topics are colocated, and otherwise that of
+                the key. A result in another Paxos group than the input needs a two-phase commit.
+
+        Raises:
+            CorgiError: `closed` after the handler has returned, or `invalid-argument`.
         """
         if self.ended:
-            raise CorgiError("closed", "results are published before the handler returns")
+            raise CorgiError("closed", "results must be published before the handler returns")
         traced = passed_on(None if headers is None else header_list(headers))  # the span that is active now
         self.items.append((topic_name(topic), as_bytes(key, "key"), as_bytes(value, "value"), traced, partition))
 
     def add(self, returned: object) -> None:
-        """What the handler returned: None, a result, or an iterable of results. Raises "invalid-argument"."""
+        """Add a handler's return value: None, a result, or an iterable of results. Raises "invalid-argument"."""
         if returned is None:
             return
         if isinstance(returned, (Message, tuple)):
@@ -71,13 +79,13 @@ class Results:
 def _not_a_result(item: object) -> CorgiError:
     return CorgiError(
         "invalid-argument",
-        f"a handler in exactly-once returns None or results, not {type(item).__name__}",
+        f"an exactly-once handler must return None or results, not {type(item).__name__}",
         hint='a result is corgi.Message(topic=..., value=...) or ("topic", value) or ("topic", value, key)',
     )
 
 
 async def placed(shell: Shell, results: Results, cause: Delivered[Any]) -> tuple[Result, ...]:
-    """The results with their places. Raises "unknown-topic", "unknown-partition", "invalid-record"."""
+    """Choose the results' partitions. Raises "unknown-topic", "unknown-partition" or "invalid-record"."""
     results.ended = True
     now = int(shell.wall() * 1000)
     group = shell.core.routing.topics[cause.topic].groups[cause.partition]
@@ -86,7 +94,9 @@ async def placed(shell: Shell, results: Results, cause: Delivered[Any]) -> tuple
         route = shell.core.routing.topics.get(topic) or await route_of(shell, topic)
         number = _partition(route, cause.partition, group, key, partition)
         if not 0 <= number < route.partitions:
-            raise CorgiError("unknown-partition", f"{topic} has {route.partitions} partitions, no {number}")
+            raise CorgiError(
+                "unknown-partition", f"{topic} has {route.partitions} partitions, so {number} does not exist"
+            )
         if route.needs_key and key is None:
             raise route.keyless()
         fields = (key, value, passed_on([] if headers is None else header_list(headers)) or [], now)
@@ -94,10 +104,10 @@ async def placed(shell: Shell, results: Results, cause: Delivered[Any]) -> tuple
     return tuple(found)
 
 
-def _partition(route: TopicRoute, of_cause: int, group: int, key: bytes | None, told: int | None) -> int:
-    """That of the cause if it lies where the cause lies; otherwise that of the key, or one that is near."""
-    if told is not None:
-        return told
+def _partition(route: TopicRoute, of_cause: int, group: int, key: bytes | None, chosen: int | None) -> int:
+    """Prefer the input's partition if it is colocated, then the key's, then one in the input's Paxos group."""
+    if chosen is not None:
+        return chosen
     if of_cause < route.partitions and route.groups[of_cause] == group:
         return of_cause
     if key is not None:

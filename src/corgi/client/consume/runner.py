@@ -205,17 +205,12 @@ class HandlerRunner:
     # Workers
 
     async def _worker(self, attempt: Attempt) -> None:
-        clock, threshold_s = self._clock, self._monitor.threshold_s
-
-        def resumed() -> None:
-            attempt.checked_at = clock()
-
-        def suspended() -> None:
-            if attempt.message is not None and (elapsed := clock() - attempt.checked_at) > threshold_s:
-                self._monitor.blocked(attempt.message, elapsed)
+        def report(duration_s: float) -> None:
+            if attempt.message is not None:
+                self._monitor.blocked(attempt.message, duration_s)
 
         try:
-            await observed(self._work(attempt), resumed, suspended)
+            await observed(self._work(attempt), attempt, self._clock, self._monitor.threshold_s, report)
         except (asyncio.CancelledError, GeneratorExit):
             raise
         except BaseException as fault:  # noqa: BLE001 - raised by run()

@@ -1,11 +1,11 @@
-"""Where a consumer of a group begins in a unit that it was given.
+"""The offset at which a member of a consumer group starts a newly assigned unit.
 
-At the group's checkpoint. Where there is none it is where the user said, but in a partition that was added after the
-group had begun it is the first message: nobody who began at "latest" wanted to miss what comes from then on. Which
-partitions those are, a consumer knows by what there was when it came:
+This is the committed offset if there is one, and otherwise the user's ``start``. A partition that was added after the
+group started is an exception: it is read from its first message, because a group that started at "latest" must not miss
+later messages. A member recognizes such a partition from the state of the topic when it joined:
 
-1. of a partition with a higher number than there were, and of a topic that there was not, it knows that they are new;
-2. a group that was there before has held every partition that there was, so one that nobody has ever held is new.
+1. A partition with a higher number than existed then is new, and so is every partition of a topic created since.
+2. A group that existed before has owned every partition of that time, so a partition that never had an owner is new.
 """
 
 from __future__ import annotations
@@ -24,14 +24,19 @@ from corgi.client.topics import ask, ask_for, route_of
 from corgi.wire.group_messages import Assigned, CursorInfo, Cursors, CursorsReply
 from corgi.wire.messages import ListOffsets, ListOffsetsReply, WireMessage
 
-FIRST_OWNER = 1  # owner epoch of who holds a unit that nobody has held before
+FIRST_OWNER = 1  # the owner epoch of a unit's first owner
 Origin = Callable[[AssignedUnit], Awaitable[int]]
-EARLIEST, LATEST = -2, -1  # questions of ListOffsets
+EARLIEST, LATEST = -2, -1  # special timestamps in ListOffsets
 
 
 class StartOffset(NamedTuple):
-    """``committed``: it is the checkpoint. ``decided``: it is stored even if nothing comes, so that it is decided once.
-    ``not_before_ms``: older messages are passed over, -1: none."""
+    """Where a unit starts.
+
+    Attributes:
+        committed: The offset is the committed one.
+        decided: Commit it even if no message arrives, so that the next owner starts at the same place.
+        not_before_ms: Skip messages older than this, unless it is -1.
+    """
 
     offset: int
     ranges: tuple[Range, ...] = ()
@@ -43,8 +48,8 @@ class StartOffset(NamedTuple):
 FIRST = StartOffset(0)
 
 
-class _Before(NamedTuple):
-    """What there was of a topic when this consumer came. ``held``: by this group, in each partition."""
+class _TopicAtJoin(NamedTuple):
+    """A topic when this member joined. ``held`` says whether the group had owned its partitions before."""
 
     topic: TopicId
     partitions: int
@@ -52,7 +57,7 @@ class _Before(NamedTuple):
 
 
 class StartOffsets:
-    """Of one consumer of ``group``. ``origin`` tells where a unit begins, instead of its cursor."""
+    """Finds start offsets for one member. ``origin``, if given, replaces the committed offsets."""
 
     def __init__(
         self,
@@ -62,24 +67,23 @@ class StartOffsets:
         start: Start | dict[int, Start],
         origin: Origin | None = None,
     ) -> None:
-        """``topics``: those that ``start`` is for; others have been made for this group, and begin with their first
-        message."""
+        """``start`` applies to ``topics``. The group's retry topics always start at their first message."""
         self._shell = shell
         self._group = group
         self._start = start
         self._origin = origin
-        self._before: dict[str, asyncio.Task[_Before]] = {}
+        self._before: dict[str, asyncio.Task[_TopicAtJoin]] = {}
         if start != Start("earliest") and not shell.loop.is_closed():
-            self._before = {topic: shell.loop.create_task(self._look(topic)) for topic in topics}
+            self._before = {topic: shell.loop.create_task(self._inspect(topic)) for topic in topics}
         for task in self._before.values():
-            task.add_done_callback(_heard)
+            task.add_done_callback(_retrieve_exception)
 
     def close(self) -> None:
         for task in self._before.values():
             task.cancel()
 
     def known(self, unit: AssignedUnit, cursor: Assigned | CursorInfo) -> StartOffset | None:
-        """Where a unit with this cursor begins, if nobody has to be asked."""
+        """Return the start of a unit with this cursor, if that needs no request."""
         if self._origin is not None:
             return None
         if cursor.offset >= 0:
@@ -87,14 +91,14 @@ class StartOffsets:
         return None if unit.topic in self._before else FIRST
 
     async def find(self, unit: AssignedUnit, offset: int) -> StartOffset:
-        """Where a unit begins whose cursor, as it was told with the unit, is at ``offset``. Raises CorgiError."""
+        """Find the start of a unit that was assigned with its cursor at ``offset``. Raises CorgiError."""
         if self._origin is not None:
             found = await self._origin(unit)
-            return StartOffset(found, decided=offset > found)  # the cursor follows, also backwards
-        return await self._place(unit)
+            return StartOffset(found, decided=offset > found)  # the cursor follows the origin, even backwards
+        return await self._from_start(unit)
 
     async def read(self, unit: AssignedUnit, member: str) -> StartOffset:
-        """Where a unit begins whose cursor has to be asked for. Raises "consumer-fenced" if it is another's by now."""
+        """Read the unit's cursor and find its start. Raises "consumer-fenced" if it has been reassigned."""
         cursor = await self._cursor(unit)
         if (cursor.owner_epoch, cursor.member) != (unit.owner_epoch, member):
             raise CorgiError("consumer-fenced")
@@ -102,7 +106,7 @@ class StartOffsets:
         return self.known(unit, cursor) or await self.find(unit, cursor.offset)
 
     async def is_new(self, unit: AssignedUnit) -> bool:
-        """Was the partition added after the group had begun?"""
+        """Return whether the partition was added after the group started."""
         if unit.topic not in self._before:
             return True
         before = await asyncio.shield(self._before[unit.topic])
@@ -110,9 +114,9 @@ class StartOffsets:
             return True
         return before.held and unit.owner_epoch == FIRST_OWNER
 
-    # Within
+    # Internals
 
-    async def _place(self, unit: AssignedUnit) -> StartOffset:
+    async def _from_start(self, unit: AssignedUnit) -> StartOffset:
         start = self._start
         if isinstance(start, dict):
             start = start.get(unit.partition, Start("earliest"))
@@ -122,8 +126,8 @@ class StartOffsets:
             return FIRST
         if start.kind == "offset":
             return StartOffset(start.number)
-        question = LATEST if start.kind == "latest" else start.number
-        message = ListOffsets(((unit.topic_id, unit.partition, question),))
+        query = LATEST if start.kind == "latest" else start.number
+        message = ListOffsets(((unit.topic_id, unit.partition, query),))
         while True:
             try:
                 answer, _ = await ask(self._shell, message, group=self._group_of(unit), judge=offsets_error)
@@ -149,35 +153,37 @@ class StartOffsets:
             if reply.cursors:
                 return reply.cursors[0]
 
-    async def _look(self, name: str) -> _Before:
-        """Asked as the consumer comes: before the group can begin with it."""
+    async def _inspect(self, name: str) -> _TopicAtJoin:
+        """Record a topic's state when the member joins, before the group can start it."""
         while True:
             try:
                 route = await route_of(self._shell, name)
-                question = Cursors(self._group, ((route.topic, 0, 0),))
-                reply = await ask_for(self._shell, question, CursorsReply, group=int(route.groups[0]))
+                query = Cursors(self._group, ((route.topic, 0, 0),))
+                reply = await ask_for(self._shell, query, CursorsReply, group=int(route.groups[0]))
             except CorgiError as error:
                 if error.code == "unknown-topic":
-                    return _Before(TopicId(0), 0, held=False)
+                    return _TopicAtJoin(TopicId(0), 0, held=False)
                 if not error.retryable:
                     raise
                 continue
             [cursor] = reply.cursors
-            return _Before(route.topic, route.partitions, held=cursor.offset >= 0 and cursor.owner_epoch >= FIRST_OWNER)
+            return _TopicAtJoin(
+                route.topic, route.partitions, held=cursor.offset >= 0 and cursor.owner_epoch >= FIRST_OWNER
+            )
 
     def _group_of(self, unit: AssignedUnit) -> int:
         return self._shell.core.routing.group_of(unit.topic, unit.partition)
 
 
-def _heard(task: asyncio.Task[_Before]) -> None:
-    """Whoever needs to know awaits it; an error that nobody needs is none."""
+def _retrieve_exception(task: asyncio.Task[_TopicAtJoin]) -> None:
+    """Mark a task's exception as retrieved. It matters only to callers that await the task."""
     if not task.cancelled():
         task.exception()
 
 
 def offsets_error(answer: WireMessage) -> CorgiError | None:
-    """What an answer about one partition says to be wrong."""
+    """Return the error in a response about one partition, if any."""
     if isinstance(answer, ListOffsetsReply) and len(answer.partitions) == 1:
         number = answer.partitions[0][0]
         return error_from_number(number) if number else None
-    return CorgiError("timeout", "the answer was no answer")
+    return CorgiError("timeout", "the response to ListOffsets was malformed")

@@ -1,4 +1,4 @@
-"""What a consumer of a group reads: a stream for each partition of which it holds a unit, taken from in turn."""
+"""The partition streams of a member of a consumer group, which are read in rotation."""
 
 from __future__ import annotations
 
@@ -19,12 +19,12 @@ from corgi.wire.group_messages import Unit
 from corgi.wire.messages import ListOffsets, ListOffsetsReply
 
 logger = logging.getLogger("corgi.client")
-OPEN_MAX = 20_000  # records that one consumer holds unsettled; nothing more is read then
-EXACT_OPEN_MAX = 1_000  # of one unit in exactly-once: so its checkpoint never needs more ranges than it may have
+OPEN_MAX = 20_000  # unsettled messages per consumer, at which reading stops
+EXACT_OPEN_MAX = 1_000  # per unit with exactly-once, which keeps a checkpoint within its limit of ranges
 
 
 class Streams:
-    """``units``: all that the consumer holds. ``notify``: something can be taken. ``fail``: it cannot go on."""
+    """One stream for each partition in ``units``. ``notify`` reports new messages, and ``fail`` a permanent error."""
 
     def __init__(
         self,
@@ -35,7 +35,7 @@ class Streams:
         notify: Callable[[], None],
         fail: Callable[[CorgiError], None],
     ) -> None:
-        self.skipped = 0  # jumps over what retention took before it was consumed
+        self.skipped = 0  # gaps where retention deleted unread messages
         self._shell = shell
         self._options = options
         self._units = units
@@ -72,8 +72,10 @@ class Streams:
         return None if full else []
 
     def _open_max(self, stream: PartitionStream) -> int:
-        """How many messages of a unit may be open; 0: any number. Those that wait for another try leave room for the
-        others, however many they are: the rest of them waits in its topic."""
+        """Return the limit of a unit's unsettled messages, or 0 for none.
+
+        Retry topics get at most half of ``OPEN_MAX``, so that waiting retries never stop new messages.
+        """
         if stream.key[0] in self._options.optional:
             optional = sum([unit.topic in self._options.optional for unit in self._units.values()])
             return max(1, OPEN_MAX // 2 // max(1, optional))
@@ -81,11 +83,11 @@ class Streams:
 
     @property
     def attached(self) -> bool:
-        """Does a node send of every partition?"""
+        """Whether every stream is attached to a node."""
         return all(stream.subscription is not None and stream.subscription.attached for stream in self._order)
 
     def pause(self, partitions: Iterable[int] | None) -> None:
-        """Hand out nothing more of these partitions; of all if None."""
+        """Stop delivering from these partitions, or from all if None."""
         if partitions is None:
             self._all_paused = True
         else:
@@ -96,14 +98,14 @@ class Streams:
         self._paused -= self._paused.copy() if partitions is None else set(partitions)
 
     def of(self, topic: str, partition: int) -> PartitionStream:
-        """Raises "not-delivered" if the consumer holds nothing of the partition."""
+        """Return the stream of a partition. Raises "not-delivered" if it is not assigned."""
         stream = self._streams.get((topic, partition))
         if stream is None:
-            raise CorgiError("not-delivered", f"this consumer does not hold {topic}/{partition}")
+            raise CorgiError("not-delivered", f"{topic}/{partition} is not assigned to this consumer")
         return stream
 
     def attach(self, unit: AssignedUnit) -> None:
-        """Have the unit's partition streamed from where the unit is."""
+        """Stream the unit's partition, from the unit's position or earlier."""
         key = (unit.topic, unit.partition)
         stream = self._streams.get(key)
         if stream is None:
@@ -116,13 +118,13 @@ class Streams:
             self.open(stream, Start("earliest") if earliest else Start("offset", unit.progress.position))
 
     def open(self, stream: PartitionStream, start: Start) -> None:
-        """Stream the partition from there on."""
+        """Start or restart a stream at ``start``."""
         share = self._options.prefetch_bytes // max(1, len(self._streams))
         labels = (self._options.member.group, self._member())
         stream.open(start, self._notify, share, labels, committed=self._options.committed)
 
     def detach(self, unit: AssignedUnit) -> None:
-        """The unit is not read any more."""
+        """Stop reading the unit."""
         key = (unit.topic, unit.partition)
         stream = self._streams.get(key)
         if stream is None or stream.units.get(unit.slice) is not unit:
@@ -134,20 +136,20 @@ class Streams:
             self._order.remove(stream)
 
     def _failed(self, stream: PartitionStream, error: CorgiError) -> None:
-        """Where retention was faster the stream goes on behind it."""
+        """Skip to the oldest stored message if retention has overtaken the stream. Other errors are permanent."""
         if error.code != "offset-out-of-range":
             self._fail(error)
             return
         position = stream.position
         stream.close()
 
-        def told(_: PendingRequest, answer: Answer, __: memoryview) -> None:
+        def answered(_: PendingRequest, answer: Answer, __: memoryview) -> None:
             if self._streams.get(stream.key) is not stream:
                 return
             if isinstance(answer, ListOffsetsReply) and answer.partitions[0][1] > position:
                 first = answer.partitions[0][1]
                 self.skipped += 1
-                logger.warning("%s/%d: retention took offsets %d to %d before consumer group %r read them",
+                logger.warning("%s/%d: retention deleted offsets %d to %d before consumer group %r read them",
                                *stream.key, position, first - 1, self._options.member.group)  # fmt: skip
                 self.open(stream, Start("offset", first))
             else:
@@ -156,5 +158,5 @@ class Streams:
         unit = next(iter(stream.units.values()))
         message = ListOffsets(((unit.topic_id, unit.partition, EARLIEST),))
         self._shell.core.ask(
-            message, told, group=self._shell.core.routing.group_of(unit.topic, unit.partition), judge=offsets_error
+            message, answered, group=self._shell.core.routing.group_of(unit.topic, unit.partition), judge=offsets_error
         )

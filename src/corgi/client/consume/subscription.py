@@ -1,7 +1,7 @@
-"""Consuming as users see it: an asynchronous iterator of messages, or of batches of them.
+"""Subscriptions without a consumer group: an asynchronous iterator of messages or batches.
 
-A subscription is state with an identity: it survives lost connections and nodes, and ends only when it is closed, when
-its topic is deleted, or when its offset is no longer stored.
+A subscription survives lost connections and nodes. It ends only when it is closed, its topic is deleted, or its offset
+is no longer stored.
 """
 
 from __future__ import annotations
@@ -19,11 +19,11 @@ from corgi.client.messages import Message
 from corgi.client.shell import Shell
 
 V = TypeVar("V")
-TURN_S = 0.005  # a consumer that never has to wait lets the loop turn after this
+YIELD_S = 0.005  # a consumer that never has to wait yields to the event loop after this time
 
 
 class SubscriptionStatistics(NamedTuple):
-    """A snapshot. ``position``: the next offset to come, ``behind``: records that are stored after it, by partition."""
+    """A snapshot of a subscription. By partition, `position` is the next offset and `behind` is the lag."""
 
     position: dict[int, int]
     behind: dict[int, int]
@@ -35,7 +35,7 @@ class SubscriptionStatistics(NamedTuple):
 
 
 class Subscription(Generic[V]):
-    """``async for message in subscription``; ``batches()`` for lists. Use ``async with``, or ``close()`` it."""
+    """An asynchronous iterator over a topic, returned by `Corgi.subscribe`. Use it with `async with`, or close it."""
 
     def __init__(
         self,
@@ -52,11 +52,11 @@ class Subscription(Generic[V]):
         self._shell = shell
         self._decode = decode
         self._waiters: set[asyncio.Future[None]] = set()
-        self._iterated = False  # a task waits for the next batch
+        self._iterated = False  # a task is waiting for the next batch
         self._messages: Iterator[Message[V]] = iter(())
         self._closed = False
-        self._turned_at = shell.loop.time()
-        itself = weakref.ref(self)  # a subscription that nobody holds any more ends
+        self._yielded_at = shell.loop.time()
+        itself = weakref.ref(self)  # so that an unreferenced subscription is collected and ends
 
         def notify() -> None:
             subscription = itself()
@@ -80,7 +80,7 @@ class Subscription(Generic[V]):
             self._messages = iter(batch)
 
     async def batches(self) -> AsyncIterator[list[Message[V]]]:
-        """Lists of messages as they were stored together, each of one partition and in order."""
+        """Yield lists of messages as they were stored, each from one partition and in order."""
         rest = list(self._messages)
         if rest:
             yield rest
@@ -89,13 +89,14 @@ class Subscription(Generic[V]):
                 yield batch
 
     async def ready(self) -> None:
-        """Wait until every partition is attached: what is published from here on, even "latest" will deliver."""
+        """Wait until every partition is attached. Later messages are delivered even with `start="latest"`."""
         while not self._core.attached:
             if self._core.error is not None:
                 raise self._core.error
             await self._notified()
 
     def statistics(self) -> SubscriptionStatistics:
+        """Return the current positions, lag and counters."""
         streams = self._core.streams
         return SubscriptionStatistics(
             {number: stream.position for number, stream in streams.items()},
@@ -108,7 +109,7 @@ class Subscription(Generic[V]):
         )
 
     def close(self) -> None:
-        """End it; an iteration under way stops."""
+        """End the subscription and any iteration over it."""
         if not self._closed:
             self._closed = True
             self._messages = iter(())
@@ -124,12 +125,12 @@ class Subscription(Generic[V]):
         self.close()
 
     def __del__(self) -> None:
-        shell, core = self._shell, self.__dict__.get("_core")  # not there if it was refused
+        shell, core = self._shell, self.__dict__.get("_core")  # missing if the constructor raised
         if core is not None and not core.closed and not shell.loop.is_closed():
             shell.loop.call_soon_threadsafe(shell.core.consumer.unsubscribe, core)
 
     async def next_batch(self) -> list[Message[V]] | None:
-        """The messages of the next batch, perhaps none of them wanted; None when the subscription is closed."""
+        """Return the messages of the next batch, possibly none, or None if the subscription is closed."""
         while True:
             if self._closed:
                 return None
@@ -139,10 +140,10 @@ class Subscription(Generic[V]):
             if self._core.error is not None:
                 raise self._core.error
             await self._next_delivery()
-            self._turned_at = self._shell.loop.time()
-        if self._shell.loop.time() - self._turned_at > TURN_S:
+            self._yielded_at = self._shell.loop.time()
+        if self._shell.loop.time() - self._yielded_at > YIELD_S:
             await asyncio.sleep(0)
-            self._turned_at = self._shell.loop.time()
+            self._yielded_at = self._shell.loop.time()
         messages = messages_of(self.topic, delivery)
         if self._decode is None:
             return messages  # type: ignore[return-value] # without a codec V is bytes
@@ -150,7 +151,7 @@ class Subscription(Generic[V]):
 
     async def _next_delivery(self) -> None:
         if self._iterated:
-            raise CorgiError("invalid-argument", "a subscription is iterated by one task at a time")
+            raise CorgiError("invalid-argument", "only one task at a time can iterate over a subscription")
         self._iterated = True
         try:
             await self._notified()
@@ -173,7 +174,7 @@ class Subscription(Generic[V]):
 
 
 def messages_of(topic: str, delivery: Delivery) -> list[Message[bytes]]:
-    """The messages of a delivery that are wanted. Raises "corrupt-batch"."""
+    """Decode a delivery, without the messages before its start position. Raises "corrupt-batch"."""
     partition, batch, wanted, _, not_before_ms, _ = delivery
     messages = [
         Message(

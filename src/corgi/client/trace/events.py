@@ -12,7 +12,7 @@ from corgi.base import settled_by
 from corgi.base.errors import CorgiError
 from corgi.base.trace_records import DEAD, FailedAttempt
 from corgi.client.arguments import start_at, topic_name
-from corgi.client.consume.replaying import replay_pieces
+from corgi.client.consume.replay import replay_pieces
 from corgi.client.consume.subscription import Subscription
 from corgi.client.messages import Message
 from corgi.client.shell import Shell

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.records import decode_batch
-from corgi.client.consume.replaying import replay
+from corgi.client.consume.replay import replay
 from corgi.client.core.batch import Outcome
 from corgi.client.topics import Topics
 from corgi.sim.clients.context import RunContext

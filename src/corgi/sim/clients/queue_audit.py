@@ -6,7 +6,7 @@ from collections import Counter
 
 from corgi.base.dead_letters import dead_topic
 from corgi.base.errors import CorgiError
-from corgi.client.consume.replaying import replay
+from corgi.client.consume.replay import replay
 from corgi.client.topics import Topics
 from corgi.client.trace.search import Traces
 from corgi.history.model import EXACTLY_ONCE, HANDLING_DONE

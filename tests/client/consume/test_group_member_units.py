@@ -13,8 +13,8 @@ import pytest
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.client.consume.committer import Committer
-from corgi.client.consume.consumption import Consumption
 from corgi.client.consume.delivered import AssignedUnit, Delivered, UnitState
+from corgi.client.consume.group_member import GroupMember
 from corgi.client.consume.start_offsets import StartOffset
 from corgi.wire.group_messages import Assigned, Unit
 
@@ -23,38 +23,38 @@ SETTLER = cast(Any, SimpleNamespace(at_most_once=False))
 
 def test_a_unit_that_a_refused_checkpoint_took_is_given_back_when_it_is_revoked() -> None:
     released: list[Unit] = []
-    consumption = object.__new__(Consumption)
-    consumption.units = {}
-    consumption.membership = cast(Any, SimpleNamespace(released=released.append))
+    member = object.__new__(GroupMember)
+    member.units = {}
+    member.membership = cast(Any, SimpleNamespace(released=released.append))
     key = (TopicId(1), 0, 0)
-    consumption.revoked(key)
+    member.revoked(key)
     assert released == [key]
 
 
-@pytest.mark.parametrize("verdict", [Consumption.moved, Consumption.fenced])
+@pytest.mark.parametrize("verdict", [GroupMember.moved, GroupMember.fenced])
 def test_a_unit_that_has_to_go_is_given_away_when_its_last_checkpoint_is_refused(
-    verdict: Callable[[Consumption, AssignedUnit], None],
+    verdict: Callable[[GroupMember, AssignedUnit], None],
 ) -> None:
     """It once began anew at the cursor, was reported as gone when its time was up, and was consumed here for ever."""
     told: list[tuple[str, Unit]] = []
-    consumption = object.__new__(Consumption)
+    member = object.__new__(GroupMember)
     key = (TopicId(1), 0, 0)
     unit = AssignedUnit(SETTLER, "t", key, 1, 0, "")
     unit.begin(0)
     unit.state = UnitState.DRAINING
-    consumption.units = {key: unit}
-    consumption.lost_units = 0
-    consumption.membership = cast(Any, SimpleNamespace(released=lambda key: told.append(("released", key))))
-    consumption.committer = cast(Any, SimpleNamespace(forget=lambda unit: told.append(("forgotten", unit.key))))
+    member.units = {key: unit}
+    member.lost_units = 0
+    member.membership = cast(Any, SimpleNamespace(released=lambda key: told.append(("released", key))))
+    member.committer = cast(Any, SimpleNamespace(forget=lambda unit: told.append(("forgotten", unit.key))))
     dropped = SimpleNamespace(dropped=lambda unit: told.append(("dropped", unit.key)), notify=lambda: None)
-    consumption._owner = cast(Any, dropped)
-    consumption._draining = {unit: cast(Any, SimpleNamespace(cancel=lambda: told.append(("cancelled", key))))}
-    consumption.streams = cast(Any, SimpleNamespace(detach=lambda unit: None))
-    consumption._settled = asyncio.Event()
-    verdict(consumption, unit)
+    member._listener = cast(Any, dropped)
+    member._draining = {unit: cast(Any, SimpleNamespace(cancel=lambda: told.append(("cancelled", key))))}
+    member.streams = cast(Any, SimpleNamespace(detach=lambda unit: None))
+    member._settled = asyncio.Event()
+    verdict(member, unit)
     assert told == [("dropped", key), ("cancelled", key), ("forgotten", key), ("released", key)]
-    assert not consumption.units
-    assert not consumption._draining
+    assert not member.units
+    assert not member._draining
     assert unit.state is UnitState.GONE
 
 
@@ -64,18 +64,18 @@ async def test_a_unit_that_is_given_back_begins_at_its_cursor_and_not_where_it_w
     async def read(unit: AssignedUnit, member: str) -> StartOffset:
         return StartOffset(50, committed=True)
 
-    consumption = object.__new__(Consumption)
-    consumption.units = {}
-    consumption.handovers = 0
-    consumption._tasks = set()
-    consumption._settler = cast(Any, None)
-    consumption.membership = cast(Any, SimpleNamespace(member="me"))
-    consumption.start_offsets = cast(Any, SimpleNamespace(read=read))
-    consumption._shell = cast(Any, SimpleNamespace(loop=asyncio.get_running_loop()))
-    consumption.streams = cast(Any, SimpleNamespace(attach=begun.set_result))
+    member = object.__new__(GroupMember)
+    member.units = {}
+    member.handovers = 0
+    member._tasks = set()
+    member._settler = cast(Any, None)
+    member.membership = cast(Any, SimpleNamespace(member="me"))
+    member.start_offsets = cast(Any, SimpleNamespace(read=read))
+    member._shell = cast(Any, SimpleNamespace(loop=asyncio.get_running_loop()))
+    member.streams = cast(Any, SimpleNamespace(attach=begun.set_result))
     key = (TopicId(1), 0, 0)
-    consumption.given_back(key, Assigned("t", TopicId(1), 0, 0, 1, 3, 45, (), ""))
-    assert consumption.units[key].state is UnitState.STARTING
+    member.given_back(key, Assigned("t", TopicId(1), 0, 0, 1, 3, 45, (), ""))
+    assert member.units[key].state is UnitState.STARTING
     assert (await begun).progress.position == 50
 
 

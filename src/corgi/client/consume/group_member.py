@@ -1,10 +1,9 @@
-"""A consumer of a group, whatever face it has: its units, from when they are given to it until they are given back.
+"""One member of a consumer group on plain topics: its assigned units, from assignment to handover.
 
-Messages are taken from it in batches and settled one by one; it tells its owner when something can be taken, when a
-unit has to go, and when it cannot go on.
+The handler runner and iterators both build on it. They take messages in batches and settle them one by one.
 
-Invariant: a message is handed out only while its unit is held, and a unit is released only when nothing of it runs and
-its checkpoint is stored, or when its time to go is over.
+Invariant: a message is delivered only while its unit is assigned. A unit is released only when none of its messages is
+running and its offset is committed, or when its rebalance timeout has expired.
 """
 
 from __future__ import annotations
@@ -26,10 +25,10 @@ from corgi.client.consume.delivered import (
     UnitSettler,
     UnitState,
 )
+from corgi.client.consume.idle_warnings import warn_while_idle
 from corgi.client.consume.options import ConsumeOptions
 from corgi.client.consume.start_offsets import Origin, StartOffset, StartOffsets
 from corgi.client.consume.streams import Streams
-from corgi.client.consume.waiting import tell_what_is_awaited
 from corgi.client.core.backoff import Backoff
 from corgi.client.core.membership import Membership
 from corgi.client.core.subscriber import Start
@@ -37,26 +36,26 @@ from corgi.client.shell import Shell
 from corgi.wire.group_messages import Assigned, Unit
 
 logger = logging.getLogger("corgi.client")
-LEAVE_S = 5.0  # for the last checkpoints and for saying goodbye
+LEAVE_S = 5.0  # for the final commits and the leave request
 
 
-class Owner(Protocol):
-    """Whose consumption it is."""
+class MemberListener(Protocol):
+    """The consumer that uses the member."""
 
     def notify(self) -> None:
-        """Something can be taken, or the consumption has ended."""
+        """Messages may be available, or the member has failed."""
         ...
 
     def drained(self, unit: AssignedUnit) -> None:
-        """Begin nothing more of this unit."""
+        """The unit is being handed over, so no more of its messages may start."""
         ...
 
     def dropped(self, unit: AssignedUnit) -> None:
-        """The unit is gone: what still runs of it is for nothing."""
+        """The unit is gone, and its running messages can no longer be acknowledged."""
         ...
 
     def stored(self, unit: AssignedUnit, commit: InFlightCommit) -> None:
-        """A checkpoint is stored."""
+        """A commit has succeeded."""
         ...
 
     def copy_refused(self) -> None:
@@ -64,25 +63,31 @@ class Owner(Protocol):
         ...
 
 
-class Consumption:
-    """``error``: why it ended. ``handovers`` counts units gained, ``lost_units`` those that were taken."""
+class GroupMember:
+    """Joins a consumer group, streams the assigned units and commits their offsets.
+
+    Attributes:
+        error: The reason why the member has stopped, if it has.
+        handovers: Number of units that were assigned to it.
+        lost_units: Number of units that were taken away without a handover.
+    """
 
     def __init__(
         self,
         shell: Shell,
         options: ConsumeOptions,
-        owner: Owner,
+        listener: MemberListener,
         settler: UnitSettler | None,
         origin: Origin | None = None,
     ) -> None:
-        """``origin`` tells where a unit begins, instead of its cursor."""
+        """``origin``, if given, supplies each unit's start offset in place of its committed offset."""
         self.options = options
         self.error: CorgiError | None = None
         self.units: dict[Unit, AssignedUnit] = {}
         self.handovers = 0
         self.lost_units = 0
         self._shell = shell
-        self._owner = owner
+        self._listener = listener
         self._settler = settler
         topics = [topic for topic in options.member.topics if topic not in options.optional]
         self.start_offsets = StartOffsets(shell, options.member.group, topics, options.start, origin)
@@ -91,8 +96,8 @@ class Consumption:
         self._settled: asyncio.Event = asyncio.Event()
         self._closing = False
         self._closed = asyncio.Event()
-        self._parting = False  # the client closes; until it has, checkpoints can be stored
-        self.streams = Streams(shell, options, self.units, lambda: self.membership.member, owner.notify, self.fail)
+        self._client_closing = False  # the client is closing, but commits are still possible
+        self.streams = Streams(shell, options, self.units, lambda: self.membership.member, listener.notify, self.fail)
         interval_s = 0.0 if options.semantics != "at_least_once" else options.commit_interval_s
         self.committer = Committer(shell, options.member.group, lambda: self.membership.member, interval_s, self)
         core = shell.core
@@ -110,16 +115,16 @@ class Consumption:
         core.memberships.add(self.membership)
         if core.refusal is not None:
             self.membership.end(core.refusal)
-        shell.on_close[self._part] = None
+        shell.on_close[self._close_with_client] = None
         if not shell.loop.is_closed():
-            self._start(tell_what_is_awaited(shell, self.membership, lambda: not self.units))
+            self._start(warn_while_idle(shell, self.membership, lambda: not self.units))
         shell.wake()
 
     # Taking
 
     def take(self, *, fair: bool = False) -> list[Delivered[Any]] | None:
-        """Messages of one batch; empty if there are none, None if too many are open."""
-        return [] if self._parting else self.streams.take(fair=fair)
+        """Return the messages of one batch. See ``Streams.take``."""
+        return [] if self._client_closing else self.streams.take(fair=fair)
 
     @property
     def closing(self) -> bool:
@@ -127,12 +132,12 @@ class Consumption:
 
     @property
     def streaming(self) -> bool:
-        """Is it a member, and streams all that it holds?"""
+        """Whether it has joined the group and streams all its units."""
         begun = all(unit.state is not UnitState.STARTING for unit in self.units.values())
         return self.membership.joined and self.streams.attached and begun
 
     def finished(self, unit: AssignedUnit) -> None:
-        """A message of the unit has been settled: its progress moved."""
+        """Schedule a commit after messages of the unit were settled."""
         if unit.state is UnitState.DRAINING and not unit.running:
             self.committer.touch(unit, now=True)
             self._check_drained(unit)
@@ -140,7 +145,7 @@ class Consumption:
             self.committer.touch(unit)
 
     def commit_first(self, messages: Sequence[Delivered[Any]]) -> None:
-        """Commit the offsets of messages that are delivered at most once. ``Owner.stored`` then receives them."""
+        """Commit the offsets of at-most-once messages. ``MemberListener.stored`` then receives them."""
         touched: dict[AssignedUnit, None] = {}
         for message in messages:
             unit: AssignedUnit = message.held
@@ -158,13 +163,13 @@ class Consumption:
         self.committer.touch(unit, now=True)
 
     def hand_back(self, messages: Iterable[Delivered[Any]]) -> None:
-        """At most once: these count as done, but nobody has begun them. They are for whoever holds their unit next."""
+        """At most once, take back the commits of unstarted messages, so that the next owner receives them."""
         offsets: dict[AssignedUnit, list[int]] = {}
         for message in messages:
             offsets.setdefault(message.held, []).append(message.offset)
         for unit, some in offsets.items():
             if unit.state is UnitState.GONE:
-                logger.warning("%s/%d was taken: %d messages from offset %d on count as done and were not handled",
+                logger.warning("%s/%d was reassigned: %d messages from offset %d were committed but never handled",
                                unit.topic, unit.partition, len(some), min(some))  # fmt: skip
                 continue
             unit.progress = unit.progress.without(some)
@@ -172,27 +177,29 @@ class Consumption:
             self.committer.touch(unit, now=True)
 
     def fail(self, error: CorgiError) -> None:
-        """It cannot go on."""
+        """Stop with an error."""
         if self.error is None:
             self.error = error
-            self._owner.notify()
+            self._listener.notify()
 
-    # Moving about
+    # Pause and seek
 
     def pause(self, partitions: Iterable[int] | None) -> None:
-        """Hand out nothing more of these partitions; of all if None."""
+        """Stop delivering from these partitions, or from all if None."""
         self.streams.pause(partitions)
 
     def resume(self, partitions: Iterable[int] | None) -> None:
         self.streams.resume(partitions)
-        self._owner.notify()
+        self._listener.notify()
 
     def seek(self, topic: str, partition: int, offset: int) -> None:
-        """Go on elsewhere in a partition; what is unsettled of it is given up. Raises "not-delivered". Units that have
-        to go are left to their next owners."""
+        """Move a partition to an offset and abandon its unsettled messages. Raises "not-delivered".
+
+        Units that are being handed over are left to their next owners.
+        """
         stream = self.streams.of(topic, partition)
         for unit in [one for one in stream.units.values() if one.state is UnitState.ACTIVE]:
-            self._owner.dropped(unit)
+            self._listener.dropped(unit)
             unit.lanes = type(unit.lanes)()
             unit.finished.clear()
             unit.handed.clear()
@@ -201,14 +208,14 @@ class Consumption:
             self.committer.touch(unit, now=True)
         self.streams.open(stream, Start("offset", offset))
 
-    # The membership's facts
+    # Membership events
 
     def joined(self, missing: tuple[str, ...]) -> None:
         awaited = [topic for topic in missing if topic not in self.options.optional]
         if awaited:
-            logger.warning("consumer group %r waits for topics that do not exist: %s", self.options.member.group,
+            logger.warning("consumer group %r is waiting for topics that do not exist: %s", self.options.member.group,
                            ", ".join(awaited))  # fmt: skip
-        self._owner.notify()
+        self._listener.notify()
 
     def gained(self, key: Unit, assigned: Assigned) -> None:
         unit = self._hold(key, assigned)
@@ -224,16 +231,16 @@ class Consumption:
 
     def revoked(self, key: Unit) -> None:
         unit = self.units.get(key)
-        if unit is None:  # a commit was refused because it has another owner already
+        if unit is None:  # already dropped after a fenced commit
             self.membership.released(key)
             return
         if unit.state is UnitState.STARTING:
             self._release(unit)
             return
         unit.state = UnitState.DRAINING
-        patience_s = self.options.member.rebalance_ms / 1000 * 0.8
-        self._draining[unit] = self._shell.loop.call_later(patience_s, self._give_up, unit)
-        self._owner.drained(unit)
+        grace_s = self.options.member.rebalance_ms / 1000 * 0.8
+        self._draining[unit] = self._shell.loop.call_later(grace_s, self._give_up, unit)
+        self._listener.drained(unit)
         self.committer.touch(unit, now=True)
         self._shell.loop.call_soon(self._check_drained, unit)
 
@@ -246,11 +253,11 @@ class Consumption:
     def failed(self, error: CorgiError) -> None:
         self.fail(error)
 
-    # The committer's facts
+    # CommitListener
 
     def stored(self, unit: AssignedUnit, commit: InFlightCommit) -> None:
         unit.has_copies &= bool(unit.finished)
-        self._owner.stored(unit, commit)
+        self._listener.stored(unit, commit)
         self._check_drained(unit)
 
     def settled(self, unit: AssignedUnit) -> None:
@@ -265,14 +272,13 @@ class Consumption:
         self.membership.changed()
 
     def moved(self, unit: AssignedUnit) -> None:
-        """What was in flight is given up: the cursor says what is done, and the rest is consumed again from there; by
-        its next owner, if it has to go."""
+        """Abandon the work in flight and restart at the committed offset, or leave that to the unit's next owner."""
         if unit.state is UnitState.DRAINING:
             self._give_away(unit)
             return
         unit.in_flight = None
         self.committer.forget(unit)
-        self._owner.dropped(unit)
+        self._listener.dropped(unit)
         key, epoch = unit.key, unit.owner_epoch
         unit.end()
         fresh = AssignedUnit(self._settler, unit.topic, key, epoch, unit.version, unit.metadata)
@@ -284,27 +290,27 @@ class Consumption:
         if unit.has_copies:
             logger.warning("%s/%d: a commit with dead letters was refused, so its messages are redelivered: %s",
                            unit.topic, unit.partition, error)  # fmt: skip
-            self._owner.copy_refused()
+            self._listener.copy_refused()
             self.moved(unit)
             return
         self._drop(unit)
         self.fail(error)
 
-    # The end
+    # Shutdown
 
     async def close(self) -> None:
-        """Store what is done, give the units back and leave. What still runs is given up."""
+        """Commit, release the units and leave the group. Running messages are abandoned."""
         if self._closing:
             await self._closed.wait()
             return
         self._closing = True
         try:
             async with asyncio.timeout(LEAVE_S):
-                if self.error is None or self._parting:
+                if self.error is None or self._client_closing:
                     await self._store_all()
                 await self._shell.until(self.membership.leave)
         except TimeoutError:
-            logger.warning("consumer group %r: left without an answer", self.options.member.group)
+            logger.warning("consumer group %r: the final commit or leave request timed out", self.options.member.group)
         finally:
             self.start_offsets.close()
             for task in self._tasks:
@@ -313,21 +319,21 @@ class Consumption:
             self.membership.ended = True
             for unit in list(self.units.values()):
                 self._drop(unit)
-            self._shell.on_close.pop(self._part, None)
+            self._shell.on_close.pop(self._close_with_client, None)
             self._closed.set()
             await self.committer.close()
 
-    async def _part(self) -> None:
-        """The client closes in order: its consumers do so before."""
+    async def _close_with_client(self) -> None:
+        """Close this member as part of the client's graceful shutdown."""
         if self.error is None:
-            self._parting = True
+            self._client_closing = True
             self.fail(CorgiError("closed", "the client is closed"))
             for unit in list(self.units.values()):
-                self._owner.drained(unit)
+                self._listener.drained(unit)
         await self.close()
 
     async def _store_all(self) -> None:
-        """Until every checkpoint is stored, or nobody waits for it any more."""
+        """Wait until every unit's progress is committed."""
         for unit in self.units.values():
             if unit.state is not UnitState.STARTING:
                 self.committer.touch(unit, now=True)
@@ -355,7 +361,7 @@ class Consumption:
         self.streams.attach(unit)
 
     def _begin_later(self, unit: AssignedUnit, finding: Coroutine[Any, Any, StartOffset]) -> None:
-        """When it is known where."""
+        """Start the unit once its start offset is known."""
 
         async def begin() -> None:
             try:
@@ -374,7 +380,7 @@ class Consumption:
         self._start(begin())
 
     def _start(self, work: Coroutine[Any, Any, None]) -> None:
-        """A task that ends with the consumer."""
+        """Start a task that is cancelled when the member closes."""
         task = self._shell.loop.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
@@ -385,20 +391,20 @@ class Consumption:
             self._release(unit)
 
     def _give_up(self, unit: AssignedUnit) -> None:
-        """Its time to go is over: another consumer gets it now, whatever still runs here."""
-        logger.warning("consumer group %r: %s/%d was taken while messages were in work", self.options.member.group,
+        """Release a unit whose rebalance timeout has expired, although messages are still running."""
+        logger.warning("consumer group %r: %s/%d was reassigned while handlers were running", self.options.member.group,
                        unit.topic, unit.partition)  # fmt: skip
         self._give_away(unit)
 
     def _give_away(self, unit: AssignedUnit) -> None:
-        self._owner.dropped(unit)
+        self._listener.dropped(unit)
         self._release(unit)
 
     def _release(self, unit: AssignedUnit) -> None:
-        self._drop(unit, told=True)
+        self._drop(unit, notified=True)
         self.membership.released(unit.key)
 
-    def _drop(self, unit: AssignedUnit, *, told: bool = False) -> None:
+    def _drop(self, unit: AssignedUnit, *, notified: bool = False) -> None:
         timer = self._draining.pop(unit, None)
         if timer is not None:
             timer.cancel()
@@ -407,7 +413,7 @@ class Consumption:
         self.streams.detach(unit)
         self.committer.forget(unit)
         unit.end()
-        if not told:
-            self._owner.dropped(unit)
+        if not notified:
+            self._listener.dropped(unit)
         self._settled.set()
-        self._owner.notify()
+        self._listener.notify()
