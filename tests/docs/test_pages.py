@@ -1,0 +1,82 @@
+"""The hand-written pages agree with the program."""
+
+import re
+import tomllib
+from pathlib import Path
+
+import pytest
+from tools.manual.references import cli
+
+import corgi
+from corgi.base.compression import CODECS
+from corgi.cli.exit_codes import INTERRUPTED, TERMINATED, Exit
+from corgi.client.core.options import ACKS
+from corgi.client.topics import TopicSettings
+from corgi.server.config import load
+from corgi.server.metric_catalog import METRICS
+
+ROOT = Path(__file__).resolve().parents[2]
+DOCS = ROOT / "docs"
+MANUAL = [ROOT / "README.md", *(page for page in sorted(DOCS.rglob("*.md")) if page.parent.name != "adr")]
+
+
+def read(name: str) -> str:
+    return (DOCS / name).read_text(encoding="utf-8")
+
+
+def test_every_page_is_in_the_navigation() -> None:
+    navigation = str(tomllib.loads((ROOT / "zensical.toml").read_text(encoding="utf-8"))["project"]["nav"])
+    pages = {str(page.relative_to(DOCS)) for page in MANUAL[1:]}
+    assert set(re.findall(r"[\w/-]+\.md", navigation)) == pages | {"adr/README.md"}
+
+
+@pytest.mark.parametrize("name", ["README.md", "CHANGELOG.md", "CONTRIBUTING.md"])
+def test_links_from_outside_the_site_lead_to_a_page_and_heading(name: str) -> None:
+    links = re.findall(r"\]\(([\w./-]+)(?:#([\w-]+))?\)", (ROOT / name).read_text(encoding="utf-8"))
+    assert links
+    for path, anchor in links:
+        headings = re.findall(r"^#+ (.*)", (ROOT / path).read_text(encoding="utf-8"), re.MULTILINE)
+        assert not anchor or anchor in [re.sub(r"[^\w -]", "", text).lower().replace(" ", "-") for text in headings]
+
+
+def test_commands_in_the_manual_use_existing_standard_names() -> None:
+    sections = re.findall(r"^#+ corgi ([^\n]+)\n(.*?)(?=^##|\Z)", cli(), re.MULTILINE | re.DOTALL)
+    options = {name: set(re.findall(r"`(--[\w-]+)`", text)) for name, text in sections}
+    groups = {name.split()[0] for name in options if " " in name}
+    wrong = []
+    for page in MANUAL:
+        for line in re.findall(r"(?:^|`|\| |&& )corgi ([a-z][^`|&#\n]*)", page.read_text(encoding="utf-8"), re.M):
+            words = line.split()
+            command = " ".join(words[: 2 if words[0] in groups else 1])
+            flags = {word for word in words if word.startswith("--")} - {"--cluster", "--output", "--help"}
+            if command not in options or flags - options[command]:
+                wrong.append(f"{page.name}: corgi {line}")
+    assert not wrong
+
+
+def test_metrics_in_the_manual_exist() -> None:
+    named = {name for page in MANUAL for name in re.findall(r"`corgi_(\w+)`", page.read_text(encoding="utf-8"))}
+    assert "voting" in named
+    not_metrics = {"embedded", "checkpoints"}  # the pytest fixture and the database table
+    assert not {name.removesuffix("_total") for name in named} - {*METRICS, *not_metrics}
+
+
+def test_every_exit_code_is_listed() -> None:
+    listed = re.findall(r"^\| (\d+) \|", read("reference/cli.md"), re.MULTILINE)
+    assert set(map(int, listed)) == {*Exit, INTERRUPTED, TERMINATED}
+
+
+def test_every_client_option_and_topic_setting_is_explained() -> None:
+    assert not [name for name in corgi.connect.__kwdefaults__ if f"| `{name}` |" not in read("guides/connecting.md")]
+    assert not [name for name in CODECS if f'"{name}"' not in read("guides/connecting.md")]
+    assert not [name for name in ACKS if f'"{name}"' not in read("guides/publishing.md")]
+    assert not [name for name in TopicSettings.__annotations__ if f"`{name}`" not in read("guides/topics.md")]
+
+
+def test_the_deployment_guide_has_a_valid_configuration(tmp_path: Path) -> None:
+    (text,) = re.findall(r"```toml\n(.*?)```", read("guides/operations/deployment.md"), re.DOTALL)
+    path = tmp_path / "node.toml"
+    path.write_text(text)
+    config, warnings = load(path, {})
+    assert not warnings
+    assert [member.node for member in config.everyone] == [1, 2, 3]
