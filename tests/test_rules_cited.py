@@ -6,7 +6,7 @@ import re
 from pathlib import Path
 
 from corgi.broker.recovery.identity import NEXT
-from corgi.broker.transactions.decided import NEXT as NEXT_PHASE
+from corgi.broker.transactions.record_format import NEXT as NEXT_PHASE
 
 ROOT = Path(__file__).resolve().parent.parent
 PAGE = (ROOT / "docs/internals/consensus.md").read_text(encoding="utf-8")

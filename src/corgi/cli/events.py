@@ -1,4 +1,4 @@
-"""``corgi events``: what consumer groups do with messages, as it happens."""
+"""``corgi events``: a live stream of failures, dead letters and other consumer group events."""
 
 from __future__ import annotations
 
@@ -30,7 +30,7 @@ def events(
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
-    """Print what consumer groups do with messages, as it happens.
+    """Print failures, dead letters and other message events live.
 
     Stop it with Ctrl-C or SIGTERM.
 

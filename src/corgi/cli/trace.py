@@ -1,4 +1,4 @@
-"""``corgi trace``: what happened to messages, and the results that they produced."""
+"""``corgi trace``: the events of messages, and the results that they produced."""
 
 from __future__ import annotations
 

@@ -10,7 +10,7 @@ from collections.abc import Iterable, Iterator
 
 from corgi.base.errors import TRANSACTION_FENCED
 from corgi.base.ids import TopicId
-from corgi.broker.transactions.decided import Decided, Phase
+from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.kafka.codec import Body, Int32
 from corgi.kafka.context import KafkaContext
 from corgi.kafka.errors import Code, transaction_code_of
@@ -49,7 +49,7 @@ def known(context: KafkaContext, topics: Iterable[TopicPartitions]) -> Iterator[
             yield topic.name, partition, None if found is None else found.topic
 
 
-def state_of(found: Decided) -> str:
+def state_of(found: TransactionState) -> str:
     """Return Kafka's name for a transaction's state."""
     if found.state != Phase.DONE:
         return _LIVE[found.state]

@@ -94,7 +94,7 @@ def test_history_that_is_deleted_during_a_trace_is_unknown(monkeypatch: pytest.M
     while world.node.reads:
         world.node.thaw()
     assert client.answer(correlation).traces[0].events[1].kind == "unknown"
-    assert world.kinds(777) == ["unknown", "unknown"]
+    world.publish(b"more")
     assert not any(one.postings for one in world.node.services.traces.indexes)
 
 

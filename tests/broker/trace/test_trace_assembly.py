@@ -6,11 +6,13 @@ import pytest
 from trace_world import TraceWorld
 
 from corgi.base import dead_letters, errors, levels, settled_by
+from corgi.base.command import CommandKind, encode_append
 from corgi.base.ids import Offset
 from corgi.base.murmur2 import slice_of
-from corgi.base.records import encode_batch
+from corgi.base.records import encode_batch, restamped
 from corgi.base.trace_records import DEAD, CommitDetail, FailedAttempt
 from corgi.broker.trace import assembly, timeline
+from corgi.state.transaction_rules import encode_marker, encode_transaction_open
 from corgi.wire.group_messages import Commit, CommitEntry
 from corgi.wire.trace_messages import RecordTrace, TraceMessages
 
@@ -202,3 +204,22 @@ def test_a_reset_of_a_queue_group_skips_or_reopens(world: TraceWorld) -> None:
     world.settle(by=settled_by.RESET, reset=1_000)
     world.publish(b"later")
     assert (world.kinds(6), world.kinds(10)) == (["skipped"], [])
+
+
+@pytest.mark.parametrize(("commit", "expected"), [(True, ["done"]), (False, ["aborted"])])
+def test_a_message_of_a_transaction(world: TraceWorld, commit: bool, expected: list[str]) -> None:
+    batch = restamped(encode_batch([(b"k", b"v", (), world.now)]), 7, 0, 0, transactional=True)
+    world.apply(CommandKind.TRANSACTION_OPEN, encode_transaction_open(7, 0, 1, [(world.topic, 0)]))
+    world.apply(CommandKind.DATA, encode_append(world.topic, 0, batch))
+    assert world.kinds(10) == ["uncommitted"]
+    world.apply(CommandKind.MARKER, encode_marker(7, 0, 1, world.now, commit=commit))
+    world.commit(12, CommitDetail(((0, 12),)))
+    assert world.kinds(10) == expected
+    assert (world.trace(11).record, world.kinds(11)) == (None, []), "the marker is not a message"
+
+
+@pytest.mark.parametrize(("reset", "expected"), [(False, ["done"]), (True, ["passed"])])
+def test_the_first_commit_of_an_older_sdk(world: TraceWorld, reset: bool, expected: list[str]) -> None:
+    world.own()
+    world.commit(3, reset=reset)  # it sets reset if it started at the end or at a time
+    assert world.kinds(1) == expected

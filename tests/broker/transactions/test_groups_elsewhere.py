@@ -13,7 +13,7 @@ from corgi.base.command import Buffer
 from corgi.base.errors import NOT_LEADER, OK, UNSETTLED
 from corgi.base.ids import GroupId, NodeId, Offset
 from corgi.broker.service.group_settings import ATTEMPTS
-from corgi.broker.transactions.decided import Phase
+from corgi.broker.transactions.record_format import Phase
 from corgi.kafka.context import KafkaContext, KafkaOptions
 from corgi.kafka.errors import Code
 from corgi.wire import delay_messages as d

@@ -6,7 +6,7 @@ import pytest
 from transaction_world import Caller, World, code, end_of, opened
 
 from corgi.base.ids import NodeId
-from corgi.broker.transactions.decided import Phase
+from corgi.broker.transactions.record_format import Phase
 from corgi.broker.transactions.transactions import LAST_ONE
 from corgi.state.fingerprint import fingerprint
 from corgi.wire import messages as m

@@ -10,8 +10,8 @@ import pytest
 from corgi.base.errors import BY_NUMBER
 from corgi.base.ids import TopicId
 from corgi.base.records import restamped
-from corgi.broker.transactions.decided import Decided, Phase
 from corgi.broker.transactions.decisions import NEXT_S, Decisions
+from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from corgi.wire import transaction_messages as t
@@ -185,7 +185,7 @@ def test_a_transaction_that_touched_nothing_is_carried_out_once(monkeypatch: pyt
     write = Decisions.write
     written: list[int] = []
 
-    def spy(self: Decisions, name: str, before: Any, after: Decided, *more: Any) -> None:
+    def spy(self: Decisions, name: str, before: Any, after: TransactionState, *more: Any) -> None:
         written.append(after.state)
         write(self, name, before, after, *more)
 
@@ -203,7 +203,7 @@ def test_the_next_transaction_follows_without_a_record_of_the_end(monkeypatch: p
     written: list[int] = []
     write = Decisions.write
 
-    def spy(self: Decisions, name: str, before: Any, after: Decided, *more: Any) -> None:
+    def spy(self: Decisions, name: str, before: Any, after: TransactionState, *more: Any) -> None:
         written.append(after.state)
         write(self, name, before, after, *more)
 
@@ -227,7 +227,7 @@ def test_a_node_that_lags_behind_confirms_no_commit_of_a_transaction_that_it_has
     get = Decisions.get
     asked: list[str] = []
 
-    def late(self: Decisions, name: str) -> Decided | None:
+    def late(self: Decisions, name: str) -> TransactionState | None:
         found = get(self, name)
         asked.append(name)
         if found is None or len(asked) > 1:

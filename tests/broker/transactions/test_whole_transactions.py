@@ -10,8 +10,8 @@ from staged_world import LIFE_MS, RisenWorld, Sender
 from transaction_world import Caller, code
 
 from corgi.base.ids import NodeId, Offset
-from corgi.broker.transactions.decided import Phase
 from corgi.broker.transactions.in_doubt import STRAY_S
+from corgi.broker.transactions.record_format import Phase
 from corgi.state.fingerprint import fingerprint
 from corgi.wire import messages as m
 from corgi.wire import transaction_messages as t

@@ -170,3 +170,15 @@ def test_slices_spread_the_keys_of_one_partition() -> None:
         assert slices[key] == slice_of(key, 0, 16)
     assert min(sizes) > len(keys) / 16 / 2
     assert [slice_of(None, offset, 3) for offset in range(4)] == [0, 1, 2, 0]
+
+
+def test_a_commit_reports_each_handled_offset_once_and_no_others() -> None:
+    progress = Progress(5, [(7, 8)])
+    progress.hand_out([5, 6, 7, 8], 9)
+    progress.hand_out([20, 21], 22)  # retention has deleted 9 to 19
+    for offset in (6, 8, 20):
+        progress.done(offset)
+    assert progress.take_handled(progress.checkpoint()) == ((6, 7), (8, 9), (20, 21))
+    for offset in (5, 21):
+        progress.done(offset)
+    assert progress.take_handled(progress.checkpoint()) == ((5, 6), (21, 22))

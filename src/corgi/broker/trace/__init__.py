@@ -1,1 +1,1 @@
-"""Message traces: searches, the history index, and the assembly of what happened to a message."""
+"""Message traces: searches, the history index, and trace assembly."""

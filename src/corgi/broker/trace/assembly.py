@@ -43,6 +43,7 @@ class _Message(NamedTuple):
     events: tuple[EventInfo, ...] = ()
     producer: Producer | None = None
     slot: int = 0
+    undeliverable: bool = False  # a transaction marker
 
 
 def record_info(record: DecodedRecord) -> RecordInfo:
@@ -84,7 +85,7 @@ class Assembly:
         yield from self._read_messages(offsets)
         for offset, message in self._messages.items():
             info = None if message.record is None else record_info(message.record)
-            aborted = any(event.kind == "aborted" for event in message.events)
+            aborted = message.undeliverable or any(event.kind == "aborted" for event in message.events)
             self._timelines[offset] = Timeline(offset, info, complete=True, aborted=aborted)
         place, machine, now_ms = (self._log.topic, self._log.partition), self._group.machine, self._host.wall_ms()
         cursors = dict(machine.cursors.by_partition.get(place, {}))
@@ -131,7 +132,7 @@ class Assembly:
                 continue
             batch = yield from read_one(self._group, self._log, first)
             if batch is None or parse_header(batch.data).attributes & ATTRIBUTE_CONTROL:
-                self._messages[first] = _Message()
+                self._messages[first] = _Message(undeliverable=batch is not None)
                 continue
             inside = [offset for offset in offsets if first <= offset < batch.entry.base_offset + batch.entry.records]
             records, command = (yield from pick(batch, inside)), command_of(batch)

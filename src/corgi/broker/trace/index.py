@@ -158,8 +158,8 @@ def _settlement_ranges(settlement: Settlement) -> Iterable[Range] | None:
 class HistoryIndex:
     """The index of one Paxos group. ``segments`` are in order, and may have gaps between them.
 
-    It follows the end of the log from values that are still in memory, and never reads the disk. What was written
-    before the node started, or arrived in a snapshot, is a gap until a trace has read it.
+    It follows the end of the log from values that are still in memory, and never reads the disk. Records from
+    before the node started, or from a snapshot, are a gap until a trace has read them.
     """
 
     __slots__ = ("_last", "live", "log", "postings", "segments")
@@ -179,7 +179,7 @@ class HistoryIndex:
         return last < log.start or _fingerprint(log, last) == self._last
 
     def follow(self, group: GroupId, in_memory: InMemory) -> None:
-        """Index what was appended since the last call, and forget what retention deleted."""
+        """Index the new records, and drop the segments whose records retention has deleted."""
         log, budget = self.log, FOLLOW_POSTINGS_MAX
         while self.segments and self.segments[0].end <= log.start:
             self.evict()
@@ -258,6 +258,16 @@ class HistoryIndexes:
         if index.postings > before:
             self.enforce_limit()
         return index
+
+    def appended(self, group: GroupId, log: PartitionLog) -> None:
+        """Like ``current``, but cheap if the log is unchanged. This runs after every value that a group applies."""
+        index = self._by_group.get(group)
+        if (
+            index is None
+            or index.live.segment.end != log.end
+            or (index.segments and index.segments[0].end <= log.start)
+        ):
+            self.current(group, log)
 
     def drop(self, group: GroupId) -> None:
         self._by_group.pop(group, None)

@@ -1,4 +1,4 @@
-"""What a history record stored for each message that it settled: results, a dead letter, or a copy for a retry."""
+"""The outcome of each message that a history record settled: results, a dead letter, or a copy for a retry."""
 
 from __future__ import annotations
 

@@ -79,7 +79,7 @@ class Traces(Service):
         if history is None:
             self.indexes.drop(group.id)
         else:
-            self.indexes.current(group.id, history)
+            self.indexes.appended(group.id, history)
 
     def leader_changed(self, group: PaxosGroup) -> None:
         if not group.held:

@@ -4,7 +4,7 @@ Invariant: an event states only what a record, or the current state, proves. In 
 
 - A settlement by the broker may span messages that were settled earlier, so it counts only for an open message.
 - A committed offset also passes messages that were never delivered, so it means `done` only if the commit lists the
-  message, or if it advances from a known earlier commit.
+  message, or if it advances from a known position: an earlier commit, or the start of the partition.
 - Where the history is incomplete, the first record that covers a message need not be the one that settled it.
 """
 
@@ -130,7 +130,8 @@ class Timeline:
         elif group.settled is None and not self.complete:
             group.settled = True
         else:
-            advanced = bool(slices) and (group.settled is False or not first)
+            # The SDK's first commit has ``reset`` if it started at the end or at a time. A Kafka commit always has it.
+            advanced = bool(slices) and (group.settled is False or not first or not body.reset)
             self._passed(record, body, advanced=advanced)
 
     def _passed(self, record: HistoryRecord, body: DetailedCheckpoint, *, advanced: bool) -> None:

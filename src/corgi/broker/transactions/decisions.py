@@ -5,7 +5,7 @@ version that it replaces, so decisions need no coordinator. The node that decide
 record's group completes abandoned decisions, and aborts transactions that time out. It measures both by log time and by
 its own clock, because log time stalls after a clock that ran ahead was set back.
 
-``decided.NEXT`` lists the legal changes of a record. The client is answered when the markers are applied. Shortly
+``record_format.NEXT`` lists the legal changes of a record. The client is answered when the markers are applied. Shortly
 afterwards the record becomes done, or goes directly to the next transaction.
 
 Invariant: a marker is proposed only after its decision, or when all parts of a staged transaction are stored. A record
@@ -28,9 +28,9 @@ from corgi.base.ports import ClientSession
 from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.questions import Questions, Told
-from corgi.broker.transactions.decided import NEXT, Decided, Phase, decode, done, encode, key_of
 from corgi.broker.transactions.in_doubt import InDoubt
-from corgi.broker.transactions.questions import DECIDED, Named, Names
+from corgi.broker.transactions.questions import DECIDED, NamedState, Names
+from corgi.broker.transactions.record_format import NEXT, Phase, TransactionState, decode, done, encode, key_of
 from corgi.broker.transactions.records import Records, Then
 from corgi.state.transaction_records import TRANSACTION, StoredRecord
 from corgi.state.transaction_rules import EPOCH_MAX, encode_marker
@@ -51,11 +51,11 @@ class Decisions:
 
     def __init__(self, host: ServiceHost, questions: Questions) -> None:
         self._host = host
-        self.live: dict[GroupId, dict[bytes, Decided]] = defaultdict(dict)
+        self.live: dict[GroupId, dict[bytes, TransactionState]] = defaultdict(dict)
         self.records = Records(host, questions)
         self._questions = questions
         self._marking: dict[bytes, list[Then]] = {}
-        self._marked: dict[bytes, tuple[Decided, float]] = {}  # markers that this node applied, and when
+        self._marked: dict[bytes, tuple[TransactionState, float]] = {}  # markers that this node applied, and when
         self._finishing: dict[bytes, list[Then]] = {}
         self._aborting: set[bytes] = set()
         self._phase_since: dict[bytes, tuple[tuple[int, int, int], float]] = {}  # the last phase seen, and since when
@@ -68,28 +68,32 @@ class Decisions:
         """Return the Paxos group that stores the record of ``name``."""
         return self.records.home(name)
 
-    def get(self, name: str) -> Decided | None:
+    def get(self, name: str) -> TransactionState | None:
         """Return the record of ``name`` as this node knows it, which may be stale."""
         body = self.records.get(name).body
         return decode(body) if body else None
 
-    def ask_shown(
+    def query_for_display(
         self,
         client: ClientSession,
         asked: Mapping[GroupId, Names],
         remaining_s: float,
-        then: Callable[[Told[Named]], None],
+        then: Callable[[Told[NamedState]], None],
     ) -> None:
         """Query records for display: a transaction whose markers are applied counts as done. Raises "overloaded"."""
 
-        def on_reply(found: Told[Named]) -> None:
+        def on_reply(found: Told[NamedState]) -> None:
             for rows in found.rows.values():
-                rows[:] = [Named(one.name, done(one.decided)) if self.markers_applied(*one) else one for one in rows]
+                rows[:] = [
+                    NamedState(one.name, done(one.decided)) if self.markers_applied(*one) else one for one in rows
+                ]
             then(found)
 
         self._questions.ask(client, DECIDED, asked, remaining_s, on_reply)
 
-    def write(self, name: str, before: Decided | None, after: Decided, remaining_s: float, then: Then) -> None:
+    def write(
+        self, name: str, before: TransactionState | None, after: TransactionState, remaining_s: float, then: Then
+    ) -> None:
         """Replace the record ``before``. The result is "unsettled" if another write came first, which ``get`` then
         sees.
         """
@@ -106,7 +110,7 @@ class Decisions:
             return
         self.records.replace(name, found.version, encode(after), remaining_s, then)
 
-    def markers_applied(self, name: str, found: Decided) -> bool:
+    def markers_applied(self, name: str, found: TransactionState) -> bool:
         """Return whether the markers of this record are applied, so that it could become done."""
         marked = self._marked.get(key_of(name))
         if marked is not None and marked[0] == found:
@@ -165,7 +169,9 @@ class Decisions:
 
         self.write_markers(name, remaining_s, marked)
 
-    def mark(self, groups: tuple[GroupId, ...], found: Decided, commit: bool, remaining_s: float, then: Then) -> None:
+    def mark(
+        self, groups: tuple[GroupId, ...], found: TransactionState, commit: bool, remaining_s: float, then: Then
+    ) -> None:
         """End the producer's open transaction in ``groups``, and fence its older epochs there."""
         marks = AllOf(len(groups), then)
         now_ms = self._host.wall_ms()
@@ -239,7 +245,7 @@ class Decisions:
             if key not in self._finishing:
                 self.finish(name, SUBMIT_TIMEOUT_S, lambda error, text: None)
 
-    def _waited_ms(self, key: bytes, decided: Decided, now: float) -> float:
+    def _waited_ms(self, key: bytes, decided: TransactionState, now: float) -> float:
         """Return how long this node, as leader, has seen the transaction in its current phase."""
         how = (decided.epoch, decided.number, decided.state)
         seen, since = self._phase_since.get(key, (None, now))
@@ -248,7 +254,9 @@ class Decisions:
             return 0.0
         return (now - since) * 1000
 
-    def _check_overdue(self, group: PaxosGroup, key: bytes, decided: Decided, now_ms: int, waited_ms: float) -> None:
+    def _check_overdue(
+        self, group: PaxosGroup, key: bytes, decided: TransactionState, now_ms: int, waited_ms: float
+    ) -> None:
         name = key[1:].decode()
         if decided.state != Phase.OPEN:
             stored = group.machine.transaction_records.by_key[key]

@@ -26,9 +26,9 @@ from corgi.broker.service.barriers import META_GROUP
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.questions import Questions, Told
 from corgi.broker.service.recent import Recent
-from corgi.broker.transactions.decided import Decided
 from corgi.broker.transactions.decisions import Decisions
-from corgi.broker.transactions.questions import NAMES, Named
+from corgi.broker.transactions.questions import NAMES, NamedState
+from corgi.broker.transactions.record_format import TransactionState
 from corgi.broker.transactions.records import Then
 from corgi.state.outcomes import Outcome
 
@@ -44,7 +44,7 @@ class Fencing:
         self._decisions = decisions
         self._highest: Recent[Producer, int] = Recent(host.clock, inf)  # the last group that a successor would fence
 
-    def fence(self, name: str, written: Decided, remaining_s: float, then: Then) -> None:
+    def fence(self, name: str, written: TransactionState, remaining_s: float, then: Then) -> None:
         """Fence everything older than the record just written, in every Paxos group."""
         known = self._host.options.durable
         may_grow = self._host.groups[self._decisions.home(name)].level >= levels.REPLICA_SETS
@@ -74,7 +74,7 @@ class Fencing:
             then(OK, "")
             return
 
-        def on_reply(found: Told[Named]) -> None:
+        def on_reply(found: Told[NamedState]) -> None:
             epochs = [one.decided.epoch for one in found.all()]
             if epochs and epochs[0] > producer[1]:
                 then(TRANSACTION_FENCED, "a newer producer of this name has taken over")

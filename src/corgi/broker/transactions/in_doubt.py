@@ -29,8 +29,8 @@ from corgi.base.ids import GroupId
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.questions import Questions, Told
 from corgi.broker.service.recent import Recent
-from corgi.broker.transactions.decided import Decided, Phase
-from corgi.broker.transactions.questions import FENCE, NAMES, FenceInfo, Named
+from corgi.broker.transactions.questions import FENCE, NAMES, FenceInfo, NamedState
+from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.broker.transactions.records import CACHE_S, Records, Then
 from corgi.state.outcomes import Outcome
 from corgi.state.transaction_rules import EPOCH_MAX, encode_marker
@@ -48,12 +48,14 @@ class DecisionLog(Protocol):
 
     records: Records
 
-    def get(self, name: str) -> Decided | None: ...
+    def get(self, name: str) -> TransactionState | None: ...
 
-    def write(self, name: str, before: Decided | None, after: Decided, remaining_s: float, then: Then) -> None: ...
+    def write(
+        self, name: str, before: TransactionState | None, after: TransactionState, remaining_s: float, then: Then
+    ) -> None: ...
 
     def mark(
-        self, groups: tuple[GroupId, ...], found: Decided, commit: bool, remaining_s: float, then: Then
+        self, groups: tuple[GroupId, ...], found: TransactionState, commit: bool, remaining_s: float, then: Then
     ) -> None: ...
 
     def finish(self, name: str, remaining_s: float, then: Then) -> None: ...
@@ -71,7 +73,7 @@ class InDoubt:
         self._asking: dict[str, list[Then]] = {}
         self._open: dict[GroupId, dict[int, tuple[_At, float]]] = {}  # by producer: which transaction, since when
 
-    def committed(self, found: Decided) -> bool | None:
+    def committed(self, found: TransactionState) -> bool | None:
         """Return whether a staged transaction is committed, or None if its Paxos groups must be queried."""
         whole = True
         for group in found.groups:
@@ -88,7 +90,7 @@ class InDoubt:
                 whole = False  # the record has changed, and this node has not applied that yet
         return True if whole else None
 
-    def ended(self, found: Decided) -> bool:
+    def ended(self, found: TransactionState) -> bool:
         """Return whether a staged transaction is known to have its commit marker in every one of its groups."""
         for group in found.groups:
             fence = self._fence(group, found.producer_id)
@@ -109,7 +111,7 @@ class InDoubt:
         """Drop the cached fences of a producer that has no transaction in doubt."""
         self._reported.forget(producer_id)
 
-    def learn(self, found: Decided, remaining_s: float, then: Callable[[], None]) -> None:
+    def learn(self, found: TransactionState, remaining_s: float, then: Callable[[], None]) -> None:
         """Query the transaction's groups that are hosted elsewhere, without ending anything."""
         elsewhere = [group for group in found.groups if not self._host.groups[group].held]
         self._ask(elsewhere, found.producer_id, remaining_s, then)
@@ -125,7 +127,7 @@ class InDoubt:
 
         self._questions.ask(None, FENCE, dict.fromkeys(groups, producer_id), remaining_s, on_reply, current=False)
 
-    def settle(self, name: str, found: Decided, remaining_s: float, then: Then) -> None:
+    def settle(self, name: str, found: TransactionState, remaining_s: float, then: Then) -> None:
         """Resolve a staged transaction, and record an abort.
 
         On success, ``committed`` or the record has the outcome. "unsettled" means that another node changed the record.
@@ -156,7 +158,7 @@ class InDoubt:
         for call in self._asking.pop(name):
             call(error, text)
 
-    def _probe(self, name: str, found: Decided, remaining_s: float) -> None:
+    def _probe(self, name: str, found: TransactionState, remaining_s: float) -> None:
         """Have each group end an incomplete part, then query its state."""
         self._host.count("transactions_in_doubt")
         settled = partial(self._settled, name)
@@ -220,7 +222,7 @@ class InDoubt:
                     name, SUBMIT_TIMEOUT_S, lambda error, text: self._end_stray(group, name, producer_id, at)
                 )
 
-        def on_reply(names: Told[Named]) -> None:
+        def on_reply(names: Told[NamedState]) -> None:
             for one in names.all():
                 named(one.name)
 

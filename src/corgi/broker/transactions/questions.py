@@ -10,7 +10,7 @@ import msgspec
 from corgi.base.ids import Offset, TopicId
 from corgi.broker.service.answers import Kind
 from corgi.broker.service.host import PaxosGroup
-from corgi.broker.transactions.decided import Decided, Phase, decode, key_of
+from corgi.broker.transactions.record_format import Phase, TransactionState, decode, key_of
 from corgi.state.transaction_records import PREPARED, TRANSACTION, StoredRecord
 
 
@@ -32,11 +32,11 @@ class Names(NamedTuple):
     names: list[str] | None
 
 
-class Named(NamedTuple):
+class NamedState(NamedTuple):
     """A transactional name and its record."""
 
     name: str
-    decided: Decided
+    decided: TransactionState
 
 
 class SentBatch(NamedTuple):
@@ -52,7 +52,7 @@ class Unfinished(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """A transaction whose record is not done, or a prepared message."""
 
     name: str = ""
-    decided: Decided | None = None
+    decided: TransactionState | None = None
     prepared: PreparedMessage | None = None
 
 
@@ -111,11 +111,11 @@ def _record(group: PaxosGroup, key: bytes) -> Iterator[StoredRecord | None]:
     yield group.machine.transaction_records.by_key.get(key)
 
 
-def _decided(group: PaxosGroup, asked: Names) -> Iterator[Named | None]:
+def _decided(group: PaxosGroup, asked: Names) -> Iterator[NamedState | None]:
     records = group.machine.transaction_records.by_key
     for key in list(records) if asked.names is None else map(key_of, asked.names):
         stored = records.get(key) if key[:1] == TRANSACTION else None
-        yield None if stored is None else Named(key[1:].decode(), decode(stored.body))
+        yield None if stored is None else NamedState(key[1:].decode(), decode(stored.body))
 
 
 def _stored(group: PaxosGroup, batches: list[SentBatch]) -> Iterator[tuple[int, Offset] | None]:
@@ -130,16 +130,16 @@ def _fence(group: PaxosGroup, producer_id: int) -> Iterator[FenceInfo]:
         yield FenceInfo(fence.epoch, fence.number, fence.open, fence.whole)
 
 
-def _names(group: PaxosGroup, producer_id: int) -> Iterator[Named | None]:
+def _names(group: PaxosGroup, producer_id: int) -> Iterator[NamedState | None]:
     for one in _decided(group, Names(None)):
         yield one if one is not None and one.decided.producer_id == producer_id else None
 
 
 UNFINISHED = Kind(7, type(None), Unfinished, _unfinished)
 FENCE = Kind(9, int, FenceInfo, _fence)  # of this producer
-NAMES = Kind(10, int, Named, _names)  # transactional names of this producer
+NAMES = Kind(10, int, NamedState, _names)  # transactional names of this producer
 RECORD = Kind(16, bytes, StoredRecord, _record)  # of this key
-DECIDED = Kind(17, Names, Named, _decided)
+DECIDED = Kind(17, Names, NamedState, _decided)
 WAITING = Kind(18, list[str], PreparedMessage, _waiting)  # of these producers
 STORED = Kind(19, list[SentBatch], tuple[int, Offset], _stored)
 KINDS = (UNFINISHED, FENCE, NAMES, RECORD, DECIDED, WAITING, STORED)

@@ -16,8 +16,8 @@ from corgi.base.ids import TRANSACTIONS, GroupId, Offset
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.questions import Questions
 from corgi.broker.service.recent import Recent
-from corgi.broker.transactions.decided import key_of
 from corgi.broker.transactions.questions import RECORD
+from corgi.broker.transactions.record_format import key_of
 from corgi.state.commands import guard_record_at
 from corgi.state.outcomes import Outcome
 from corgi.state.transaction_records import ABSENT, StoredRecord, encode_record

@@ -33,9 +33,9 @@ from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.questions import Questions, Told
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
-from corgi.broker.transactions.decided import Decided, Phase
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.questions import STORED, SentBatch
+from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.broker.transactions.transactions import IN_MEMORY, Call, Transactions
 from corgi.state.outcomes import Outcome
 from corgi.state.transaction_rules import StagedCheckpoint, encode_transaction_open
@@ -185,7 +185,7 @@ class _Request:
 
     # -- sending ------------------------------------------------------------------------------------------------------
 
-    def _send(self, call: Call, found: Decided) -> None:
+    def _send(self, call: Call, found: TransactionState) -> None:
         """Write the record and all parts concurrently."""
         message = self._message
         fencing, producer = self._transactions.fencing, (message.producer_id, message.producer_epoch)
@@ -215,9 +215,9 @@ class _Request:
             body = encode_append(batch.topic, batch.partition, batch.bytes)
             self._submit(call, batch.group, CommandKind.DATA, body, number)
 
-    def _staged(self) -> Decided:
+    def _staged(self) -> TransactionState:
         message = self._message
-        return Decided(
+        return TransactionState(
             message.producer_id,
             message.producer_epoch,
             message.number,

@@ -29,10 +29,10 @@ from corgi.broker.service.new_producers import NewProducers
 from corgi.broker.service.producer_names import NameNotes
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
-from corgi.broker.transactions.decided import Decided, Phase
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.fencing import Fencing
 from corgi.broker.transactions.questions import Unfinished
+from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.broker.transactions.records import Records
 from corgi.state.commands import CursorGuard, guard_cursor_at, guard_producer_at
 from corgi.state.cursors import CheckpointRecord, CursorKey, encode_checkpoint
@@ -49,7 +49,7 @@ IN_MEMORY = "a transaction cannot include topics with durability memory: a power
 _replace = msgspec.structs.replace
 
 Answer = Callable[[int, str], None]
-Initialised = Callable[[int, str, Decided | None], None]
+Initialised = Callable[[int, str, TransactionState | None], None]
 Request = t.OpenTransaction | t.EndTransaction | t.Transact
 
 
@@ -150,16 +150,16 @@ class Transactions:
     # -- init ---------------------------------------------------------------------------------------------------------
 
     def init(self, client: ClientSession, correlation: int, message: t.InitTransactions) -> None:
-        def answer(error: int, text: str, found: Decided | None) -> None:
+        def answer(error: int, text: str, found: TransactionState | None) -> None:
             if found is None:
                 _reply(client, correlation, t.InitTransactionsReply(error, text))
             else:
                 reply = t.InitTransactionsReply(OK, "", found.producer_id, found.epoch, found.number)
                 _reply(client, correlation, reply)
 
-        self.become(message.name, message.client, message.timeout_ms, answer)
+        self.init_producer(message.name, message.client, message.timeout_ms, answer)
 
-    def become(
+    def init_producer(
         self,
         name: str,
         client: str,
@@ -175,7 +175,7 @@ class Transactions:
         producer ID and epoch to continue from; the result is "transaction-fenced" if another producer has taken the
         name since.
         """
-        became: list[Decided] = []
+        became: list[TransactionState] = []
 
         def answered(error: int, text: str) -> None:
             found = became[-1] if became and not error else None
@@ -203,19 +203,21 @@ class Transactions:
             elif not self._producers.ready:
                 self._producers.prepare(call.run)
             else:
-                self._become(name, found, call, became, life_ms)
+                self._write_epoch(name, found, call, became, life_ms)
 
         Call(self._host, self._decisions.records, name, timeout_ms, step, answered).run()
 
-    def _become(self, name: str, found: Decided | None, call: Call, became: list[Decided], life_ms: int) -> None:
+    def _write_epoch(
+        self, name: str, found: TransactionState | None, call: Call, became: list[TransactionState], life_ms: int
+    ) -> None:
         """Write the next epoch, or the first epoch of a new producer ID, and fence the previous one in every group."""
-        fences: list[Decided] = []
+        fences: list[TransactionState] = []
         before = found
         if found is not None and self._home_level(name) >= levels.STAGED_TRANSACTIONS:
             # Parts of the next transaction may be stored without a record, so that one is ended too.
             found = _replace(found, number=found.number + 1)
         if found is None or found.epoch >= EPOCH_MAX - 1:
-            mine = Decided(self._new_id(), 0, 0 if found is None else found.number, life_ms=life_ms)
+            mine = TransactionState(self._new_id(), 0, 0 if found is None else found.number, life_ms=life_ms)
             fences += [] if found is None else [_replace(found, epoch=EPOCH_MAX)]
         else:
             mine = _replace(found, epoch=found.epoch + 1, timed_out=False, life_ms=life_ms)
@@ -295,7 +297,9 @@ class Transactions:
 
         self._run(message.name, message.timeout_ms, step, answer)
 
-    def _opened(self, found: Decided, number: int, message: t.OpenTransaction, call: Call) -> Decided | None:
+    def _opened(
+        self, found: TransactionState, number: int, message: t.OpenTransaction, call: Call
+    ) -> TransactionState | None:
         """Return the record with the transaction open, or None if ``call`` will run again."""
         if found.number == number and found.state != Phase.OPEN:
             code: Code = "transaction-aborted" if found.timed_out else "transaction-ended"
@@ -313,7 +317,7 @@ class Transactions:
             return None
         now_ms = self._decisions.records.now_ms(message.name)
         life_ms = message.life_ms or found.life_ms or LIFE_MS
-        return Decided(found.producer_id, found.epoch, number, Phase.OPEN, life_ms=life_ms, started_ms=now_ms)
+        return TransactionState(found.producer_id, found.epoch, number, Phase.OPEN, life_ms=life_ms, started_ms=now_ms)
 
     def _open_in_groups(self, message: t.OpenTransaction, call: Call, done: Callable[[Call, int, str], None]) -> None:
         """Open the transaction in its Paxos groups. The record must already list them."""
@@ -380,7 +384,7 @@ class Transactions:
 
         Call(self._host, self._decisions.records, name, timeout_ms, step, explained).run()
 
-    def known(self, message: Request, call: Call) -> Decided | None:
+    def known(self, message: Request, call: Call) -> TransactionState | None:
         """Return the record if the request's producer and number are current, or None if ``call`` will run again.
 
         Raises:
@@ -497,14 +501,14 @@ def _touched(message: t.OpenTransaction) -> list[tuple[TopicId, int]]:
     return [*message.partitions, *((one.topic, one.partition) for one in message.checkpoints)]
 
 
-def _number_of(found: Decided, message: Request) -> int:
+def _number_of(found: TransactionState, message: Request) -> int:
     """Return the number of the transaction that the request means, according to the record."""
     if message.number >= 0:
         return message.number
     return found.number + (message.number == OPEN_OR_NEXT and found.state != Phase.OPEN)
 
 
-def _still_owns_name(found: Decided | None, mine: tuple[int, int]) -> bool:
+def _still_owns_name(found: TransactionState | None, mine: tuple[int, int]) -> bool:
     """Return whether no other producer took the name after ``mine``. An epoch raised by a timeout does not count."""
     if found is None:
         return False
@@ -513,7 +517,9 @@ def _still_owns_name(found: Decided | None, mine: tuple[int, int]) -> bool:
     )
 
 
-def _joined(found: Decided, groups: set[GroupId], partitions: Iterable[tuple[TopicId, int]]) -> Decided:
+def _joined(
+    found: TransactionState, groups: set[GroupId], partitions: Iterable[tuple[TopicId, int]]
+) -> TransactionState:
     """Return the record with these groups and partitions added."""
     return _replace(
         found,

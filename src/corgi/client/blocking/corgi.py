@@ -373,10 +373,10 @@ class Corgi:
         timer: str | None = None,
         since: Duration | datetime = "1h",
         until: Duration | datetime | None = None,
-        limit: int = 20,
+        limit: int | None = None,
         include_deleted: bool = False,
         include_timers: bool = False,
-        most: int | None = None,
+        most: int = 20,
     ) -> list[MessageTrace]:
         return self._thread.call(
             lambda: self._mq.trace(

@@ -1,4 +1,4 @@
-"""``mq.events``: a stream of what consumer groups do with messages, read from the same records as traces."""
+"""``mq.events``: a stream of consumer group events, read from the same records as traces."""
 
 from __future__ import annotations
 

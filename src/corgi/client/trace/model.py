@@ -32,7 +32,7 @@ class TraceEvent(msgspec.Struct, frozen=True):
 
     Attributes:
         timestamp: Milliseconds since 1970. For an event that describes the current state, the time of the trace.
-        kind: What happened.
+        kind: The type of the event.
         group: The consumer group, or "" if the event does not belong to one.
         by: The name of the producer, consumer or group member, if known.
         attempt: The number of the attempt, for `given` and `failed`.
@@ -59,7 +59,7 @@ class TraceEvent(msgspec.Struct, frozen=True):
 
 
 class MessageTrace(msgspec.Struct, frozen=True):
-    """A message and what happened to it.
+    """A message and its events.
 
     Attributes:
         message: The message. If it was deleted, only its topic, partition and offset are set. If it is a timer, its

@@ -6,8 +6,8 @@ from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
 from corgi.broker.service.questions import Told
-from corgi.broker.transactions.decided import Decided, Phase
-from corgi.broker.transactions.questions import Named, Names
+from corgi.broker.transactions.questions import NamedState, Names
+from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64
 from corgi.kafka.errors import Code, transaction_code_of
@@ -46,7 +46,7 @@ def handle(call: Call[Request]) -> None:
         return
     decisions = call.context.services.transactions.decisions
 
-    def told(records: Told[Named]) -> None:
+    def told(records: Told[NamedState]) -> None:
         shown = dict(records.all())
         states = []
         for name in names:
@@ -57,10 +57,10 @@ def handle(call: Call[Request]) -> None:
     homes: dict[GroupId, list[str]] = {}
     for name in names:
         homes.setdefault(decisions.home(name), []).append(name)
-    decisions.ask_shown(call.session, {home: Names(some) for home, some in homes.items()}, CONFIRM_S, told)
+    decisions.query_for_display(call.session, {home: Names(some) for home, some in homes.items()}, CONFIRM_S, told)
 
 
-def _describe(call: Call[Request], name: str, found: Decided | None) -> State:
+def _describe(call: Call[Request], name: str, found: TransactionState | None) -> State:
     refused = call.refusal(Operation.DESCRIBE, Kind.TRANSACTIONAL_ID, name)
     if refused:
         return State(refused, name)

@@ -14,7 +14,7 @@ from typing import Annotated
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.command import Buffer
 from corgi.base.ports import Message
-from corgi.broker.transactions.decided import Decided
+from corgi.broker.transactions.record_format import TransactionState
 from corgi.kafka.api import Api, Call, bodies, error_of
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since
 from corgi.kafka.errors import Code, transaction_code_of
@@ -81,7 +81,7 @@ def _idempotent(call: Call[Request]) -> None:
 def _transactional(call: Call[Request], name: str) -> None:
     request = call.request
 
-    def began(error: int, _text: str, found: Decided | None) -> None:
+    def began(error: int, _text: str, found: TransactionState | None) -> None:
         if found is None:
             call.answer(Response(0, code_in_transaction(error, call.version, _FENCED_SINCE)))
         else:
@@ -89,7 +89,7 @@ def _transactional(call: Call[Request], name: str) -> None:
 
     mine = (request.producer_id, request.producer_epoch) if request.producer_id >= 0 else None
     transactions = call.context.services.transactions.transactions
-    transactions.become(name, call.client_id, PATIENCE_MS, began, life_ms=request.timeout_ms, mine=mine)
+    transactions.init_producer(name, call.client_id, PATIENCE_MS, began, life_ms=request.timeout_ms, mine=mine)
 
 
 API = Api(22, "InitProducerId", (0, 4), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

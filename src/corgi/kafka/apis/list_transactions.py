@@ -11,8 +11,8 @@ from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
 from corgi.broker.service.questions import Told
-from corgi.broker.transactions.decided import Decided, Phase
-from corgi.broker.transactions.questions import Named, Names
+from corgi.broker.transactions.questions import NamedState, Names
+from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since
 from corgi.kafka.errors import Code, transaction_code_of
@@ -47,7 +47,7 @@ def handle(call: Call[Request]) -> None:
     context = call.context
     unknown = tuple([state for state in call.request.states if state not in STATES])
 
-    def told(records: Told[Named]) -> None:
+    def told(records: Told[NamedState]) -> None:
         if records.errors:
             call.answer(Response(0, transaction_code_of(records.error)))
             return
@@ -58,10 +58,10 @@ def handle(call: Call[Request]) -> None:
     mine = context.node.options.node
     durable = context.node.groups[: context.node.options.groups]  # these store the transaction records
     groups = {group.id: Names(None) for group in durable if context.lead(group.id, alive).leader == mine}
-    context.services.transactions.decisions.ask_shown(call.session, groups, CONFIRM_S, told)
+    context.services.transactions.decisions.query_for_display(call.session, groups, CONFIRM_S, told)
 
 
-def _matching(call: Call[Request], records: Told[Named]) -> Iterator[State]:
+def _matching(call: Call[Request], records: Told[NamedState]) -> Iterator[State]:
     request = call.request
     now_ms = call.context.node.wall_ms()
     for name, found in records.all():
@@ -77,7 +77,7 @@ def _matching(call: Call[Request], records: Told[Named]) -> Iterator[State]:
         yield State(name, found.producer_id, state)
 
 
-def _older(found: Decided, than_ms: int) -> bool:
+def _older(found: TransactionState, than_ms: int) -> bool:
     return found.state in (Phase.OPEN, Phase.STAGED) and found.started_ms < than_ms
 
 

@@ -13,9 +13,9 @@ from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.group import ConsumerGroup, Member
-from corgi.broker.transactions.decided import Decided
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.in_doubt import InDoubt
+from corgi.broker.transactions.record_format import TransactionState
 from corgi.broker.transactions.transactions import Transactions as Deciders
 from corgi.client.core.progress import Progress, Range
 from corgi.sim.mutants.mutant import PLAIN, Mutant
@@ -84,7 +84,12 @@ def commit_on_one_participant() -> tuple[object, str, Callable[..., Any]]:
     mark = Decisions.mark
 
     def torn(
-        self: Decisions, groups: tuple[GroupId, ...], found: Decided, commit: bool, patience_s: float, then: Any
+        self: Decisions,
+        groups: tuple[GroupId, ...],
+        found: TransactionState,
+        commit: bool,
+        patience_s: float,
+        then: Any,
     ) -> None:
         if not commit or len(groups) < 2:
             mark(self, groups, found, commit, patience_s, then)
@@ -98,7 +103,7 @@ def commit_on_one_participant() -> tuple[object, str, Callable[..., Any]]:
 def commit_what_is_incomplete() -> tuple[object, str, Callable[..., Any]]:
     committed = InDoubt.committed
 
-    def hasty(self: InDoubt, found: Decided) -> bool | None:
+    def hasty(self: InDoubt, found: TransactionState) -> bool | None:
         return committed(self, found) is not False
 
     return InDoubt, "committed", hasty

@@ -48,7 +48,7 @@ NEXT = {
 }  # docs/adr/0009-transactions.md has this table
 
 
-class Decided(msgspec.Struct, frozen=True, array_like=True, gc=False):
+class TransactionState(msgspec.Struct, frozen=True, array_like=True, gc=False):
     """The body of a record. ``committed`` and ``timed_out`` describe transaction ``number`` once it is done."""
 
     producer_id: int
@@ -64,10 +64,10 @@ class Decided(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
 
 encode = msgspec.msgpack.Encoder().encode
-decode = msgspec.msgpack.Decoder(Decided).decode
+decode = msgspec.msgpack.Decoder(TransactionState).decode
 
 
-def done(found: Decided) -> Decided:
+def done(found: TransactionState) -> TransactionState:
     """Return the record as it is once the markers are applied."""
     committed = found.state in (Phase.COMMIT, Phase.STAGED)
     return msgspec.structs.replace(found, state=Phase.DONE, committed=committed, groups=(), partitions=())
