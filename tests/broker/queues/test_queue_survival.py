@@ -6,12 +6,14 @@ import pytest
 from tests.broker.queues.queue_world import GROUP, TOPIC, Client, World
 
 from corgi.base import errors
+from corgi.base.batch import MAGIC
+from corgi.base.compiled_codec import encoder
 from corgi.broker.key_index import memtable, merging
 from corgi.broker.key_index.indexer import Indexer
 from corgi.broker.queues import dispatch, leading, queue_files
 from corgi.state import settled
 from corgi.wire.group_messages import ResetGroup
-from corgi.wire.messages import DeleteRecords, DeleteTopic
+from corgi.wire.messages import DeleteRecords, DeleteTopic, Produce
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 from corgi.wire.queue_messages import FindHotQueues, FindQueues, SettleMessages, StillWorking, StopWork, Work, WorkEnded
 
@@ -107,6 +109,16 @@ def test_a_full_retry_table_is_reported_and_delays_nobody_else(monkeypatch: pyte
     assert (world.client.taken, world.left()) == ([0, 1, 2, 3, 4], [0, 1, 2, 4])
     assert world.services.settling.gauges() == {"queue_retries_waiting": 2, "queue_retry_tables_full": 1}
     assert (world.counted("queue_retries_not_recorded"), len(world.logged("retry-table-full"))) == (1, 1)
+
+
+def test_a_batch_whose_records_claim_other_offsets_is_refused() -> None:
+    world, builder = World(), encoder(MAGIC, 0, 0, -1, -1, -1, 1000)
+    for delta in (1, 1):
+        builder.append(delta, 1, b"anna", b"v", [])
+    batch = bytes(builder.build())
+    reply = world.request(Produce(2, 5000, ((TOPIC, 0, len(batch)),)), batch)
+    assert "offset deltas" in str(reply)
+    assert world.left() == []
 
 
 # -- resets
@@ -216,6 +228,21 @@ def test_deleting_a_topic_deletes_its_derived_files() -> None:
     world.ask(DeleteTopic("inbox"))
     world.run(2.0)
     assert [node.services.key_indexes.files.sizes() for node in world.nodes.values()] == [{}] * 3
+
+
+@pytest.mark.usefixtures("small_runs")
+def test_the_index_shrinks_with_the_log_when_one_message_is_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("corgi.broker.topics.reclaim_pass.WASTE_BYTES_MIN", 1)
+    world = World(cleanup="settled", cleanup_groups="app")
+    publish_mixed(world, 10)
+    world.done(*range(1, 200))
+    world.run(30.0)
+    [indexer] = world.services.key_indexes.indexers.values()
+    assert sum(run.footer.count for run in indexer.index.runs) <= 21
+    rebuilt = world.counted("key_index_runs_shrunk")
+    world.run(5.0)
+    assert world.counted("key_index_runs_shrunk") == rebuilt
+    assert world.read(b"star").taken == [0]
 
 
 # -- hot queues

@@ -43,9 +43,10 @@ def check_writable(
     if route.keyed:  # if no other check needs the records, they are not held in memory together
         _check_keys(iter_batch(batch, checked=True) if records is None else records)
     if route.queues is not None and records is not None:
-        if parse_header(batch).attributes & ATTRIBUTE_TRANSACTIONAL:
+        header = parse_header(batch)
+        if header.attributes & ATTRIBUTE_TRANSACTIONAL:
             raise CorgiError("invalid-record", "a topic with queues does not accept transactions across Paxos groups")
-        _check_queues(records, route.queues, route.partition, placed=placed)
+        _check_queues(records, header.base_offset, route.queues, route.partition, placed=placed)
     if route.delays is not None and not later:
         check_undelayed(batch, parse_header(batch), route.delays(), records)
     return records
@@ -57,9 +58,13 @@ def _check_keys(records: Iterable[DecodedRecord]) -> None:
             raise CorgiError("invalid-record", "the topic is compacted by key, but a record has no key")
 
 
-def _check_queues(records: list[DecodedRecord], queues: KeyedPartitions, partition: int, *, placed: bool) -> None:
+def _check_queues(
+    records: list[DecodedRecord], first: int, queues: KeyedPartitions, partition: int, *, placed: bool
+) -> None:
     """Check that each record has a key, and is in the partition in which readers look for that key's queue."""
-    for record in records:
+    for expected, record in enumerate(records, first):
+        if record.offset != expected:  # consumers would settle another message than the one they handled
+            raise CorgiError("invalid-record", "the offset deltas of a batch must count up from 0")
         if record.key is None:
             raise CorgiError("invalid-record", "the topic has queues, but a record has no key to name its queue")
         if not placed and queues[record.key] != partition:
