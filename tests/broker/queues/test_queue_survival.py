@@ -314,3 +314,18 @@ def test_the_readers_of_one_client_share_the_command_that_attaches_them() -> Non
     world.run(0.2)
     assert [reply.error for reply in world.client.told] == [0] * 200
     assert sum(log.end for log in checkpoints) - before == 1
+
+
+def test_a_backoff_holds_when_the_worker_still_claimed_the_message_at_a_new_leader() -> None:
+    """The retry was recorded, but the reply had not reached the worker when the leader died."""
+    world = World()
+    world.publish(b"anna")
+    world.work(5)
+    fail(world, 0)
+    world.kill(world.leader())
+    world.run(2.0)
+    world.work(5, number=2, held=(0,))
+    world.ask(StillWorking((), (2,)))
+    world.work(5, number=3)
+    world.run(1.0)
+    assert world.client.taken == [0]

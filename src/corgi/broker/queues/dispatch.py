@@ -23,7 +23,7 @@ from corgi.base.ids import Offset
 from corgi.broker.key_index.census import unsettled
 from corgi.broker.key_index.index import UNREADABLE
 from corgi.broker.queues.containment import contained
-from corgi.broker.queues.queue_state import CAREFUL_MAX, SHARDS, Queue, QueueTable, Taker
+from corgi.broker.queues.queue_state import CAREFUL_MAX, NO_OFFSET, SHARDS, Queue, QueueTable, Taker
 from corgi.broker.queues.rounds import NEW, Rounds
 from corgi.broker.queues.sources import Source
 from corgi.state.settled import Settled
@@ -451,6 +451,7 @@ class Dispatch:
                 (taker, claimed) for taker, claimed in claims if taker.client is not client or claimed < offset
             ]
         self._return(queue, queue.out[queue.out.index(offset) :])
+        queue.cleared = offset
         self._wait(queue, until_ms)
         if not queue.out:
             self._rest(queue)
@@ -464,13 +465,18 @@ class Dispatch:
         return [queue.out[0] for queue in queues]
 
     @contained()
-    def give_back(self, taker: Taker, kept: Collection[Offset] = ()) -> None:
-        """Take back all messages of a taker except ``kept``. This does not count as an attempt."""
+    def give_back(self, taker: Taker, kept: Collection[Offset] = (), *, locked: bool = True) -> None:
+        """Take back all messages of a taker except ``kept``. This does not count as an attempt.
+
+        ``locked``: their times in the retry table are the taker's locks, which end now. Otherwise they are backoffs,
+        which may have been recorded without this dispatcher hearing of the failure, and still apply.
+        """
         for claims in (self._claims, *self._rivals.values()):
             claims[:] = [(one, offset) for one, offset in claims if one is not taker or offset in kept]
         for queue in {queue.name: queue for queue in taker.out.values()}.values():
             if returned := [offset for offset in queue.out if offset not in kept]:
                 self._return(queue, returned)
+                queue.cleared = returned[0] if locked else NO_OFFSET
                 if not queue.out:
                     self._rest(queue)
 
@@ -495,7 +501,6 @@ class Dispatch:
             self._release(queue, offset)
         queue.known = sorted({*queue.known, *[offset for offset in offsets if offset < queue.next]})
         queue.more |= offsets[-1] >= queue.next
-        queue.cleared = offsets[0]
 
     # -- changes of the settled set that no worker made ---------------------------------------------------------------
 

@@ -179,7 +179,7 @@ class Queues(Service):
         worker.reattach(attachment)
         settled = work.dispatch.settled
         held = [offset for offset in message.held if not settled.has(offset)]
-        work.dispatch.give_back(worker, frozenset(held))
+        work.dispatch.give_back(worker, frozenset(held), locked=False)
         if attachment.session in work.absent:  # its first request may have been delayed, and it has more by now
             work.dispatch.keep(worker, held)
         return worker
@@ -268,7 +268,7 @@ class Queues(Service):
         worker.ended = True
         if work.part.ended:
             return
-        work.dispatch.give_back(worker)
+        work.dispatch.give_back(worker, locked=False)
         if work.dispatch.leave(worker) and worker.queue is not None:
             work.part.remove_reader(worker.queue, work)
         work.idle.pop(worker, None)
