@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
+from dataclasses import replace
 
 import pytest
 from storage_scene import BUSY, GROUPS, Scene
@@ -243,6 +244,21 @@ def test_retention_bounds_the_disk() -> None:
         disk = scene.cluster.computers[NodeId(node)].disk
         assert len(disk.segments) <= 8
     assert scene.stored(2)[-1] == 400
+
+
+@pytest.mark.parametrize("batches", [70, 100])
+def test_an_emptied_log_keeps_no_dead_segment(batches: int) -> None:
+    scene = Scene(config={"retention_ms": "2000"})
+    for node in scene.cluster.members:
+        process = scene.cluster.process_of(node)
+        assert process is not None
+        process.node.options = replace(process.node.options, snapshot_segments=4)
+    scene.write(1, batches, trim=False)
+    scene.run(6.0)
+    process = scene.cluster.process_of(NodeId(1))
+    assert process is not None
+    assert scene.log(1).count == 0
+    assert min(process.node.wal.segments()) == process.node.wal.segment > 1
 
 
 def test_retention_by_age_empties_a_quiet_partition() -> None:

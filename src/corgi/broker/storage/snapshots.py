@@ -346,12 +346,14 @@ class Snapshotter:
         """Return the segments between two snapshots of a group. Large snapshots are taken less often, to limit their
         cost.
 
-        On a full disk the current segment does not advance, so every earlier segment should become deletable.
+        On a full disk the current segment does not advance, so every earlier segment should become deletable. The same
+        goes for a nearly empty log, where one dead segment would be most of the disk space in use.
         """
         if self._disk_space.full:
             return 1
-        options = self._ctx.options
-        return max(options.snapshot_segments, 4 * sum(self.sizes) // self._values.space.segment_bytes)
+        space = self._values.space
+        segments = 1 if 2 * space.live_bytes < space.segment_bytes else self._ctx.options.snapshot_segments
+        return max(segments, 4 * sum(self.sizes) // space.segment_bytes)
 
     def _renew(self, group: Group) -> bool:
         """Start a snapshot or rename, so that the group's scan begins later.
