@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
-import importlib
 import os
 import shutil
 from collections import OrderedDict
@@ -14,6 +13,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import TypeVar
 
+from corgi.base import lazy_numpy
 from corgi.base.errors import CorgiError
 from corgi.base.ports import Stored
 from corgi.runtime.folder import DERIVED
@@ -67,7 +67,7 @@ class DerivedFolder:
         self._run(lambda: self._delete(name), lambda _: None)
 
     def warm_up(self) -> None:
-        self._run(lambda: importlib.import_module("numpy"), lambda _: None)
+        self._run(lazy_numpy.load, lambda _: None)
 
     def close(self) -> None:
         """Wait for the call in progress and cancel the others. No ``done`` is called afterwards."""

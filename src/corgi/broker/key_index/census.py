@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from typing import TYPE_CHECKING
 
-from corgi.base.lazy_numpy import np
+from corgi.base.lazy_numpy import is_loaded, np
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
 from corgi.broker.key_index.merging import aligned, hash_streams
 from corgi.broker.key_index.runs import Postings, summed
@@ -48,10 +48,10 @@ def unsettled(settled: Settled, offsets: list[int]) -> list[int]:
     """Return those of these ascending offsets that are not settled."""
     if not offsets or (not settled.pieces and offsets[0] >= settled.floor):
         return offsets
-    if len(offsets) <= SCALAR_MAX:
-        return [offset for offset in offsets if not settled.has(offset)]
-    if offsets[-1] - offsets[0] + 1 == len(offsets):  # always so without queues, where numpy has not been preloaded
+    if len(offsets) > SCALAR_MAX and offsets[-1] - offsets[0] + 1 == len(offsets):
         return list(settled.open_in(offsets[0], offsets[-1] + 1))
+    if len(offsets) <= SCALAR_MAX or not is_loaded():
+        return [offset for offset in offsets if not settled.has(offset)]
     column = np.array(offsets, np.int64)
     kept: list[int] = column[OpenMask(settled, offsets[0], offsets[-1] + 1)(column)].tolist()
     return kept

@@ -7,7 +7,7 @@ from bisect import bisect_left
 from collections.abc import Iterable
 
 from corgi.base.ids import LeaderEpoch, Offset
-from corgi.base.lazy_numpy import np
+from corgi.base.lazy_numpy import is_loaded, np
 from corgi.base.limits import MIB
 from corgi.broker.key_index.runs import SPAN_MAX, Footer, Postings, RunWriter
 
@@ -44,7 +44,7 @@ class Memtable:
     def find(self, key_hash: int, first: int, limit: int) -> list[int]:
         """Return the first ``limit`` offsets of a key at or after ``first``."""
         start = bisect_left(self.offsets, first)
-        if len(self.hashes) - start > SHORT_SEARCH:
+        if len(self.hashes) - start > SHORT_SEARCH and is_loaded():
             positions = (np.frombuffer(self.hashes, np.int64)[start:] == key_hash).nonzero()[0][:limit]
             return [self.offsets[start + i] for i in positions.tolist()]
         return [self.offsets[i] for i, one in enumerate(self.hashes[start:], start) if one == key_hash][:limit]
