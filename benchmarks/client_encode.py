@@ -66,7 +66,7 @@ class AgreeableNode:
         done(answer, NOTHING)
         self._shell.wake()
 
-    def tell(self, message: WireMessage, payload: Sequence[Buffer] = ()) -> None: ...
+    def send_oneway(self, message: WireMessage, payload: Sequence[Buffer] = ()) -> None: ...
 
     def buffered(self) -> int:
         return 0

@@ -81,7 +81,7 @@ class MemoryWal:
 
     segment_bytes = 2**40
     segment = 0
-    room = 2**40
+    unused_bytes = 2**40
 
     @property
     def synced_position(self) -> Position:

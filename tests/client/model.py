@@ -68,7 +68,7 @@ class ModelLink:
         self.open.append(request)
         self.cluster.received(request)
 
-    def tell(self, message: Any, payload: Sequence[Any] = ()) -> None:
+    def send_oneway(self, message: Any, payload: Sequence[Any] = ()) -> None:
         assert self.up
         self.told.append((message, b"".join(payload)))
 

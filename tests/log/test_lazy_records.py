@@ -131,7 +131,7 @@ def test_when_no_segment_is_left_lazy_records_are_synced_all_the_same(left: int)
     slot, size = 1, 1000
     while size == 1000:
         slot += 1
-        room = log.journal.room - RECORD_HEADER_BYTES - left
+        room = log.journal.unused_bytes - RECORD_HEADER_BYTES - left
         size = 1000 if room > 2500 else room
         log.journal.append(lazy(slot, bytes(size)))
         end = place(take(log), end=True)

@@ -135,6 +135,6 @@ def test_nothing_is_repeated_to_a_node_that_is_not_heard(world: World) -> None:
 
 
 def test_a_commit_is_told_once_unless_a_new_slot_tells_it(world: World) -> None:
-    world.followers.tell(Slot(3))
-    world.followers.tell(Slot(3))
+    world.followers.broadcast_commit(Slot(3))
+    world.followers.broadcast_commit(Slot(3))
     assert world.commits == [(FAST, 3), (SLOW, 3)]

@@ -76,7 +76,7 @@ def test_a_heartbeat_that_has_overtaken_values_asks_for_none_of_them(world: Worl
 def test_what_does_not_come_is_asked_for(world: World) -> None:
     world.learner.commit(BALLOT, Slot(3), LEADER, ahead=True)
     world.time += COMING_S * 1.1
-    world.learner.hear_of(OTHER, Slot(3))
+    world.learner.note_chosen(OTHER, Slot(3))
     assert world.asked == [(OTHER, 1, 3)]
 
 
@@ -93,12 +93,12 @@ def test_a_gap_that_the_data_link_tells_is_asked_for_at_once_and_not_what_is_her
 
 
 def test_a_question_is_repeated_ever_later(world: World) -> None:
-    world.learner.ask(LEADER, Slot(3))
+    world.learner.request(LEADER, Slot(3))
     times = []
     for _ in range(100):
         world.time += LEARN_RETRY_S / 10
         before = len(world.asked)
-        world.learner.ask(LEADER, Slot(3))
+        world.learner.request(LEADER, Slot(3))
         if len(world.asked) > before:
             times.append(round((world.time - 100.0) / LEARN_RETRY_S))
     assert times == [1, 3, 7]
@@ -107,9 +107,9 @@ def test_a_question_is_repeated_ever_later(world: World) -> None:
 def test_a_second_answer_leads_to_no_second_question(world: World) -> None:
     """A slow link: what was asked for twice comes twice, part by part. Each part asked for the next one, so that there
     were twice as many questions with each that was repeated, until the node did nothing else."""
-    world.learner.ask(LEADER, Slot(9))
+    world.learner.request(LEADER, Slot(9))
     world.time += LEARN_RETRY_S
-    world.learner.ask(LEADER, Slot(9))
+    world.learner.request(LEADER, Slot(9))
     assert len(world.asked) == 2
     for slot in range(1, 9):
         world.tell(slot, slot, 9)
@@ -120,23 +120,23 @@ def test_a_second_answer_leads_to_no_second_question(world: World) -> None:
 
 def test_a_full_disk_does_not_ask_in_a_circle(world: World) -> None:
     """There is room for copies, but not for this value: the answer would be the same, as fast as the links are."""
-    world.learner.ask(LEADER, Slot(3))
+    world.learner.request(LEADER, Slot(3))
     world.room = False
     world.tell(1, 3, prefix=3)
-    world.learner.ask(LEADER, Slot(3))
+    world.learner.request(LEADER, Slot(3))
     assert len(world.asked) == 1
     world.room = True
     world.time += LEARN_RETRY_S * 1.1
-    world.learner.ask(LEADER, Slot(3))
+    world.learner.request(LEADER, Slot(3))
     assert len(world.asked) == 2
 
 
 def test_no_more_is_asked_for_than_the_disk_writes(world: World) -> None:
     world.writes = True
-    world.learner.ask(LEADER, Slot(3))
+    world.learner.request(LEADER, Slot(3))
     assert world.asked == []
     world.writes = False
-    world.learner.ask(LEADER, Slot(3))
+    world.learner.request(LEADER, Slot(3))
     assert world.asked == [(LEADER, 1, 3)]
 
 

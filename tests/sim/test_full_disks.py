@@ -100,4 +100,4 @@ def test_messages_in_flight_do_not_take_the_reserve() -> None:
     for node in NODES:
         process = scene.cluster.process_of(node)
         assert process is not None
-        assert process.node.wal.room > process.node.wal.segment_bytes // 8
+        assert process.node.wal.unused_bytes > process.node.wal.segment_bytes // 8

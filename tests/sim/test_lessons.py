@@ -142,7 +142,7 @@ def test_a_leader_that_learns_another_value_than_it_proposed_leads_no_more(repli
 
 def test_a_leader_is_believed_in_the_ballot_in_which_it_lives(replica: Replica, host: Host) -> None:
     """Forwards named the higher ballot of a leader that was gone; the living one refused them for ever."""
-    replica.heard_of(OTHER, NEW, Slot(0), lives=True)
+    replica.on_heartbeat_entry(OTHER, NEW, Slot(0), lives=True)
     assert (replica.leader, replica.ballot) == (OTHER, NEW)
     replica.prepare_fresh_ballot()
     replica.peer_lost(OTHER)
@@ -159,7 +159,7 @@ def test_a_leader_that_hears_of_a_higher_ballot_leads_no_more(replica: Replica, 
     replica.on_promise(LEADER, Promise(G, replica.acceptor.promised, Slot(0), ()), memoryview(b""))
     assert replica.tenure is not None
     higher = make_ballot(9, OTHER)
-    replica.heard_of(LEADER, higher, Slot(0), lives=lives)
+    replica.on_heartbeat_entry(LEADER, higher, Slot(0), lives=lives)
     assert replica.tenure is None
     assert (replica.takeover.at is None) == lives, "it prepares anew unless that leader lives"
     if lives:

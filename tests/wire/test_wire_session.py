@@ -82,7 +82,7 @@ def test_requests_answers_and_pushes_arrive_as_they_were_sent() -> None:
     pair = Pair()
     first = pair.client.request(m.Produce(2, 1000, ((TopicId(16), 0, 61), (TopicId(16), 5, 61))), (BATCH, BATCH))
     second = pair.client.request(m.Ping())
-    pair.client.tell(m.Credit(((1, 1000),)))
+    pair.client.send_oneway(m.Credit(((1, 1000),)))
     assert first != second
     produce, ping, credit = pair.up()
     assert produce == Request(first, m.Produce(2, 1000, ((TopicId(16), 0, 61), (TopicId(16), 5, 61))), BATCH * 2)

@@ -160,7 +160,7 @@ class Wal(Protocol):
     def segment_bytes(self) -> int: ...
 
     @property
-    def room(self) -> int:
+    def unused_bytes(self) -> int:
         """Free bytes in the existing segments, after subtracting the queued records."""
         ...
 

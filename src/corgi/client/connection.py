@@ -70,8 +70,8 @@ class Connection(asyncio.BufferedProtocol):
         self._open[self._session.request(message, payload)] = done
         self._written()
 
-    def tell(self, message: WireMessage, payload: Sequence[Buffer] = ()) -> None:
-        self._session.tell(message, payload)
+    def send_oneway(self, message: WireMessage, payload: Sequence[Buffer] = ()) -> None:
+        self._session.send_oneway(message, payload)
         self._written()
 
     def buffered(self) -> int:

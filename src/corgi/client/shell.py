@@ -154,7 +154,7 @@ class Shell:
             self._timer.cancel()
             self._timer = None
         self._unobserved.closed = True
-        self._unobserved.tell()
+        self._unobserved.report()
         life, self._life = self._life, None
         if life is not None:
             await life.aclose()

@@ -172,7 +172,7 @@ class Timers:
         if partition >= route.partitions:
             raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {route.partitions - 1}")
         if key is not None:
-            route.check_place(key, partition)
+            route.check_key_partition(key, partition)
         return partition
 
     async def _store(

@@ -31,15 +31,15 @@ class UnobservedFailures:
             try:
                 self._loop.call_soon_threadsafe(self._soon)
             except RuntimeError:  # the loop is closed
-                self.tell()
+                self.report()
 
-    def tell(self) -> None:
+    def report(self) -> None:
         counts, self._counts = self._counts, Counter()
         for (topic, reason), count in counts.items():
             logger.warning("%d published to %r failed, and no receipt was awaited: %s", count, topic, reason)
 
     def _soon(self) -> None:
         if self.closed:
-            self.tell()
+            self.report()
         else:
-            self._loop.call_later(TOGETHER_S, self.tell)
+            self._loop.call_later(TOGETHER_S, self.report)

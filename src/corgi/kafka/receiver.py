@@ -46,8 +46,8 @@ class KafkaReceiver(Receiving):
         self._remember(at, end, need)
         return frames
 
-    def _room(self, arrived: int) -> int:
-        room = super()._room(arrived)
+    def _buffer_limit(self, arrived: int) -> int:
+        room = super()._buffer_limit(arrived)
         return room if arrived >= MODEST_BYTES else min(room, MODEST_BYTES)
 
     def _whole(self, view: memoryview) -> Frame:

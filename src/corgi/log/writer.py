@@ -202,7 +202,7 @@ class Journal:
         return self.next_segment - 1 - self._segment
 
     @property
-    def room(self) -> int:
+    def unused_bytes(self) -> int:
         """Free bytes in the existing segments after the queued records, assuming large batches."""
         here = max(0, self._free_in_segment()) if self._begun else 0
         return here + self.segments_ahead * self._segment_bytes - self._pending_bytes
@@ -327,7 +327,7 @@ class Journal:
         many = self._lazy_bytes + length > LAZY_BYTES_MAX
         last = layout.size + BATCH_HEADER_BYTES > self._free_in_segment()  # only the sealing header fits after it
         sync = seals or late or many or last or not layout.lazy or not layout.count
-        told = (layout.appended, sync, *layout.told())
+        told = (layout.appended, sync, *layout.early_and_late())
         batch = WriteBatch(self._segment, self._offset, length, self._number, buffers, *told)
         self._offset += length
         self._begun = not seals
@@ -385,7 +385,7 @@ class _Layout:
         if not own:
             self.appended.append(record)
 
-    def told(self) -> tuple[list[LogRecord], list[LogRecord]]:
+    def early_and_late(self) -> tuple[list[LogRecord], list[LogRecord]]:
         """Split the appended records into early and late ones (see ``WriteBatch``)."""
         if self.lazy or not self._any_lazy:
             return (self.appended, []) if self.lazy else ([], self.appended)

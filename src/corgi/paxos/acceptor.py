@@ -42,7 +42,7 @@ class Vote:
         self.below = below
         self.doubtful = False
 
-    def told(self) -> Iterator[tuple[Ballot, Buffer | None]]:
+    def to_report(self) -> Iterator[tuple[Ballot, Buffer | None]]:
         """Yield the votes that a Promise must report: in descending ballot order, down to the first readable one."""
         vote: Vote | None = self
         while vote is not None:
@@ -134,7 +134,7 @@ class Acceptor:
         for slot in sorted(self.votes):
             if slot <= prefix:
                 continue
-            for voted, value in self.votes[slot].told():
+            for voted, value in self.votes[slot].to_report():
                 if value is None:
                     self.host.count("faulty_votes_told")
                     entries.append((slot, voted, UNREADABLE))

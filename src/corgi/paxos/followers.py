@@ -118,7 +118,7 @@ class Followers:
         if everybody:
             self._commit_sent = commit
 
-    def tell(self, commit: Slot) -> None:
+    def broadcast_commit(self, commit: Slot) -> None:
         """Broadcast the commit index now, unless an Accept has already carried it."""
         if self._commit_sent < commit:
             self._commit_sent = commit

@@ -83,7 +83,7 @@ class Host(Protocol):
         """Return whether the peer is linked and reports that it hears the leader of ``ballot``."""
         ...
 
-    def heard_all(self) -> bool:
+    def has_all_heartbeats(self) -> bool:
         """Return whether every connected peer has sent a heartbeat since it connected."""
         ...
 

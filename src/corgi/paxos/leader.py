@@ -106,10 +106,10 @@ class Candidate:
         self.answered(me, prefix, Slot(-1))
         for slot, vote in votes.items():
             if slot > prefix:
-                for ballot, value in vote.told():
-                    self.tell(me, slot, ballot, value)
+                for ballot, value in vote.to_report():
+                    self.record_vote(me, slot, ballot, value)
 
-    def tell(self, node: NodeId, slot: Slot, ballot: Ballot, value: Buffer | None) -> None:
+    def record_vote(self, node: NodeId, slot: Slot, ballot: Ballot, value: Buffer | None) -> None:
         """Record a vote of ``node``. ``value`` is None if it is corrupt on that node."""
         told = self.votes.setdefault(slot, {}).setdefault(ballot, _BallotVotes())
         told.mask |= self.members.bit[node]
@@ -120,13 +120,13 @@ class Candidate:
         at = 0
         for slot, ballot, length in message.entries:
             if length < 0:
-                self.tell(sender, slot, ballot, None)
+                self.record_vote(sender, slot, ballot, None)
                 continue
             value = values[at : at + length]
             if len(value) != length:
                 raise CorgiError("malformed-frame", "the payload of a Promise is truncated")
             at += length
-            self.tell(sender, slot, ballot, value)
+            self.record_vote(sender, slot, ballot, value)
 
     def has_quorum(self) -> bool:
         """Return whether a majority with intact state has promised, or else every member has.

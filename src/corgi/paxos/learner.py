@@ -87,9 +87,9 @@ class Learner:
         self._choose_voted(ballot, index)
         if self.prefix < index:
             if ahead:
-                self.hear_of(source, index)
+                self.note_chosen(source, index)
             else:
-                self.ask(source, index)
+                self.request(source, index)
 
     def _choose_voted(self, ballot: Ballot, index: Slot) -> None:
         votes = self.acceptor.votes
@@ -100,7 +100,7 @@ class Learner:
                 break
             self.choose(slot, vote.value)
 
-    def hear_of(self, source: NodeId, index: Slot) -> None:
+    def note_chosen(self, source: NodeId, index: Slot) -> None:
         """Note that ``source`` knows the slots up to ``index`` are chosen, whose values may still be in transit.
 
         They are requested only after a period without progress, because an early request transfers them twice.
@@ -111,9 +111,9 @@ class Learner:
             self._waits_in, self._waits_since = state, now
         self.known = max(self.known, index)
         if now - self._waits_since >= COMING_S:
-            self.ask(source, index)
+            self.request(source, index)
 
-    def ask(self, source: NodeId, index: Slot) -> None:
+    def request(self, source: NodeId, index: Slot) -> None:
         """Request chosen values up to ``index`` from ``source``, stopping at the next slot this node has voted for.
 
         Only one request is outstanding at a time. Learned values must be written, so they would accumulate in memory if
@@ -173,7 +173,7 @@ class Learner:
             return lost  # following up a duplicate response would double the requests
         self._asked = None
         if message.lengths and self.prefix < message.prefix:
-            self.ask(source, message.prefix)
+            self.request(source, message.prefix)
         return lost
 
     def peer_lost(self, peer: NodeId) -> None:

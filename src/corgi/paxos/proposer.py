@@ -113,7 +113,7 @@ class Proposer:
         prefix = self._learner.prefix
         if prefix < candidate.prefix:
             # Never propose at or below the highest prefix among the promises. Learn those slots first.
-            self._learner.ask(candidate.prefix_holder, candidate.prefix)
+            self._learner.request(candidate.prefix_holder, candidate.prefix)
             if not candidate.has_quorum_within(prefix):
                 return
         plan = candidate.plan(prefix, self._host.noop_value)
@@ -205,7 +205,7 @@ class Proposer:
             slot = Slot(learner.prefix + 1)
             del tenure.flights[slot]
             if may_change_set(flight.value):
-                self.followers.tell(slot)  # this value ends the ballot
+                self.followers.broadcast_commit(slot)  # this value ends the ballot
             learner.choose(slot, flight.value)
             if slot == tenure.epoch_slot:
                 self._host.note("leading", self._group, f"ballot {ballot_round(tenure.ballot)}.{self._me}")
@@ -229,7 +229,7 @@ class Proposer:
     def send_commit(self) -> None:
         """Broadcast the commit index at the end of a loop iteration, unless an Accept has carried it."""
         if self.tenure is not None:
-            self.followers.tell(self._learner.prefix)
+            self.followers.broadcast_commit(self._learner.prefix)
 
     def hand_over(self, to: NodeId) -> None:
         """Stop proposing, and ask ``to`` to take over once no slot is in flight."""

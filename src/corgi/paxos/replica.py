@@ -305,7 +305,7 @@ class Replica:
         view.relay = sender
         view.heard_at = self.host.now() if sender == view.leader else UNHEARD
         if message.prefix > self.prefix:
-            self.learner.ask(sender, message.prefix)
+            self.learner.request(sender, message.prefix)
 
     # -- phase 2 --------------------------------------------------------------------------------------------------
 
@@ -342,7 +342,7 @@ class Replica:
     def on_commit(self, sender: NodeId, message: Commit) -> None:
         if message.ballot < self.acceptor.promised:
             if message.commit > self.prefix:
-                self.learner.ask(sender, message.commit)  # chosen values are valid regardless of the current leader
+                self.learner.request(sender, message.commit)  # chosen values are valid regardless of the current leader
             return
         self._follow(message.ballot)
         self.learner.commit(message.ballot, message.commit, sender)
@@ -356,7 +356,7 @@ class Replica:
 
     # -- leadership -----------------------------------------------------------------------------------------------
 
-    def heard_of(self, sender: NodeId, ballot: Ballot, prefix: Slot, *, lives: bool) -> bool:
+    def on_heartbeat_entry(self, sender: NodeId, ballot: Ballot, prefix: Slot, *, lives: bool) -> bool:
         """Process a heartbeat's entry for this group. Return False if it contained nothing new.
 
         ``lives`` means that the sender leads in ``ballot`` or hears its leader.
@@ -364,11 +364,11 @@ class Replica:
         if ballot_node(ballot) in self.members.bit or not ballot:
             return self._hears(sender, ballot, prefix, lives=lives)
         if prefix > self.prefix:
-            self.learner.ask(sender, prefix)  # learn the set change that added or removed that leader
+            self.learner.request(sender, prefix)  # learn the set change that added or removed that leader
         return prefix > self.prefix
 
     def _hears(self, sender: NodeId, ballot: Ballot, prefix: Slot, *, lives: bool) -> bool:
-        """Implement ``heard_of`` for a ballot that belongs to a member."""
+        """Implement ``on_heartbeat_entry`` for a ballot that belongs to a member."""
         view, proposer = self.view, self.proposer
         if ballot == view.ballot and prefix <= self.learner.prefix:  # the common case: nothing new
             if proposer.tenure is not None:
@@ -396,7 +396,7 @@ class Replica:
                 view.relay = sender
         if prefix > self.prefix:
             coming = view.heard_at > UNHEARD and self.host.linked(view.leader)
-            (self.learner.hear_of if coming else self.learner.ask)(sender, prefix)
+            (self.learner.note_chosen if coming else self.learner.request)(sender, prefix)
         return True
 
     def peer_connected(self, peer: NodeId) -> None:
@@ -448,7 +448,7 @@ class Replica:
         if follows and self.takeover.at is None and view.route() == 0:
             self._leader_lost()
         if self.learner.known > self.prefix and view.leader not in (0, self.me):
-            self.learner.hear_of(view.relay or view.leader, self.learner.known)
+            self.learner.note_chosen(view.relay or view.leader, self.learner.known)
 
     def _follow(self, ballot: Ballot) -> None:
         """Follow the leader of ``ballot``. This node has promised nothing higher, or is not a voter."""
@@ -499,5 +499,5 @@ class Replica:
             return
         # Without a quorum, retry at a later tick. A newly connected peer may know a leader, so wait for its heartbeat.
         reached = self.takeover.quorum_in_reach(everybody=self.acceptor.lossy != 0)
-        if reached and (self.view.leader or self.host.heard_all()):
+        if reached and (self.view.leader or self.host.has_all_heartbeats()):
             proposer.prepare(forced=forced)

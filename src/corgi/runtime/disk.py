@@ -165,9 +165,9 @@ class DiskLog:
         return self._options.segment_bytes
 
     @property
-    def room(self) -> int:
+    def unused_bytes(self) -> int:
         """Free bytes in the existing segments."""
-        return self._journal.room if self._journal else 0
+        return self._journal.unused_bytes if self._journal else 0
 
     @property
     def segment(self) -> int:

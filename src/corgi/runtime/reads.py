@@ -85,12 +85,12 @@ class Reads:
                 found.extend(self._perform_span(files, span))
             return b""
 
-        def told(result: bytes | CorgiError) -> None:
+        def on_done(result: bytes | CorgiError) -> None:
             self.reads += 1
             self.bytes += sum(len(value) for value in found if isinstance(value, bytes))
             done(found if isinstance(result, bytes) else [result] * len(places))
 
-        self._submit(perform, told)
+        self._submit(perform, on_done)
 
     def read_disk(self, position: Position, length: int, done: Done) -> None:
         """Like ``read``, bypassing the page cache."""

@@ -43,7 +43,7 @@ class SnapshotFiles:
         try:
             return self._names()
         except OSError as error:
-            raise self._told(error) from error
+            raise self._translate(error) from error
 
     def _names(self) -> list[SnapshotName]:
         make_folder(self._folder)
@@ -80,10 +80,10 @@ class SnapshotFiles:
     def read(self, name: SnapshotName, offset: int, length: int, done: Callable[[bytes | CorgiError], None]) -> None:
         result: list[bytes] = []
 
-        def told(error: CorgiError | None) -> None:
+        def on_done(error: CorgiError | None) -> None:
             done(result[0] if error is None else error)
 
-        self._run(lambda: result.append(self._read(name, offset, length)), told)
+        self._run(lambda: result.append(self._read(name, offset, length)), on_done)
 
     def close(self) -> None:
         """Stop, waiting for the work in progress. No more ``done`` callbacks are called."""
@@ -106,11 +106,11 @@ class SnapshotFiles:
         if error is None:
             done(None)
         elif isinstance(error, OSError):
-            done(self._told(error))
+            done(self._translate(error))
         else:
             raise error
 
-    def _told(self, error: OSError) -> CorgiError:
+    def _translate(self, error: OSError) -> CorgiError:
         code: Code = "disk-full" if error.errno in NO_SPACE else "disk-failed"
         return CorgiError(code, f"cannot store a snapshot in {self._folder}: {error}")
 

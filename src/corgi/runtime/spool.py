@@ -44,7 +44,7 @@ class SpoolFolder:
             paths = list(self._folder.iterdir()) if self._folder.exists() else []
             return {name: path.stat().st_size for path in paths if (name := name_of(path.name)) is not None}
         except OSError as error:
-            raise self._told(error) from error
+            raise self._translate(error) from error
 
     def write(self, name: SpoolName, offset: int, data: bytes, done: Stored) -> None:
         self._run(lambda: self._write(name, offset, data), done)
@@ -68,7 +68,7 @@ class SpoolFolder:
             try:
                 return work()
             except OSError as error:
-                return self._told(error)
+                return self._translate(error)
 
         def finished(future: asyncio.Future[T | CorgiError]) -> None:
             if not self._closed:
@@ -77,7 +77,7 @@ class SpoolFolder:
         if not self._closed:
             self._loop.run_in_executor(self._thread, attempt).add_done_callback(finished)
 
-    def _told(self, error: OSError) -> CorgiError:
+    def _translate(self, error: OSError) -> CorgiError:
         return CorgiError(
             "disk-full" if error.errno in NO_SPACE else "disk-failed", f"{self._folder}: {error.strerror}"
         )

@@ -42,8 +42,8 @@ class NodeWal:
         return self._disk.synced_position
 
     @property
-    def room(self) -> int:
-        return self._disk.room
+    def unused_bytes(self) -> int:
+        return self._disk.unused_bytes
 
     def read(self, position: Position, length: int, done: Callable[[bytes | CorgiError], None]) -> None:
         own = self._own

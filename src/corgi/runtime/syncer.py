@@ -119,7 +119,7 @@ class ThreadSyncer:
             try:
                 write_fully(fd, buffers, offset)
                 if written is not None and not self._closed:
-                    self._loop.call_soon_threadsafe(self._told, written)
+                    self._loop.call_soon_threadsafe(self._on_written, written)
                 if sync:
                     os.fdatasync(fd)
             except OSError as error:
@@ -127,7 +127,7 @@ class ThreadSyncer:
             if not self._closed:
                 self._loop.call_soon_threadsafe(self._finish, done, failure, time.monotonic())
 
-    def _told(self, written: Callable[[], None]) -> None:
+    def _on_written(self, written: Callable[[], None]) -> None:
         if not self._closed:
             written()
 

@@ -117,7 +117,7 @@ def run_processes(
         try:
             _start_all(machine, children, start)
             while children.running:
-                children.look()
+                children.supervise()
         finally:
             children.stop(first.stop_timeout_ms / 1000 + KILL_AFTER_S)
     return 0
@@ -139,7 +139,7 @@ def _start_all(machine: Machine, children: _Children, start: Callable[[int, Mode
     if entry.bootstrap and 0 in new:
         start(new.pop(0), Mode.BOOTSTRAP)
     while children.starting:
-        children.look()
+        children.supervise()
     seed, word = entry.seed or "", entry.word
     while entry.bootstrap and new and not seed:
         own = machine.config(0)
@@ -152,7 +152,7 @@ def _start_all(machine: Machine, children: _Children, start: Callable[[int, Mode
             logs.warning(
                 "waiting", message=f"the other processes will join once the cluster is available: {error.message}"
             )
-            children.look()
+            children.supervise()
     for index in new:
         machine.join(index, seed, word)
         start(index, Mode.CONTINUE)
@@ -217,7 +217,7 @@ class _Children:
         self.running.append(_Child(order))
         self.running[-1].spawn()
 
-    def look(self) -> None:
+    def supervise(self) -> None:
         """Restart due children and briefly poll for their reports. Raises KeyboardInterrupt when stdin closes."""
         for child in self.running:
             if child.process is None and time.monotonic() >= child.start_at:

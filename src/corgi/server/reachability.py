@@ -17,7 +17,7 @@ ASK_S = 3.0
 async def alone(config: ServerConfig) -> str:
     """Return the connection error of each other member if none is reachable, else ""."""
     others = [member for member in config.everyone if member.node != config.node]
-    found = await asyncio.gather(*[_why_not(member.peer_address) for member in others])
+    found = await asyncio.gather(*[_connect_error(member.peer_address) for member in others])
     if not all(found):
         return ""
     told = zip(others, found, strict=True)
@@ -35,7 +35,7 @@ async def was_removed(node: int, cluster: bytes, others: Iterable[Address]) -> b
     return False
 
 
-async def _why_not(address: Address) -> str:
+async def _connect_error(address: Address) -> str:
     """Return why a connection to ``address`` fails, or "" if it succeeds."""
     try:
         async with asyncio.timeout(REACH_S):

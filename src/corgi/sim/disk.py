@@ -276,8 +276,8 @@ class SimWal:
         return self._opened().synced_segment
 
     @property
-    def room(self) -> int:
-        return self._opened().room
+    def unused_bytes(self) -> int:
+        return self._opened().unused_bytes
 
     @property
     def synced_position(self) -> Position:

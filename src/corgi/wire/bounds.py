@@ -20,7 +20,7 @@ from corgi.wire.group_messages import Commit
 from corgi.wire.node_bounds import NODE_CHECKS
 from corgi.wire.queue_bounds import QUEUE_CHECKS
 from corgi.wire.queue_messages import SettleMessages
-from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_place, check_range, check_text
+from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_partition, check_range, check_text
 from corgi.wire.spool_messages import Spool
 from corgi.wire.trace_bounds import TRACE_CHECKS
 from corgi.wire.transaction_bounds import TRANSACTION_CHECKS, check_batches
@@ -63,7 +63,7 @@ def _produce(message: m.Produce, payload: memoryview) -> None:
     total = 0
     for topic, partition, length in message.batches:
         if not (0 <= topic <= U32 and 0 <= partition < PARTITIONS_MAX and length >= HEADER_BYTES):
-            check_place(topic, partition)
+            check_partition(topic, partition)
             raise CorgiError("malformed-frame", f"a batch has {length} bytes; the minimum is {HEADER_BYTES}")
         total += length
     if total != len(payload):
@@ -79,14 +79,14 @@ def _fetch(message: m.Fetch) -> None:
     check_range("bytes_min", message.bytes_min, 0, FRAME_BYTES_MAX)
     check_range("bytes_max", message.bytes_max, 0, TIMEOUT_MS_MAX)
     for topic, partition, offset, wanted in message.partitions:
-        check_place(topic, partition)
+        check_partition(topic, partition)
         check_range("offset", offset, 0, I64)
         check_range("bytes wanted", wanted, 0, TIMEOUT_MS_MAX)
 
 
 def _subscribe(message: m.Subscribe) -> None:
     check_range("subscription", message.subscription, 0, U32)
-    check_place(message.topic, message.partition)
+    check_partition(message.topic, message.partition)
     check_range("offset", message.offset, 0, I64)
     check_range("credit", message.credit, 0, CREDIT_MAX)
 
@@ -130,14 +130,14 @@ def _delete_topic(message: m.DeleteTopic) -> None:
 def _list_offsets(message: m.ListOffsets) -> None:
     check_range("timeout_ms", message.timeout_ms, 0, TIMEOUT_MS_MAX)
     for topic, partition, timestamp in message.partitions:
-        check_place(topic, partition)
+        check_partition(topic, partition)
         check_range("time", timestamp, -3, I64)
 
 
 def _delete_records(message: m.DeleteRecords) -> None:
     check_range("timeout_ms", message.timeout_ms, 0, TIMEOUT_MS_MAX)
     for topic, partition, offset in message.partitions:
-        check_place(topic, partition)
+        check_partition(topic, partition)
         check_range("offset", offset, -1, I64)
 
 

@@ -57,7 +57,7 @@ class CallerSession:
         self._put(message, correlation, payload)
         return correlation
 
-    def tell(self, message: WireMessage, payload: Sequence[Buffer] = ()) -> None:
+    def send_oneway(self, message: WireMessage, payload: Sequence[Buffer] = ()) -> None:
         """Queue a message that has no response: a Credit, or a Produce with ``acks`` 0."""
         self._put(message, 0, payload)
 

@@ -8,7 +8,7 @@ from typing import Any
 from corgi.base.errors import CorgiError
 from corgi.wire import delay_messages as d
 from corgi.wire.messages import WireMessage
-from corgi.wire.ranges import TIMEOUT_MS_MAX, check_place, check_range
+from corgi.wire.ranges import TIMEOUT_MS_MAX, check_partition, check_range
 
 ID_BYTES_MAX = 64
 DUE_MS_MAX = 2**53  # beyond any calendar date
@@ -22,7 +22,7 @@ def _id(id_: bytes) -> None:
 
 def _publish(message: d.PublishLater) -> None:
     _id(message.id)
-    check_place(message.topic, message.partition)
+    check_partition(message.topic, message.partition)
     check_range("due_ms", message.due_ms, -1, DUE_MS_MAX)
     if message.after:
         _id(message.after)
@@ -33,7 +33,7 @@ def _publish(message: d.PublishLater) -> None:
 
 def _cancel(message: d.CancelTimer) -> None:
     _id(message.id)
-    check_place(message.topic, message.partition)
+    check_partition(message.topic, message.partition)
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
 
 

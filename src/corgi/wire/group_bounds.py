@@ -9,7 +9,7 @@ from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
 from corgi.wire import group_messages as g
 from corgi.wire.messages import WireMessage
-from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_place, check_range, check_text
+from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_partition, check_range, check_text
 from corgi.wire.trace_bounds import check_commit_detail
 
 NAME_CHARS_MAX = 249
@@ -27,7 +27,7 @@ def check_results(message: g.Commit, payload: memoryview) -> None:
     """Raise "malformed-frame" unless the result batches of a Commit match its payload."""
     total = 0
     for topic, partition, length in message.results:
-        check_place(topic, partition)
+        check_partition(topic, partition)
         if length < HEADER_BYTES:
             raise CorgiError("malformed-frame", f"a batch has {length} bytes; the minimum is {HEADER_BYTES}")
         total += length
@@ -93,7 +93,7 @@ def _reset(message: g.ResetGroup) -> None:
     _named(message)
     _count("offsets", len(message.offsets), ENTRIES_MAX)
     for topic, partition, offset in message.offsets:
-        check_place(topic, partition)
+        check_partition(topic, partition)
         check_range("offset", offset, 0, I64)
 
 
@@ -122,7 +122,7 @@ def _name(what: str, name: str) -> None:
 
 
 def _unit(topic: int, partition: int, number: int) -> None:
-    check_place(topic, partition)
+    check_partition(topic, partition)
     check_range("slice", number, 0, SLICES_MAX - 1)
 
 

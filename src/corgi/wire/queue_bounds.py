@@ -9,7 +9,7 @@ from corgi.base.errors import CorgiError
 from corgi.wire import queue_messages as q
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage
-from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_place, check_range
+from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_partition, check_range
 
 ROOM_MAX = 10_000  # in-flight messages per worker
 REASON_MAX = 200  # characters of a failure reason
@@ -34,7 +34,7 @@ def _key(key: bytes | None) -> None:
 
 def _work(message: q.Work) -> None:
     check_range("number", message.number, 0, U32)
-    check_place(message.topic, message.partition)
+    check_partition(message.topic, message.partition)
     _group(message.group)
     _group(message.worker)
     _group(message.session or message.worker)
@@ -46,7 +46,7 @@ def _work(message: q.Work) -> None:
 
 
 def _settle(message: q.SettleMessages) -> None:
-    check_place(message.topic, message.partition)
+    check_partition(message.topic, message.partition)
     _group(message.group)
     check_range("messages settled", len(message.done) + len(message.again) + len(message.reopened), 1, SETTLED_MAX)
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
@@ -65,7 +65,7 @@ def _still(message: q.StillWorking) -> None:
 
 
 def _find(message: q.FindQueues) -> None:
-    check_place(message.topic, message.partition)
+    check_partition(message.topic, message.partition)
     _group(message.group)
     _key(message.queue)
     check_range("queues wanted", message.most, 1, FOUND_MAX)
@@ -74,7 +74,7 @@ def _find(message: q.FindQueues) -> None:
 
 
 def _find_hot(message: q.FindHotQueues) -> None:
-    check_place(message.topic, message.partition)
+    check_partition(message.topic, message.partition)
     check_range("queues wanted", message.most, 1, HOT_MAX)
 
 

@@ -11,7 +11,7 @@ TIMEOUT_MS_MAX = 2**31 - 1
 NAME_BYTES_MAX = 1024  # for any name; the rule for topic names is stricter
 
 
-def check_place(topic: int, partition: int) -> None:
+def check_partition(topic: int, partition: int) -> None:
     check_range("topic id", topic, 0, U32)
     check_range("partition", partition, 0, PARTITIONS_MAX - 1)
 

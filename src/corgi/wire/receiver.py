@@ -120,13 +120,13 @@ class Receiving(ABC):
     def _grow(self) -> None:
         self._allocate(self._view[: self._filled])
 
-    def _room(self, arrived: int) -> int:
+    def _buffer_limit(self, arrived: int) -> int:
         """Return the allowed buffer size for a large frame of which ``arrived`` bytes were received."""
         return max(self.eager_bytes, GROWTH * arrived)
 
     def _allocate(self, arrived: memoryview) -> None:
         """Allocate a larger buffer for the large frame and copy the received bytes into it."""
-        buffer = bytearray(min(self._need, self._room(len(arrived))))
+        buffer = bytearray(min(self._need, self._buffer_limit(len(arrived))))
         view = memoryview(buffer)
         view[: len(arrived)] = arrived
         self._buffer = buffer

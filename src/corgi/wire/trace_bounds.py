@@ -8,7 +8,7 @@ from typing import Any
 
 from corgi.base import trace_records as r
 from corgi.base.errors import CorgiError
-from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_place, check_range, check_text
+from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_partition, check_range, check_text
 from corgi.wire.trace_messages import FindMessages, FindTogether, RecordTrace, TraceMessages
 
 FOUND_MAX = 1_000  # messages in one search
@@ -28,7 +28,7 @@ def check_commit_detail(detail: r.CommitDetail) -> None:
             raise CorgiError("invalid-argument", "handled ranges must be sorted and must not overlap")
         previous = end
     for topic, partition, offsets in detail.sources:
-        check_place(topic, partition)
+        check_partition(topic, partition)
         check_range("offset", min(offsets, default=0), 0, I64)
         check_range("offset", max(offsets, default=0), 0, I64)
     _check_failures(detail.failures)
@@ -45,12 +45,12 @@ def _check_failures(failures: Sequence[r.FailedAttempt]) -> None:
 
 
 def _find_together(message: FindTogether) -> None:
-    check_place(message.topic, message.partition)
+    check_partition(message.topic, message.partition)
     check_range("offset", message.offset, 0, I64 - 1)
 
 
 def _find_messages(message: FindMessages) -> None:
-    check_place(message.topic, message.partition)
+    check_partition(message.topic, message.partition)
     check_range("limit", message.limit, 1, FOUND_MAX)
     check_range("since_ms", message.since_ms, 0, I64)
     check_range("until_ms", message.until_ms, -1, I64)
@@ -61,7 +61,7 @@ def _find_messages(message: FindMessages) -> None:
 
 
 def _trace_messages(message: TraceMessages) -> None:
-    check_place(message.topic, message.partition)
+    check_partition(message.topic, message.partition)
     check_range("the number of offsets", len(message.offsets), 1, TRACED_MAX)
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
     for offset in message.offsets:
@@ -71,7 +71,7 @@ def _trace_messages(message: TraceMessages) -> None:
 
 
 def _record_trace(message: RecordTrace) -> None:
-    check_place(message.topic, message.partition)
+    check_partition(message.topic, message.partition)
     check_range("the length of id", len(message.id), 1, NAME_CHARACTERS_MAX)
     check_range("the length of group", len(message.group), 1, NAME_CHARACTERS_MAX)
     check_range("the length of by", len(message.by), 0, NAME_CHARACTERS_MAX)

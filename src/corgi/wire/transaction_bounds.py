@@ -10,7 +10,7 @@ from corgi.base.errors import CorgiError
 from corgi.wire import transaction_messages as t
 from corgi.wire.group_bounds import METADATA_CHARS_MAX, NAME_CHARS_MAX, RANGES_MAX, SLICES_MAX
 from corgi.wire.messages import WireMessage
-from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_place, check_range
+from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, check_partition, check_range
 
 PARTITIONS_MAX = 1_000  # per transaction
 CHECKPOINTS_MAX = 1_000
@@ -53,7 +53,7 @@ def _open(message: t.OpenTransaction) -> None:
     check_range("life_ms", message.life_ms, 1, LIFE_MS_MAX)
     _count("partitions", len(message.partitions), PARTITIONS_MAX)
     for topic, partition in message.partitions:
-        check_place(topic, partition)
+        check_partition(topic, partition)
     _checkpoints(message.checkpoints)
 
 
@@ -64,7 +64,7 @@ def _transact(message: t.Transact) -> None:
         raise CorgiError("invalid-argument", "a transaction needs at least one batch or checkpoint")
     _count("batches", len(message.batches), BATCHES_MAX)
     for topic, partition, _ in message.batches:
-        check_place(topic, partition)
+        check_partition(topic, partition)
     if len({batch[:2] for batch in message.batches}) < len(message.batches):
         raise CorgiError("invalid-argument", "a Transact may have only one batch per partition")
     _checkpoints(message.checkpoints)
@@ -76,7 +76,7 @@ def _atomic(message: t.Atomic) -> None:
         raise CorgiError("invalid-argument", "an Atomic needs at least one batch or checkpoint")
     _count("batches", len(message.batches), BATCHES_MAX)
     for topic, partition, _ in message.batches:
-        check_place(topic, partition)
+        check_partition(topic, partition)
     check_range("producer id", message.producer_id, -1, I64)
     check_range("producer epoch", message.producer_epoch, -1, EPOCH_MAX)
     _checkpoints(message.checkpoints)
@@ -86,7 +86,7 @@ def _checkpoints(checkpoints: tuple[t.Checkpoint, ...]) -> None:
     _count("checkpoints", len(checkpoints), CHECKPOINTS_MAX)
     for one in checkpoints:
         _name("group", one.group)
-        check_place(one.topic, one.partition)
+        check_partition(one.topic, one.partition)
         check_range("slice", one.slice, 0, SLICES_MAX - 1)
         check_range("owner epoch", one.owner_epoch, 0, I64)
         check_range("version", one.version, -1, I64)
@@ -105,7 +105,7 @@ def _checkpoints(checkpoints: tuple[t.Checkpoint, ...]) -> None:
 def _prepare(message: t.Prepare) -> None:
     _name("prepared message", message.id)
     _name("producer", message.producer)
-    check_place(message.topic, message.partition)
+    check_partition(message.topic, message.partition)
     check_range("check_ms", message.check_ms, CHECK_MS_MIN, CHECK_MS_MAX)
     check_range("check_limit", message.check_limit, 0, CHECK_LIMIT_MAX)
     _timeout(message.timeout_ms)
@@ -113,7 +113,7 @@ def _prepare(message: t.Prepare) -> None:
 
 def _settle(message: t.Settle) -> None:
     _name("prepared message", message.id)
-    check_place(message.topic, message.partition)
+    check_partition(message.topic, message.partition)
     _timeout(message.timeout_ms)
 
 

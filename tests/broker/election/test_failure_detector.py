@@ -239,12 +239,12 @@ def test_who_recovers_memory_groups_leads_none_of_them_and_all_others(
 
 def test_a_restarted_peer_is_listened_to_first(detector: FailureDetector, clock: TestClock) -> None:
     detector.on_heartbeat(PEER, beat(clock, 900))
-    assert detector.heard_all()
+    assert detector.has_all_heartbeats()
     detector.lost(PEER)
     detector.connected(PEER)
-    assert not detector.heard_all()
+    assert not detector.has_all_heartbeats()
     detector.on_heartbeat(PEER, beat(clock, 1))
-    assert detector.heard_all()
+    assert detector.has_all_heartbeats()
 
 
 def test_a_leader_that_is_heard_and_hears_nobody_tells_so_itself(detector: FailureDetector, clock: TestClock) -> None:

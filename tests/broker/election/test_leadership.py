@@ -106,7 +106,7 @@ def test_a_node_that_does_not_take_over_is_not_asked_again_at_once() -> None:
 def test_a_node_far_behind_is_given_nothing() -> None:
     cluster = cluster_without_one_at_home()
     cluster.filter = lambda sender, to, message: to != ONE or not isinstance(message, Accept)
-    cluster.nodes[ONE].groups[0].replica.learner.ask = lambda *_: None  # type: ignore[method-assign]
+    cluster.nodes[ONE].groups[0].replica.learner.request = lambda *_: None  # type: ignore[method-assign]
     for number in range(400):
         cluster.submit(TWO, encode_batch([(b"k", str(number).encode(), (), 1)]))
         cluster.nodes[TWO].flush()

@@ -405,7 +405,7 @@ class FailureDetector:
         able = [peer for peer, view in self.neighbours.items() if not (view.memory_unfit if memory else view.unfit)]
         return [peer for peer in able if self.linked(peer)]
 
-    def heard_all(self) -> bool:
+    def has_all_heartbeats(self) -> bool:
         return all(view.has_heartbeat for view in self.neighbours.values() if view.connected)
 
     def median_clock_ms(self, own_ms: int) -> int:

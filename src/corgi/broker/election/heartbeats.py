@@ -102,7 +102,9 @@ class Heartbeats:
             replica = group.replica
             if group.absent or (lead.learner and replica.acceptor.lazy):  # it may know slots that members gave up
                 continue
-            if replica.heard_of(peer, lead.ballot, lead.prefix, lives=self._detector.fresh(lead.quorum_age_ms)):
+            if replica.on_heartbeat_entry(
+                peer, lead.ballot, lead.prefix, lives=self._detector.fresh(lead.quorum_age_ms)
+            ):
                 news = True
             if lead.quorum_age_ms < 0 and replica.leader == peer:
                 news = True

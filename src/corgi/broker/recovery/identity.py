@@ -427,7 +427,7 @@ class Identity:
         self._targets[message.group] = (message.ballot, message.slot)
         replica = self._ctx.groups[message.group].replica
         if replica.prefix < message.slot and not absent:
-            replica.learner.ask(sender, message.slot)
+            replica.learner.request(sender, message.slot)
         self._finish_groups()
 
     def _above_old_promises(self, group: GroupId, ballot: Ballot) -> bool:

@@ -105,8 +105,8 @@ class PaxosHost:
     def relays(self, peer: NodeId, group: GroupId, ballot: Ballot) -> bool:
         return self._detector.relays(peer, group, ballot)
 
-    def heard_all(self) -> bool:
-        return self._detector.heard_all()
+    def has_all_heartbeats(self) -> bool:
+        return self._detector.has_all_heartbeats()
 
     def may_lead(self, group: GroupId) -> bool:
         return self._leadership.fit_for(group) and not self._replay.behind(group)

@@ -84,7 +84,7 @@ class DiskSpace:
         return left > FLOOR_SHARE * segment and not holds_messages(value)
 
     def _left(self) -> int:
-        return self._ctx.wal.room
+        return self._ctx.wal.unused_bytes
 
 
 def holds_messages(value: Buffer) -> bool:

@@ -492,7 +492,7 @@ class Repairs:
 
     def _serve_vote(self, peer: NodeId, message: ReadSlot, vote: Vote | None) -> None:
         """Serve the vote in the requested ballot, or else the highest readable vote."""
-        readable = {} if vote is None else {ballot: value for ballot, value in vote.told() if value is not None}
+        readable = {} if vote is None else {ballot: value for ballot, value in vote.to_report() if value is not None}
         ballot = message.ballot if message.ballot in readable else max(readable, default=Ballot(0))
         self._serve(peer, message.group, message.slot, readable.get(ballot), ballot)
 

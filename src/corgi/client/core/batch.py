@@ -98,7 +98,7 @@ class Outcome:
         if not self.awaited:
             self.unobserved = None
 
-    def hear(self) -> CorgiError | None:
+    def observe_error(self) -> CorgiError | None:
         """Return the error and mark it as observed."""
         self.unobserved = None
         return self.error

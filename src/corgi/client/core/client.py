@@ -165,9 +165,9 @@ class Client:
 
     def unreachable(self) -> CorgiError:
         """Return the reason why the client is not ``ready``."""
-        told = self._refusal if self._broken else self._peers.disagreement or self._peers.worst_error()
-        if told is not None:
-            return told
+        known = self._refusal if self._broken else self._peers.disagreement or self._peers.worst_error()
+        if known is not None:
+            return known
         reasons = "; ".join(self._peers.errors()) or "no node has answered yet"
         return CorgiError("unreachable", f"no node can be reached: {reasons}")
 
@@ -186,11 +186,11 @@ class Client:
         names = tuple(self._topics_used) if first else ()
         asked_at = self.clock.now()
 
-        def told(answer: Answer, payload: memoryview) -> None:
+        def on_answer(answer: Answer, payload: memoryview) -> None:
             self.routing.answered_s[hello.node] = self.clock.now() - asked_at
             self._on_metadata(answer, payload)
 
-        link.request(Metadata(names, True), (), told)
+        link.request(Metadata(names, True), (), on_answer)
         self.producer.sender.unblock()
 
     def link_lost(self, link: Link, error: CorgiError) -> None:
@@ -359,11 +359,11 @@ class Client:
         self._on_metadata(answer, memoryview(b""))
         if not isinstance(answer, MetadataReply):
             return
-        told = {info.name: info for info in answer.topics}
+        by_name = {info.name: info for info in answer.topics}
         for name in names:
             route = self.routing.topics.get(name)
             if route is None:
-                number = told[name].error if name in told else 0
+                number = by_name[name].error if name in by_name else 0
                 error = error_from_number(number) if number in BY_NUMBER else CorgiError("unknown-topic")
                 self._topic_missing(name, CorgiError(error.code, f"the topic {name!r}: {error.message}"))
             elif route is known[name]:

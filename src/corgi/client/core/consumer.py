@@ -336,7 +336,7 @@ class Consumer:
         self._owing.clear()
         for link, entries in grants.items():
             for at in range(0, len(entries), GRANTS_MAX):
-                link.tell(Credit(tuple(entries[at : at + GRANTS_MAX])))
+                link.send_oneway(Credit(tuple(entries[at : at + GRANTS_MAX])))
 
 
 def _question(start: Start) -> int:

@@ -11,7 +11,17 @@ class Deferred(Outcome):
     """A record for a topic that is not yet known. It takes the outcome of the batch that it later joins."""
 
     __slots__ = (
-        "acks", "batch", "bytes", "deadline", "headers", "key", "timeout_s", "timestamp", "told", "value", "wanted",
+        "acks",
+        "batch",
+        "bytes",
+        "deadline",
+        "headers",
+        "key",
+        "lookup_error",
+        "timeout_s",
+        "timestamp",
+        "value",
+        "wanted",
     )  # fmt: skip
 
     def __init__(
@@ -36,7 +46,7 @@ class Deferred(Outcome):
         self.timeout_s = timeout_s
         self.deadline = 0.0
         self.bytes = size
-        self.told: CorgiError | None = None  # the latest error of the metadata lookup
+        self.lookup_error: CorgiError | None = None  # the latest error of the metadata lookup
         self.batch: Outcome | None = None
 
     def give_up(self) -> None:
@@ -55,7 +65,7 @@ class Deferred(Outcome):
             self.partition = outcome.partition
             self.spooled_on = outcome.spooled_on
             if outcome.error is not None:
-                outcome.hear()
+                outcome.observe_error()
                 self.fail(outcome.error)
             elif outcome.base_offset < 0:
                 self.succeed(outcome.base_offset, outcome.timestamp_ms)

@@ -32,7 +32,7 @@ class Link(Protocol):
 
     def request(self, message: WireMessage, payload: Sequence[Buffer], done: Done) -> None: ...
 
-    def tell(self, message: WireMessage, payload: Sequence[Buffer] = ()) -> None:
+    def send_oneway(self, message: WireMessage, payload: Sequence[Buffer] = ()) -> None:
         """Send a message that has no response."""
         ...
 

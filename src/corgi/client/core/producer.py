@@ -122,7 +122,7 @@ class Producer:
         if partition is not None:
             queue = self._queue_at(lane, partition)
             if key is not None:
-                lane.route.check_place(key, partition)
+                lane.route.check_key_partition(key, partition)
         elif key is not None:
             queue = lane.queues[lane.keyed[key]]
         else:
@@ -257,7 +257,7 @@ class Producer:
         """Return whether records are waiting for this topic, and store the lookup ``error`` for their timeout."""
         records = self._deferred.get(name, ())
         for record in records:
-            record.told = error
+            record.lookup_error = error
         return bool(records)
 
     def topic_failed(self, name: str, error: CorgiError) -> None:
@@ -296,7 +296,7 @@ class Producer:
             self._deferred[name] = kept
         for record in late:
             self._let_go(record)
-            told = record.told
+            told = record.lookup_error
             if told is None:
                 record.fail(
                     CorgiError(

@@ -287,7 +287,7 @@ class QueueWorkers:
             tuple(work.listener.held()), spec.session_ms, spec.start, f"{self._session}-{spec.session_ms}",
         )  # fmt: skip
 
-        def told(ask: PendingRequest, answer: Answer, _: memoryview) -> None:
+        def on_answer(ask: PendingRequest, answer: Answer, _: memoryview) -> None:
             if work.ended and isinstance(answer, WorkReply):
                 self._stop(ask.node, number)
             if work.ended or work.number != number:
@@ -320,7 +320,7 @@ class QueueWorkers:
             self._heartbeat_at[ask.node] = min(self._heartbeat_at.get(ask.node, heartbeat_at), heartbeat_at)
             work.listener.attached()
 
-        self._requests.ask(message, told, group=spec.home, judge=_error_of, timeout_s=ATTACH_S)
+        self._requests.ask(message, on_answer, group=spec.home, judge=_error_of, timeout_s=ATTACH_S)
 
     def _attached(self, work: Attachment, *, awaited: bool) -> None:
         worker_set = work.worker_set
@@ -350,9 +350,9 @@ class QueueWorkers:
 
     def _lose(self, work: Attachment, now: float) -> None:
         work.confirmed_at = now
-        told = work.node != NO_NODE or bool(work.listener.held())
+        attached = work.node != NO_NODE or bool(work.listener.held())
         work.listener.lost()
-        if told:  # an attach in flight may list messages that it no longer holds
+        if attached:  # an attach in flight may list messages that it no longer holds
             self._reattach(work)
 
     def _reattach(self, work: Attachment) -> None:
@@ -391,7 +391,7 @@ class QueueWorkers:
             return
         self._heartbeat_at[node] = now + min(work.spec.session_ms for work in here) / 1000 / HEARTBEATS_PER_SESSION
 
-        def told(answer: Answer, _: memoryview) -> None:
+        def on_answer(answer: Answer, _: memoryview) -> None:
             if not isinstance(answer, StillWorkingReply):
                 return
             for work in here:
@@ -400,7 +400,7 @@ class QueueWorkers:
                     if work.number in answer.ended:
                         self._reattach(work)
 
-        link.request(StillWorking(tuple([work.number for work in here])), (), told)
+        link.request(StillWorking(tuple([work.number for work in here])), (), on_answer)
         self._wake()
 
 

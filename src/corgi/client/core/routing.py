@@ -48,7 +48,7 @@ class TopicRoute:
         what = "has queues" if self.queues else "is compacted by key"
         return CorgiError("invalid-record", f"the topic {self.name!r} {what}, so every record needs a key")
 
-    def check_place(self, key: bytes, partition: int) -> None:
+    def check_key_partition(self, key: bytes, partition: int) -> None:
         """Raise "invalid-record" if the topic has queues and ``partition`` is not the one that this key maps to."""
         if self.queues and self.keyed[key] != partition:
             where = f"in partition {self.keyed[key]} of {self.name!r}, not {partition}"

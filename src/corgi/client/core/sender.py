@@ -129,7 +129,7 @@ class Sender:
             for queue in list(self._results.active):
                 self._results.expire(queue, now)
             self._leave_hanging_spools(now)
-            for queue in self._spooling.look(self._results.active, self._queues.values(), now):
+            for queue in self._spooling.switch_stalled(self._results.active, self._queues.values(), now):
                 self._results.settle(queue, now)
 
     def next_deadline(self) -> float | None:
@@ -286,7 +286,7 @@ class Sender:
         self.counters.batches += len(batches)
         self.counters.bytes += sum(map(len, payload))
         if group.acks == ACKS["none"]:
-            link.tell(produce, payload)
+            link.send_oneway(produce, payload)
             for batch in batches:
                 self._results.succeed(batch, UNKNOWN_OFFSET, -1)
                 self._results.settle(batch.queue, now)

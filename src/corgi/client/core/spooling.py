@@ -50,7 +50,7 @@ class Spooling:
         self._routing = routing
         self._firsts: dict[OutgoingBatch, float] = {}  # when each batch became the first in its queue
 
-    def look(
+    def switch_stalled(
         self, active: Iterable[PartitionQueue], queues: Iterable[PartitionQueue], now: float
     ) -> list[PartitionQueue]:
         """Start spooling the ``active`` queues that have stalled. Return the active queues that changed mode.

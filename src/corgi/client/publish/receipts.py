@@ -20,7 +20,7 @@ from corgi.client.messages import Receipt
 
 def receipt_of(outcome: Outcome, index: int) -> Receipt:
     """Return the receipt of a record whose outcome is known, or raise its error."""
-    error = outcome.hear()
+    error = outcome.observe_error()
     if error is not None:
         raise error
     offset = outcome.base_offset
@@ -106,7 +106,7 @@ class Outcomes(Sequence["Receipt | CorgiError"]):
         return {
             start + item: error
             for start, (outcome, _, count) in zip(self._starts, self._runs(), strict=True)
-            if (error := outcome.hear()) is not None
+            if (error := outcome.observe_error()) is not None
             for item in range(count)
         }
 
@@ -116,7 +116,7 @@ class Outcomes(Sequence["Receipt | CorgiError"]):
         Raises:
             CorgiError: That error.
         """
-        errors = [error for outcome in self._outcomes if (error := outcome.hear()) is not None]
+        errors = [error for outcome in self._outcomes if (error := outcome.observe_error()) is not None]
         if errors:
             raise errors[0]
 
@@ -156,4 +156,4 @@ class Outcomes(Sequence["Receipt | CorgiError"]):
 
 
 def _result(outcome: Outcome, index: int) -> Receipt | CorgiError:
-    return outcome.hear() or receipt_of(outcome, index)
+    return outcome.observe_error() or receipt_of(outcome, index)

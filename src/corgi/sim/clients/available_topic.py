@@ -150,7 +150,7 @@ class AvailableTopic:
         last = [producer.publish(TOPIC, None, None, None, WALL_AT_ZERO_MS, number)[0] for number in range(PARTITIONS)]
         for outcome in last:
             await machine.shell.until(outcome.when_done)
-            if outcome.hear() is not None:
+            if outcome.observe_error() is not None:
                 self._context.violate("stuck", f"{machine.name} cannot publish after healing: {outcome.error}")
 
     async def _create(self, machine: Machine) -> None:
@@ -178,7 +178,7 @@ class AvailableTopic:
         last: dict[tuple[str, int, int], int] = {}
         for sent in self._sent:
             outcome, offset, handed = sent.outcome, offsets.get(sent.value), self._spooled_on.get(sent.value, {})
-            if outcome.hear() is not None:
+            if outcome.observe_error() is not None:
                 continue
             self._context.history.other_operations += 1
             self._check_there(sent, offset)

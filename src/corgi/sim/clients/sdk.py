@@ -92,7 +92,7 @@ class SimLink:
         else:
             self._pending[self._session.request(message, b"".join(payload))] = done
 
-    def tell(self, message: WireMessage, payload: Sequence[Buffer] = ()) -> None:
+    def send_oneway(self, message: WireMessage, payload: Sequence[Buffer] = ()) -> None:
         if self._session is not None and self._session.open:
             self._session.request(message, b"".join(payload))
 

@@ -131,7 +131,7 @@ def commit_in_any_ballot() -> tuple[object, str, Callable[..., Any]]:
         ):
             self.choose(Slot(self.prefix + 1), vote.value)
         if self.prefix < index:
-            self.ask(source, index)
+            self.request(source, index)
 
     return Learner, "commit", credulous
 
@@ -147,14 +147,14 @@ def commit_what_was_learned() -> tuple[object, str, Callable[..., Any]]:
 
 
 def deaf_to_higher_ballots() -> tuple[object, str, Callable[..., Any]]:
-    heard_of = Replica.heard_of
+    on_heartbeat_entry = Replica.on_heartbeat_entry
 
     def deaf(self: Replica, sender: NodeId, ballot: Ballot, prefix: Slot, *, lives: bool) -> bool:
         if self.tenure is not None:
             ballot = min(ballot, self.tenure.ballot)
-        return heard_of(self, sender, ballot, prefix, lives=lives)
+        return on_heartbeat_entry(self, sender, ballot, prefix, lives=lives)
 
-    return Replica, "heard_of", deaf
+    return Replica, "on_heartbeat_entry", deaf
 
 
 def propose_any_forward() -> tuple[object, str, Callable[..., Any]]:

@@ -83,12 +83,12 @@ def take_damage_for_the_end() -> tuple[object, str, Callable[..., Any]]:
 
 
 def hide_faulty_votes() -> tuple[object, str, Callable[..., Any]]:
-    told = Vote.told
+    told = Vote.to_report
 
     def readable(self: Vote) -> Iterator[tuple[Ballot, Buffer | None]]:
         return ((ballot, value) for ballot, value in told(self) if value is not None)
 
-    return Vote, "told", readable
+    return Vote, "to_report", readable
 
 
 def give_way_to_a_lower_vote() -> tuple[object, str, Callable[..., Any]]:
