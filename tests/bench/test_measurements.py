@@ -20,6 +20,7 @@ from corgi.bench.failover import FailoverOptions, Publishes, failover, terms_ms
 from corgi.bench.memory import MemoryOptions, memory
 from corgi.bench.pace import schedule
 from corgi.bench.publish import PublishOptions, publish_latency
+from corgi.bench.queue_isolation import IsolationOptions, queue_isolation
 from corgi.bench.queues import QueuesOptions, queues
 from corgi.bench.rebalance import RebalanceOptions, rebalance
 from corgi.bench.reclaim import ReclaimOptions, reclaim
@@ -174,6 +175,16 @@ def test_traces_are_measured_before_and_after_a_failover(cluster: Target) -> Non
     for figures in (found, found["without_history"], found["after_failover"]):
         assert figures["by_offset"]["samples"] == figures["by_key"]["samples"] == 3
     assert not found["history_full"]
+
+
+def test_queue_isolation_is_measured(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("corgi.bench.queue_isolation.ROUNDS", 1)
+    monkeypatch.setattr("corgi.bench.queue_isolation.SAMPLES", 3)
+    with target(TargetOptions(groups=1)) as own:
+        found = asyncio.run(queue_isolation(own, IsolationOptions(backlog=2_000, readers=20, busy=20)))
+    assert list(found) == ["fairness", "readers", "sparse", "backlog", "retries"]
+    assert (found["backlog"]["list_total_error"], found["retries"]["retried_early"]) == (0, 0)
+    assert all(part["node_mb"] > 0 for part in found.values())
 
 
 def test_messages_that_are_published_later(cluster: Target) -> None:

@@ -16,6 +16,7 @@ import pytest
 import corgi
 from corgi.base.errors import CorgiError
 from corgi.cli.main import main
+from corgi.cli.status import survey
 
 
 @pytest.fixture
@@ -401,3 +402,46 @@ async def test_a_group_that_works_on_queues_is_described(mq: corgi.Corgi, name: 
         [unit] = told.units
         assert (unit.topic, unit.checkpoint, unit.end, unit.lag) == (name, 1, 3, 2)
         assert unit.member
+
+
+async def test_limit_and_its_former_name_both_work(mq: corgi.Corgi, name: str) -> None:
+    await inbox(mq, name)
+    for option in ("limit", "most"):
+        found = await mq.queues.list(name, group="app", **{option: 2})
+        assert (found.total, len(found.longest), found.exact) == (3, 2, True)
+        assert len(await mq.queues.peek(name, "user-0", group="app", **{option: 3})) == 3
+
+
+async def test_a_reset_replays_or_skips_every_partition(mq: corgi.Corgi, name: str) -> None:
+    await inbox(mq, name)
+    async with mq.queue(name, "user-1", group="app") as reader:
+        await values(reader, 4)
+    await mq.groups.reset("app", name, "latest")
+    assert (await mq.queues.list(name, group="app")).total == 0
+    await mq.groups.reset("app", name, "earliest")
+    assert [one.length for one in (await mq.queues.list(name, group="app")).longest] == [4, 4, 4]
+    assert (await mq.groups.describe("app")).kind == "queues"
+
+
+async def test_reopening_reports_the_messages_that_are_not_stored_and_reopens_the_others(
+    mq: corgi.Corgi, name: str
+) -> None:
+    await mq.topics.create(name, partitions=1, queues=True)
+    await mq.publish(name, b"job", key="anna")
+    assert await mq.queues.purge(name, "anna", group="app") == 1
+    with pytest.raises(CorgiError, match="1 of 2 messages are not stored"):
+        await mq.queues.reopen(name, 0, [0, 5], group="app")
+    assert (await mq.queues.describe(name, "anna", group="app")).length == 1
+
+
+async def test_the_status_warns_of_unhandled_messages_that_were_deleted(mq: corgi.Corgi, name: str) -> None:
+    await mq.topics.create(name, partitions=1, queues=True)
+    await mq.publish_many(name, [("anna", b"job"), ("ben", b"job")])
+    await mq.queues.purge(name, "anna", group="app")
+    await mq.topics.trim(name, {0: 2})
+    await mq.queues.list(name, group="app")
+    replies = await mq.status()
+    replies[0].counters["queue_retry_tables_full"] = 1
+    report = survey(mq.cluster, await mq.topics.nodes(), replies)
+    assert any("unhandled message" in warning for warning in report["warnings"])
+    assert any("1 full retry table" in problem for problem in report["problems"])

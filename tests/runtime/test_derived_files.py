@@ -1,0 +1,48 @@
+"""Derived files on a real disk."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable
+from contextlib import closing
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from corgi.runtime import derived_files
+from corgi.runtime.derived_files import DerivedFolder
+
+
+def opened(path: Path, headroom: int = 0) -> closing[DerivedFolder]:
+    return closing(DerivedFolder(path, asyncio.get_running_loop(), lambda call: call(), headroom))
+
+
+async def result(call: Callable[..., None], *arguments: object) -> Any:
+    future = asyncio.get_running_loop().create_future()
+    call(*arguments, future.set_result)
+    return await future
+
+
+async def test_files_are_appended_read_and_deleted_in_order(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(derived_files, "OPEN_FILES_MAX", 1)
+    with opened(tmp_path) as files:
+        assert files.sizes() == {}
+        for name, data in (("a", b"abc"), ("b", b"x"), ("a", b"def")):
+            assert await result(files.append, name, data) is None
+        assert [files.read("a", 2, 9), files.read("b", 0, 1), files.read("a", 0, 1)] == [b"cdef", b"x", b"a"]
+        assert await result(files.fetch, "a", 1, 2) == b"bc"
+        files.delete("a")
+        await result(files.append, "a", b"new")
+        assert (files.read("a", 0, 9), files.sizes()) == (b"new", {"a": 3, "b": 1})
+
+
+async def test_a_missing_file_reads_as_no_bytes(tmp_path: Path) -> None:
+    with opened(tmp_path) as files:
+        assert (files.read("a", 0, 1), await result(files.fetch, "a", 0, 1)) == (b"", b"")
+
+
+async def test_the_last_free_space_is_left_to_the_log(tmp_path: Path) -> None:
+    with opened(tmp_path, headroom=2**62) as files:
+        assert (await result(files.append, "a", b"abc")).code == "disk-full"
+        assert files.sizes() == {}
