@@ -49,6 +49,21 @@ def test_what_is_too_old_goes_and_is_given_to_nobody() -> None:
     assert world.expired() == 2
 
 
+def test_a_queue_waits_until_the_expiry_of_its_first_message_is_recorded() -> None:
+    """If it skipped the message, a new leader could deliver that one after its successor."""
+    world = World(queue_age_ms="5000")
+    world.work(1)
+    world.publish(b"a")
+    world.run(4.0)
+    world.publish(b"a")
+    world.run(2.5)
+    world.ask(SettleMessages(TOPIC, 0, "app", (), ((Offset(0), 0),)))
+    assert not world.settled().has(0)
+    assert world.client.taken == [0]
+    world.run(1.5)
+    assert (world.left(), world.client.taken) == ([1], [0, 1])
+
+
 def test_the_next_leader_goes_on_with_it() -> None:
     world = World(queue_messages_max="1", queue_age_ms="60000")
     world.publish(b"done", b"a")

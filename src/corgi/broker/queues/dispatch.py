@@ -84,7 +84,8 @@ class Dispatch:
         skipped: Offset ranges that hold nothing to deliver. The caller settles them and empties the list.
         settling: Messages whose settlement is being written.
         pauses: Messages that are withheld until a time.
-        too_old: Nothing before this offset is delivered.
+        too_old: Messages before this offset are about to expire. Their queues wait until that is recorded, because a
+            later leader might otherwise deliver them after their successors.
         read_committed: Deliver nothing at or after the last stable offset.
     """
 
@@ -247,7 +248,7 @@ class Dispatch:
         """Find the next messages of a queue. It may find none although ``queue.more`` remains set."""
         self._cost += LOOKUP_COST
         end = self._end()
-        first = max(queue.next, self.settled.floor, self._source.log.start, self.too_old)
+        first = max(queue.next, self.settled.floor, self._source.log.start)
         offsets, first = self._source.find(queue.name, first, end, limit)
         found = unsettled(self.settled, offsets)
         if offsets and not found:
@@ -309,7 +310,7 @@ class Dispatch:
         if queue.until_ms or (queue.out and not self._may_continue(queue, taker)):
             return []
         given: list[Offset] = []
-        settled, oldest = self.settled, max(self.too_old, self._source.log.start)
+        settled, oldest = self.settled, self._source.log.start
         any_failed = bool(settled.tries)
         while len(given) < limit:
             if not queue.known and queue.more:
@@ -320,11 +321,12 @@ class Dispatch:
             if offset < oldest or settled.has(offset) or offset in self._in_flight:
                 continue
             failed_before = any_failed and offset in settled.tries
-            if (failed_before or self.pauses or self.settling) and (until_ms := self._blocked_until(queue, offset)):
+            may_block = failed_before or self.pauses or self.settling or offset < self.too_old
+            if may_block and (until_ms := self._blocked_until(queue, offset)):
                 queue.known.insert(0, offset)
                 if not given and not queue.out:
                     self._wait(queue, until_ms)
-                    if offset not in self.settling and offset not in self.pauses:
+                    if offset >= self.too_old and offset not in self.settling and offset not in self.pauses:
                         queue.cleared = offset  # from here on the steady clock measures its backoff
                 break
             given.append(offset)
@@ -339,7 +341,7 @@ class Dispatch:
     def _blocked_until(self, queue: Queue, offset: Offset) -> int:
         """Return the time before which a message must not be delivered, or 0."""
         now_ms = self._host.steady_ms()
-        if offset in self.settling:
+        if offset in self.settling or offset < self.too_old:
             return now_ms + SETTLING_MS
         if self.pauses.get(offset, 0) > now_ms:
             return self.pauses[offset]
