@@ -59,6 +59,7 @@ SLOW = {
     "settled-before-applied",
     "take-over-too-early",
     "timer-over",
+    "timers-unordered",
 }
 
 

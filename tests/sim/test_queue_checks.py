@@ -23,7 +23,7 @@ from corgi.sim.checks.queues import (
     DIED,
     HANDLER_ERROR,
     Handled,
-    Place,
+    MessageId,
     QueueHistory,
     Reset,
     Term,
@@ -37,7 +37,7 @@ TERM = Term(1, 1)
 
 def handled(offset: int, at: float, outcome: str = HANDLING_DONE, worker: str = "one", **more: Any) -> Handled:
     attempt, term = more.pop("attempt", 1), more.pop("term", TERM)
-    return Handled(Place("app", 0, offset), "anna", worker, attempt, term, at, at + 0.5, outcome, **more)
+    return Handled(MessageId("app", 0, offset), "anna", worker, attempt, term, at, at + 0.5, outcome, **more)
 
 
 def good() -> QueueHistory:
@@ -48,7 +48,7 @@ def good() -> QueueHistory:
     ]
     history.stored = {0: [(0, b"a"), (1, b"b")]}
     history.handled = [handled(0, 1.0), handled(1, 2.0, HANDLING_FAILED), handled(1, 3.0, attempt=2)]
-    history.settled = {Place("app", 0, 0): 1.6}
+    history.settled = {MessageId("app", 0, 0): 1.6}
     history.dead, history.made = {"app": Counter()}, {"app": Counter([b"a", b"b"])}
     history.done = {("app", 0): {1: "both", 2: "both"}}
     history.traces = {(0, 1): [Traced("published", ""), Traced("failed", "app", HANDLER_ERROR), Traced("done", "app")]}

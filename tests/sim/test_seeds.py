@@ -30,7 +30,10 @@ def run(first: int, count: int, options: Options | None = None) -> Counter[str]:
     for result in run_suite(first, count, options=options):
         assert result.ok, explain(result)
         assert result.seconds >= result.options.phases.seconds_min
-        assert not result.options.minimum or result.operations >= OPERATIONS_PER_S * result.seconds
+        assert (
+            not (result.options.minimum and result.options.background)
+            or result.operations >= OPERATIONS_PER_S * result.seconds
+        )
         assert result.faults >= 1
         coverage.update(result.coverage)
     return coverage
@@ -169,10 +172,13 @@ def test_rare_things_hold_too(what: str) -> None:
 
 
 BARE = Options(groups=False, transactions=False, classic=False, queues=False, years=False, short=True, minimum=False)
+QUEUES_ONLY = replace(BARE, queues=True, years=None, available=False, background=False)
 SPREAD = {
     "operator": Options(sets=True, short=True),
     "wipes": replace(BARE, sets=True, faults=("wipe", "kill")),
     "rough": replace(BARE, sets=True, rough=True),
+    "cleanup": replace(QUEUES_ONLY, shrink=False, queue_features=("limits", "settled", "shares")),
+    "shrunk": replace(QUEUES_ONLY, shrink=True, nodes=3),
 }
 
 
@@ -259,3 +265,20 @@ OF_QUEUES = (
 def test_queues_hold() -> None:
     options = Options(groups=False, transactions=False, classic=False, queues=True, short=True)
     run_until_met(OF_QUEUES, first=601, least=10, most=40, options=options)
+
+
+OF_QUEUE_FEATURES = (
+    "key_index_merges",
+    "queue_lookups",
+    "queue_messages_expired",
+    "queue_messages_lost_to_retention",
+    "queue_purges",
+    "queue_resets",
+    "queue_topics_deleted",
+    "queue_transactions",
+    "reclaim_commands",
+)
+
+
+def test_queue_features_hold_with_shrunken_limits() -> None:
+    run_until_met(OF_QUEUE_FEATURES, first=300, least=20, most=60, options=SPREAD["shrunk"])

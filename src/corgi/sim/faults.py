@@ -159,13 +159,13 @@ class Faults:
     def _kill_in_flight(self) -> bool:
         """Kill the next leader that has several slots in flight, which may leave gaps."""
 
-        def look(process: Process) -> None:
+        def trap(process: Process) -> None:
             flights = (len(group.replica.tenure.flights) for group in process.node.groups if group.replica.tenure)
             if max(flights, default=0) > 1:
                 self.cluster.on_turn = None
                 self._later(self.chance.random() * 0.001, self._kill_again, process.id)
 
-        self.cluster.on_turn = look
+        self.cluster.on_turn = trap
         return True
 
     def _mumble(self) -> bool:

@@ -13,7 +13,7 @@ from importlib import import_module
 from random import Random
 from types import ModuleType
 
-SHARE = 0.0  # of the seeds shrink limits
+SHARE = 0.5  # of the seeds shrink limits
 EACH = 0.5  # probability that such a seed shrinks a given limit
 
 # Module below ``corgi`` -> constant -> the values that a seed chooses from.

@@ -26,7 +26,7 @@ NAME = "log-start"
 MOVING = (CommandKind.LOG_START, CommandKind.TRIM_SETTLED)
 BEGINNING = Offset(0)
 
-Place: TypeAlias = tuple[TopicId, int]
+PartitionKey: TypeAlias = tuple[TopicId, int]
 Apply: TypeAlias = "Callable[[Slot, Buffer], list[Outcome]]"
 
 
@@ -48,8 +48,8 @@ class LogStarts:
 
     def __init__(self, violate: Callable[[str, str], None]) -> None:
         self._violate = violate
-        self._asked: dict[Place, int] = {}  # the highest offset that clients asked to delete up to
-        self._known: dict[Place, list[tuple[Slot, Offset]]] = {}  # (first slot, log start) for each move
+        self._asked: dict[PartitionKey, int] = {}  # the highest offset that clients asked to delete up to
+        self._known: dict[PartitionKey, list[tuple[Slot, Offset]]] = {}  # (first slot, log start) for each move
         self._moving: dict[GroupId, set[Slot]] = {}  # slots with a command that moves a log start
         self._seen: dict[GroupId, Slot] = {}  # the last slot that any replica has applied
 
@@ -123,7 +123,7 @@ def _name(log: PartitionLog) -> str:
 
 def _moves(machine: Machine, value: Buffer) -> list[_Move]:
     """Return the log start moves that this value will make."""
-    found: dict[Place, _Move] = {}
+    found: dict[PartitionKey, _Move] = {}
     for command in iter_commands(value):
         wanted = decode_log_start(command.body) if command.kind in MOVING else None
         for topic, partition, offset in wanted.starts if wanted is not None else ():

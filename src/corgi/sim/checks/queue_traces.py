@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from corgi.history.model import AT_MOST_ONCE, HANDLING_DONE, HANDLING_FAILED, Violation
-from corgi.sim.checks.queues import HANDLER_ERROR, Place, QueueHistory, Traced
+from corgi.sim.checks.queues import HANDLER_ERROR, MessageId, QueueHistory, Traced
 
 FINAL = frozenset({"done", "dead", "expired", "purged", "skipped"})
 
@@ -17,13 +17,13 @@ FINAL = frozenset({"done", "dead", "expired", "purged", "skipped"})
 def check_traces(history: QueueHistory) -> Iterator[Violation]:
     """Check the trace of each sampled message for each consumer group."""
     values = {(partition, offset): value for partition, stored in history.stored.items() for offset, value in stored}
-    outcomes: dict[Place, set[str]] = {}
+    outcomes: dict[MessageId, set[str]] = {}
     for one in history.handled:
         outcomes.setdefault(one.place, set()).add(one.outcome)
     for (partition, offset), events in history.traces.items():
         value = values[partition, offset]
         for group in history.semantics:
-            place = Place(group, partition, offset)
+            place = MessageId(group, partition, offset)
             own = [event for event in events if event.group == group]
             for event in own:
                 if not _happened(history, place, value, outcomes.get(place, set()), event):
@@ -35,7 +35,7 @@ def check_traces(history: QueueHistory) -> Iterator[Violation]:
                 yield Violation("trace-incomplete", f"the trace of {place} lacks {missing}: {events}", 0.0)
 
 
-def _happened(history: QueueHistory, place: Place, value: bytes, outcomes: set[str], event: Traced) -> bool:
+def _happened(history: QueueHistory, place: MessageId, value: bytes, outcomes: set[str], event: Traced) -> bool:
     """Return whether the history supports the event."""
     match event.kind:
         case "done":  # at most once, a message is settled before its handler runs
@@ -55,7 +55,7 @@ def _happened(history: QueueHistory, place: Place, value: bytes, outcomes: set[s
     return True
 
 
-def _missing(history: QueueHistory, place: Place, value: bytes, kinds: set[str]) -> str:
+def _missing(history: QueueHistory, place: MessageId, value: bytes, kinds: set[str]) -> str:
     """Name what the trace has to contain and does not, if anything."""
     if history.dead[place.group][value] and "dead" not in kinds and history.colocated:
         return "its dead letter"

@@ -1,6 +1,6 @@
 """Checks of the queue topic's history at the end of a run, one for each guarantee.
 
-``tests/sim/test_queue_checks.py`` has a bad history for each check. ``queue_hands`` checks during the run that no two
+``tests/sim/test_queue_checks.py`` has a bad history for each check. ``queue_leases`` checks during the run that no two
 workers hold messages of one queue, and ``queue_traces`` checks traces.
 """
 
@@ -36,7 +36,7 @@ HANDLER_ERROR = "simulated failure"  # the text of the exception that handlers r
 IN_TRANSIT_S = 0.02  # a delivery may arrive this long after the reply that should have ruled it out
 
 
-class Place(NamedTuple):
+class MessageId(NamedTuple):
     """A message as one consumer group sees it."""
 
     group: str
@@ -54,7 +54,7 @@ class Term(NamedTuple):
 class Handled(NamedTuple):
     """One attempt by one worker. Times are in seconds."""
 
-    place: Place
+    place: MessageId
     key: str
     worker: str
     attempt: int
@@ -98,8 +98,8 @@ class QueueHistory:
     sends: list[Send] = field(default_factory=list)
     bursts: list[list[bytes]] = field(default_factory=list)  # delayed messages of one key and due time, in order
     handled: list[Handled] = field(default_factory=list)
-    settled: dict[Place, float] = field(default_factory=dict)  # when an acknowledgement was first confirmed
-    settled_in: dict[int, dict[Place, float]] = field(default_factory=dict)  # the same for each topic id
+    settled: dict[MessageId, float] = field(default_factory=dict)  # when an acknowledgement was first confirmed
+    settled_in: dict[int, dict[MessageId, float]] = field(default_factory=dict)  # the same for each topic id
     interrupted: dict[str, list[float]] = field(default_factory=dict)  # when a worker died, stalled or lost its session
     resets: list[Reset] = field(default_factory=list)
     purged: set[tuple[str, bytes]] = field(default_factory=set)  # consumer group and key
@@ -113,9 +113,9 @@ class QueueHistory:
     done: dict[tuple[str, int], Mapping[int, object]] = field(default_factory=dict)  # settled sets, by node
     traces: dict[tuple[int, int], list[Traced]] = field(default_factory=dict)  # by partition and offset
 
-    def by_message(self) -> Iterator[tuple[Place, list[Handled]]]:
+    def by_message(self) -> Iterator[tuple[MessageId, list[Handled]]]:
         """Yield the attempts of each message, in order."""
-        found: dict[Place, list[Handled]] = {}
+        found: dict[MessageId, list[Handled]] = {}
         for one in sorted(self.handled, key=lambda one: one.started):
             found.setdefault(one.place, []).append(one)
         yield from sorted(found.items())
@@ -127,25 +127,25 @@ class QueueHistory:
         """Return whether a reset of the group may have taken effect between the two times."""
         return any(one.group == group and one.began <= last and first <= one.ended for one in self.resets)
 
-    def was_deleted(self, place: Place) -> bool:
+    def was_deleted(self, place: MessageId) -> bool:
         return place.offset in self.deleted.get(place.partition, ())
 
     def was_purged(self, group: str, value: bytes) -> bool:
         return (group, self.keys.get(value)) in self.purged
 
-    def rewound(self, place: Place, before: float = inf) -> bool:
+    def rewound(self, place: MessageId, before: float = inf) -> bool:
         """Return whether a reset that began before this time may have made the message pending again."""
         resets = [one for one in self.resets if one.group == place.group and one.began <= before]
         return any(place.offset >= one.targets[place.partition] for one in resets)
 
-    def skipped(self, place: Place) -> bool:
+    def skipped(self, place: MessageId) -> bool:
         """Return whether a reset may have skipped the message, or it was deleted without waiting for the group."""
         if place.group in self.undeclared and self.was_deleted(place):
             return True
         targets = [one.targets[place.partition] for one in self.resets if one.group == place.group]
         return place.offset < max([self.joined_at.get(place[:2], 0), *targets])
 
-    def may_be_dropped(self, place: Place, value: bytes) -> bool:
+    def may_be_dropped(self, place: MessageId, value: bytes) -> bool:
         """Return whether the group may have neither handled the message nor received a dead letter for it."""
         expired = self.expires and not self.keeps_expired
         return expired or self.skipped(place) or self.was_purged(place.group, value)
@@ -196,7 +196,7 @@ def queue_lost(history: QueueHistory) -> Iterator[Violation]:
         if semantics == AT_MOST_ONCE:
             continue
         for partition, offset, value in sorted(stored):
-            place = Place(group, partition, offset)
+            place = MessageId(group, partition, offset)
             if place not in finished and not history.dead[group][value] and not history.may_be_dropped(place, value):
                 text = f"{group} is done with {value!r} at {partition}@{offset}, which no worker handled successfully"
                 yield Violation("queue-lost", text, 0.0)
@@ -292,7 +292,7 @@ def queue_results(history: QueueHistory) -> Iterator[Violation]:
         dead, made = history.dead[group], history.made.get(group, Counter())
         for partition, records in history.stored.items():
             for offset, value in records:
-                place = Place(group, partition, offset)
+                place = MessageId(group, partition, offset)
                 least = semantics == EXACTLY_ONCE and not history.may_be_dropped(place, value)
                 most = inf if history.rewound(place) or not history.colocated else 1
                 if not least <= made[value] + dead[value] <= most:

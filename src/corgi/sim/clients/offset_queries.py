@@ -20,7 +20,7 @@ TIMEOUT_MS = 1_000
 RETRY_S = 0.1
 TRIM_SHARE = 0.3  # of the queries are followed by a deletion
 
-Place = tuple[Partition, TopicId]
+PartitionRef = tuple[Partition, TopicId]
 
 
 class OffsetUser(Client):
@@ -65,7 +65,7 @@ class OffsetUser(Client):
         message = ListOffsets(tuple((topic, partition.number, END) for partition, topic in asked), TIMEOUT_MS)
         self._busy = self.ask(message, b"", lambda reply, _: self._ends_listed(asked, invoked, reply))
 
-    def _ends_listed(self, asked: list[Place], invoked: float, reply: WireMessage | None) -> None:
+    def _ends_listed(self, asked: list[PartitionRef], invoked: float, reply: WireMessage | None) -> None:
         self._busy = False
         if not isinstance(reply, ListOffsetsReply):
             return

@@ -10,7 +10,7 @@ from corgi.client.consume.replay import replay
 from corgi.client.topics import Topics
 from corgi.client.trace.search import Traces
 from corgi.history.model import EXACTLY_ONCE, HANDLING_DONE
-from corgi.sim.checks.queues import Place, Traced
+from corgi.sim.checks.queues import MessageId, Traced
 from corgi.sim.clients.machines import Machine
 from corgi.sim.clients.queue_context import RESULTS, TOPIC, QueueContext
 
@@ -45,7 +45,7 @@ def _sample(topic: QueueContext, partition: int) -> list[int]:
     usual: list[int] = []
     unusual: list[int] = []
     for offset in topic.record(partition).messages:
-        handled = all(Place(group, partition, offset) in finished for group in topic.groups)
+        handled = all(MessageId(group, partition, offset) in finished for group in topic.groups)
         (usual if handled else unusual).append(offset)
     return [offset for offsets in (usual, unusual) for offset in chance.sample(offsets, min(TRACED, len(offsets)))]
 

@@ -9,7 +9,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.client.topics import Topics, TopicSettings
 from corgi.history.model import EXACTLY_ONCE
-from corgi.sim.checks.queue_hands import Hands
+from corgi.sim.checks.queue_leases import LeaseCheck
 from corgi.sim.checks.queue_ledger import PartitionRecord, QueueLedger
 from corgi.sim.checks.queues import QueueHistory, Term
 from corgi.sim.clients import queue_features
@@ -41,7 +41,7 @@ class QueueContext:
         self.topic = TopicId(0)
         self.partitions = partitions
         self.machines: list[Machine] = []
-        self.hands = Hands(ATTEMPTS, self.interrupted, context.violate)
+        self.leases = LeaseCheck(ATTEMPTS, self.interrupted, context.violate)
         self.delayed = DelayedMessages(context.world, TOPIC)
         self.groups = list(semantics)
         self.all_groups = self.groups + ([SHARE_GROUP] if queue_features.SHARES in self.features else [])

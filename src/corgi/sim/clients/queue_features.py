@@ -32,14 +32,12 @@ FEATURES = {
     SETTLED: 0.35,
     SHARES: 0.4,
 }
-ON_REQUEST = {RETENTION, TIMER_BURSTS, RESETS, PURGES, LOOKUPS, RECREATE, SETTLED}  # never drawn by a seed
 
 
 def draw_features(world: World, wanted: Collection[str] | None) -> frozenset[str]:
     """Return the features of a run: those in ``wanted``, or the seed's choice if that is None."""
     if wanted is None:
-        drawn = {name for name, share in FEATURES.items() if world.stream(f"feature/{name}").random() < share}
-        wanted = drawn - ON_REQUEST
+        wanted = [name for name, share in FEATURES.items() if world.stream(f"feature/{name}").random() < share]
     features = frozenset(wanted)
     return features - {SHARES} if RECREATE in features else features  # share members know only one topic id
 

@@ -77,7 +77,7 @@ class QueueTopic(QueueContext):
         return self.machines[-1]
 
     def _poll(self) -> None:
-        self.hands.check(self.world.now)
+        self.leases.check(self.world.now)
         if self.open:
             self.world.after(POLL_S, self._poll)
 

@@ -19,7 +19,7 @@ from corgi.client.consume.run import run_handler
 from corgi.client.core.links import Answer
 from corgi.client.messages import Message
 from corgi.history.model import AT_LEAST_ONCE, AT_MOST_ONCE, EXACTLY_ONCE, HANDLING_DONE, HANDLING_FAILED
-from corgi.sim.checks.queues import DIED, HANDLER_ERROR, LEFT, Handled, Place
+from corgi.sim.checks.queues import DIED, HANDLER_ERROR, LEFT, Handled, MessageId
 from corgi.sim.clients.machines import Machine
 from corgi.sim.clients.queue_context import ATTEMPTS, KEYS, RESULTS, TOPIC, QueueContext
 from corgi.sim.clients.queue_features import RECREATE
@@ -98,7 +98,7 @@ class QueueWorker:
         self.machine.saw = self._saw
         self.topic.machines.append(self.machine)
         if self.plan.semantics != AT_MOST_ONCE:  # at most once, the next message may start as soon as one is delivered
-            self.topic.hands.watch(self.machine)
+            self.topic.leases.watch(self.machine)
         self._schedule_fault(self.machine)
 
     def _schedule_fault(self, machine: Machine) -> None:
@@ -208,9 +208,9 @@ class QueueWorker:
             raise RuntimeError("the process is dead")
         self._counted += 1
         number = self._counted
-        place = Place(plan.group, message.partition, message.offset)
+        place = MessageId(plan.group, message.partition, message.offset)
         term, now = self.topic.term(message.partition), self.world.now
-        taken = self.topic.hands.taken_at(machine, message.partition, message.offset)
+        taken = self.topic.leases.taken_at(machine, message.partition, message.offset)
         self._working[number] = Handled(
             place,
             message.key.decode(),
@@ -241,7 +241,7 @@ class QueueWorker:
             outcome = HANDLING_DONE
         finally:
             if self._note(number, outcome):
-                self.topic.hands.handled(machine, message.partition, message.offset)
+                self.topic.leases.handled(machine, message.partition, message.offset)
         if plan.semantics != EXACTLY_ONCE:
             return None
         return [
@@ -263,7 +263,7 @@ class QueueWorker:
         """Record when the cluster confirms acknowledgements."""
         if isinstance(message, SettleMessages) and isinstance(answer, SettleMessagesReply) and not answer.error:
             for offset in message.done:
-                place = Place(message.group, message.partition, offset)
+                place = MessageId(message.group, message.partition, offset)
                 self.topic.history.settled_in.setdefault(message.topic, {}).setdefault(place, self.world.now)
 
     def _count(self, name: str) -> None:

@@ -119,14 +119,14 @@ class Subscriber(Reader):
         self._subscriptions: dict[int, Partition] = {}
         self._next = 0
         self._used: dict[int, int] = {}  # bytes received since credit was last granted
-        self.world.after(0.2, self._look)
+        self.world.after(0.2, self._poll)
 
     def connected(self) -> None:
         self._subscriptions = {}
         for partition in self.positions:
             self._subscribe(partition)
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if not self.context.reading:
             return
         before = set(self.positions)
@@ -134,7 +134,7 @@ class Subscriber(Reader):
         for partition in self.positions:
             if partition not in before:
                 self._subscribe(partition)
-        self.world.after(0.3, self._look)
+        self.world.after(0.3, self._poll)
         if self.chance.random() < 0.01:
             self.change_node()
 

@@ -24,7 +24,7 @@ from corgi.broker.queues.share_sessions import (
 )
 from corgi.broker.service.group_settings import ATTEMPTS, LOCK, START
 from corgi.history.model import Violation
-from corgi.sim.checks.queues import Place, QueueHistory
+from corgi.sim.checks.queues import MessageId, QueueHistory
 from corgi.sim.clients.client import Client
 from corgi.sim.clients.queue_context import SHARE_GROUP, QueueContext
 
@@ -95,7 +95,7 @@ class ShareGroup:
         for partition, messages in history.stored.items():
             for offset, value in messages:
                 dropped = history.dead[SHARE_GROUP][value] or history.may_be_dropped(
-                    Place(SHARE_GROUP, partition, offset), value
+                    MessageId(SHARE_GROUP, partition, offset), value
                 )
                 if (partition, offset) not in self.answered and not dropped:
                     text = f"partition {partition}: {offset} was neither accepted nor dead-lettered"

@@ -39,7 +39,7 @@ BETWEEN_S = 0.3
 LATE_S = 1.5  # after its timeout plus this, a transaction has certainly ended
 QUORUM = 2
 
-Place = tuple[Partition, TopicId]
+PartitionRef = tuple[Partition, TopicId]
 
 
 @dataclass(frozen=True, slots=True)
@@ -248,7 +248,11 @@ class TransactionalClient:
         self._settle(transaction, OK)
 
     async def _append(
-        self, machine: Machine, transaction: Transaction, places: Sequence[Place], begun: t.InitTransactionsReply
+        self,
+        machine: Machine,
+        transaction: Transaction,
+        places: Sequence[PartitionRef],
+        begun: t.InitTransactionsReply,
     ) -> None:
         time_ms = WALL_AT_ZERO_MS + int(self.world.now * 1000)
         for partition, topic in places:
@@ -280,12 +284,12 @@ class TransactionalClient:
 
     # ---- recording
 
-    def _places(self) -> list[Place]:
+    def _places(self) -> list[PartitionRef]:
         """Draw some partitions, often of several Paxos groups."""
         places = [place for place in self.context.partitions() if place[0].topic == TOPIC]
         return self.chance.sample(places, min(len(places), self.chance.choice((1, 2, 2, 3))))
 
-    def _new(self, machine: Machine, places: Sequence[Place], most: int = 2) -> Transaction:
+    def _new(self, machine: Machine, places: Sequence[PartitionRef], most: int = 2) -> Transaction:
         messages = []
         for partition, _ in places:
             for _ in range(self.chance.randint(1, most)):

@@ -48,7 +48,7 @@ class Administrator(Client):
 
     def start(self) -> None:
         super().start()
-        self.world.after(0.5, self._look)
+        self.world.after(0.5, self._poll)
 
     def order(self, what: str, topic: Topic) -> None:
         """Queue a task: ``what`` is "create", "grow" (to ``topic.partitions``) or "delete"."""
@@ -126,9 +126,9 @@ class Administrator(Client):
         topic.id = info.topic
         topic.open = max(topic.open, len(info.groups))
 
-    def _look(self) -> None:
+    def _poll(self) -> None:
         if self.context.reading:
-            self.world.after(1.0 + self.chance.random(), self._look)
+            self.world.after(1.0 + self.chance.random(), self._poll)
             self.ask(Status() if self.chance.random() < 0.5 else Metadata(), b"", self._seen)
 
     def _seen(self, reply: WireMessage | None, _: bytes) -> None:

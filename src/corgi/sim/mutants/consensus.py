@@ -169,7 +169,7 @@ def propose_any_forward() -> tuple[object, str, Callable[..., Any]]:
     return PeerDispatch, "_forward", greedy
 
 
-def look_at_another_group() -> tuple[object, str, Callable[..., Any]]:
+def read_another_group() -> tuple[object, str, Callable[..., Any]]:
     chosen = PaxosHost.chosen
 
     def curious(self: PaxosHost, group: GroupId, slot: Slot, value: Buffer) -> None:
@@ -241,6 +241,6 @@ CONSENSUS_MUTANTS: dict[str, Mutant] = {
         options=COMEBACKS,
     ),
     "other-groups-state": Mutant(
-        "apply reads its own group only", (look_at_another_group,), ("linearizability", *SAFETY), rate=0.5
+        "apply reads its own group only", (read_another_group,), ("linearizability", *SAFETY), rate=0.5
     ),
 }

@@ -9,9 +9,12 @@ from typing import Any
 from corgi.base.errors import OK
 from corgi.base.ids import Offset
 from corgi.broker.delays import release, requests
+from corgi.sim.clients.queue_features import TIMER_BURSTS
 from corgi.sim.mutants.mutant import PLAIN, Mutant
+from corgi.state import timers
 from corgi.state.group_state import GroupState
 from corgi.state.outcomes import AppendResult
+from corgi.state.timer_table import Timer, firing_key
 from corgi.state.timers import encode_timer
 
 EARLY_MS = 10_000
@@ -35,6 +38,19 @@ def take_each_divided_batch_for_new() -> tuple[object, str, Callable[..., Any]]:
     return GroupState, "claim", trusting
 
 
+def _key_without_offset(id_: bytes, timer: Timer) -> bytes:
+    """Return a firing key in which the random id orders timers with equal due times."""
+    return firing_key(id_, timer._replace(offset=Offset(0)))
+
+
+def schedule_timers_by_id() -> tuple[object, str, Callable[..., bytes]]:
+    return timers, "firing_key", _key_without_offset
+
+
+def release_timers_by_id() -> tuple[object, str, Callable[..., bytes]]:
+    return release, "firing_key", _key_without_offset
+
+
 QUEUES = replace(PLAIN, queues=True, short=True, faults=("kill", "isolate"))
 
 DELAY_MUTANTS: dict[str, Mutant] = {
@@ -50,6 +66,13 @@ DELAY_MUTANTS: dict[str, Mutant] = {
         ("duplicate", "aborted-read", "stuck"),
         0.4,
         QUEUES,
+    ),
+    "timers-unordered": Mutant(
+        "timers with the same key and due time fire in the order in which they were stored",
+        (schedule_timers_by_id, release_timers_by_id),
+        ("delayed-order", "stuck"),  # a refill of the schedule uses the real keys
+        0.6,
+        replace(QUEUES, queue_features=(TIMER_BURSTS,), background=False, nodes=1, faults=("slow-disk",)),
     ),
     "delayed-batch-twice": Mutant(
         "a batch with delayed records is stored once, however often its producer sends it",

@@ -24,13 +24,13 @@ AWAKE_S = 0.002  # a process needs a few iterations after a stall to notice expi
 class Watch:
     """The ``Listener`` of one attachment. ``handled`` has the offsets whose handler has ended, settled or not."""
 
-    def __init__(self, hands: Hands, machine: Machine, spec: WorkerSpec, listener: Listener) -> None:
+    def __init__(self, leases: LeaseCheck, machine: Machine, spec: WorkerSpec, listener: Listener) -> None:
         self.machine = machine
         self.spec = spec
         self.work: Attachment | None = None
         self.handled: set[int] = set()
         self.taken_at: dict[int, float] = {}
-        self._hands = hands
+        self._leases = leases
         self._place = cast("QueuePartition", listener)
 
     def believes(self, now: float) -> bool:
@@ -52,7 +52,7 @@ class Watch:
         return {
             one.key or b"": offset
             for offset, one in self._place.open.items()
-            if offset not in self.handled and one.attempt <= self._hands.attempts
+            if offset not in self.handled and one.attempt <= self._leases.attempts
         }
 
     # The Listener interface
@@ -68,21 +68,21 @@ class Watch:
         now = self.machine.world.now
         awake = now - self.machine.loop.still_until > AWAKE_S
         self.taken_at.update(dict.fromkeys(fresh, now if awake else NEVER))
-        self._hands.check(now)
+        self._leases.check(now)
 
     def lost(self) -> None:
-        self._hands.interrupted(self.machine)
+        self._leases.interrupted(self.machine)
         self._place.lost()
 
     def attached(self) -> None:
         self._place.attached()
 
     def failed(self, error: CorgiError) -> None:
-        self._hands.interrupted(self.machine)
+        self._leases.interrupted(self.machine)
         self._place.failed(error)
 
 
-class Hands:
+class LeaseCheck:
     """All attachments of a run.
 
     ``attempts`` is the limit before a message is dead-lettered. ``interrupted`` is called with a worker that lost its
