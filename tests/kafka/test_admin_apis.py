@@ -151,6 +151,21 @@ def test_settings_without_effect_are_told_back_once_every_node_keeps_them(
     assert not any(told[key].read_only for key in hints)
 
 
+def test_settled_cleanup_and_its_groups_can_be_set(world: KafkaNode, client: KafkaClient) -> None:
+    configs = {"corgi.queues": "true", "cleanup.policy": "settled", "corgi.cleanup.groups": "a"}
+    ((error, message),) = created(client, {"name": "jobs", "configs": configs})
+    assert (bool(error), "feature level 3" in (message or "")) == (True, True)
+    world.context.node.groups[0].machine.level = levels.NEWEST
+    assert created(client, {"name": "jobs", "configs": configs}) == [(0, None)]
+
+    def change(operation: int, value: str) -> int:
+        request = alter(INCREMENTAL, 1, TOPIC, "jobs", ("corgi.cleanup.groups", operation, value))
+        return int(client.call(request).responses[0].error_code)
+
+    assert (change(2, "b"), told(client, TOPIC, "jobs")["corgi.cleanup.groups"][0]) == (0, "a,b")
+    assert change(3, "a,b") == 42, "the policy needs at least one group"
+
+
 def test_names_with_two_underscores_are_refused_only_where_they_are_taken(
     world: KafkaNode, client: KafkaClient
 ) -> None:

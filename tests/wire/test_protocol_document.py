@@ -173,6 +173,7 @@ def test_the_settings_of_a_topic_are_those_of_the_code() -> None:
         "retention_ms": "-1",
         "retention_bytes": "1",
         "cleanup": "compact",
+        "cleanup_groups": "billing,audit",
         "durability": "memory",
         "queues": "true",
         "availability": "available",

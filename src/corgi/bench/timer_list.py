@@ -69,7 +69,8 @@ async def timer_list(target: Target, options: TimerListOptions) -> dict[str, Any
 async def _store(mq: Corgi, topic: str, count: int, chance: random.Random, *, headers: bool) -> None:
     """Create ``count`` timers that are due at random times, 1 to 30 days from now."""
     now_ms = int(time.time() * 1000)
-    times = (now_ms + chance.randrange(DAY_MS, 30 * DAY_MS) for _ in range(count))
+    # The times in a chunk differ, because the messages of one batch with the same time would share a timer.
+    times = (now_ms + chance.randrange(DAY_MS, 30 * DAY_MS, HEADER_CHUNK) + n % HEADER_CHUNK for n in range(count))
     if headers:
         receipts = []
         for number, due_ms in enumerate(times, 1):
