@@ -23,7 +23,7 @@ PIECE_BYTES = 1 * MIB
 WAIT_MS = 1_000  # how long to wait for an open transaction to end
 
 
-class Place(NamedTuple):
+class FetchTarget(NamedTuple):
     """The partition to fetch from, its Paxos group, and an optional message filter."""
 
     name: str
@@ -41,7 +41,7 @@ class Piece(NamedTuple):
 
 async def fetch(
     shell: Shell,
-    target: Place,
+    target: FetchTarget,
     offset: int,
     *,
     committed: bool,
@@ -77,7 +77,7 @@ def _retryable(answer: WireMessage) -> CorgiError | None:
     return error if error is not None and error.retryable else None
 
 
-def _messages(target: Place, offset: int, payload: bytes, lengths: tuple[int, ...]) -> list[Message[bytes]]:
+def _messages(target: FetchTarget, offset: int, payload: bytes, lengths: tuple[int, ...]) -> list[Message[bytes]]:
     """Decode the batches, skipping messages before ``offset``."""
     found: list[Message[bytes]] = []
     at = 0

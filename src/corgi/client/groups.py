@@ -11,7 +11,7 @@ import msgspec
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.client.arguments import Duration, StartAt, group_name, partition_numbers, seconds, start_at, topic_name
-from corgi.client.fetching import Place, fetch
+from corgi.client.fetching import FetchTarget, fetch
 from corgi.client.shell import Shell
 from corgi.client.topics import Topics, ask_each_node, ask_for, info_of
 from corgi.wire.group_messages import (
@@ -291,7 +291,7 @@ class Groups:
 
     async def _is_hidden(self, unit: GroupUnit, info: TopicInfo) -> bool:
         """Return whether all offsets after the checkpoint are invisible to consumers."""
-        place = Place(info.name, TopicId(info.topic), unit.partition, int(info.groups[unit.partition]))
+        place = FetchTarget(info.name, TopicId(info.topic), unit.partition, int(info.groups[unit.partition]))
         onward = max(unit.checkpoint, unit.start)
         while onward < unit.end:
             try:

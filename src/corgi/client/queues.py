@@ -13,7 +13,7 @@ from corgi.base.ids import Offset
 from corgi.client.arguments import OFFSET_MAX, between, group_name, topic_name
 from corgi.client.consume.queue_reader import check_queues
 from corgi.client.core.routing import TopicRoute
-from corgi.client.fetching import Place, fetch
+from corgi.client.fetching import FetchTarget, fetch
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import as_bytes
 from corgi.client.shell import Shell
@@ -282,7 +282,7 @@ class Queues:
         needed = set(wanted)
 
         async def read(partition: int, offsets: Sequence[int]) -> None:
-            place = Place(route.name, route.topic, partition, int(route.groups[partition]))
+            place = FetchTarget(route.name, route.topic, partition, int(route.groups[partition]))
             for offset in offsets:
                 if (partition, offset) not in found:
                     try:

@@ -14,7 +14,7 @@ from corgi.client.arguments import Duration, Time, group_name, moment, seconds, 
 from corgi.client.core.links import Answer
 from corgi.client.core.requests import ErrorExtractor, PendingRequest
 from corgi.client.core.routing import TopicRoute
-from corgi.client.fetching import Place, fetch
+from corgi.client.fetching import FetchTarget, fetch
 from corgi.client.messages import NodeDescription, PartitionDescription, TopicDescription
 from corgi.client.shell import Shell
 from corgi.wire.catalog import REQUESTS
@@ -449,7 +449,7 @@ class Topics:
         """Find the exact offset for a time in the batch at ``offset``. Nodes index only batch timestamps."""
         if found_ms < 0:
             return offset  # the end offset
-        place = Place(info.name, TopicId(info.topic), partition, int(info.groups[partition]))
+        place = FetchTarget(info.name, TopicId(info.topic), partition, int(info.groups[partition]))
         try:
             piece = await fetch(self._shell, place, offset, committed=False, bytes_max=1, wait_ms=0)
         except CorgiError as error:

@@ -18,7 +18,15 @@ from corgi.client.consume.replay import ReplayFrom, ReplayTo
 from corgi.client.consume.runner import BlockingHandler, Handler, RunStatistics
 from corgi.client.consume.subscription import Subscription
 from corgi.client.messages import Message, Receipt
-from corgi.client.publish.publishing import Item, Key, LaterWords, PublishWords, as_bytes, check_items, pair_of
+from corgi.client.publish.publishing import (
+    DelayedPublishOptions,
+    Item,
+    Key,
+    PublishOptions,
+    as_bytes,
+    check_items,
+    pair_of,
+)
 from corgi.client.publish.receipts import Outcomes, PendingReceipt
 from corgi.client.timers import Timer
 
@@ -40,11 +48,13 @@ class Topic(Generic[V]):
         self._codec = codec
 
     @overload
-    async def publish(self, value: V | None, **options: Unpack[PublishWords]) -> Receipt: ...
+    async def publish(self, value: V | None, **options: Unpack[PublishOptions]) -> Receipt: ...
     @overload
-    async def publish(self, value: V | None, *, delay: Duration, **options: Unpack[LaterWords]) -> Timer: ...
+    async def publish(self, value: V | None, *, delay: Duration, **options: Unpack[DelayedPublishOptions]) -> Timer: ...
     @overload
-    async def publish(self, value: V | None, *, deliver_at: Time, **options: Unpack[LaterWords]) -> Timer: ...
+    async def publish(
+        self, value: V | None, *, deliver_at: Time, **options: Unpack[DelayedPublishOptions]
+    ) -> Timer: ...
     async def publish(self, value: V | None, **options: Any) -> Receipt | Timer:
         """Like `Corgi.publish`. Also raises `codec` if the value cannot be encoded."""
         outcome: Receipt | Timer = await self._mq.publish(self.name, self._encode(value), **options)

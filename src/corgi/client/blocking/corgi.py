@@ -41,7 +41,7 @@ from corgi.client.prepared import Check, OpenTransaction
 from corgi.client.prepared import Prepared as AsyncPrepared
 from corgi.client.publish.atomic import Atomic as AsyncAtomic
 from corgi.client.publish.atomic import AtomicReceipt
-from corgi.client.publish.publishing import Item, Key, LaterWords, PublishWords, Value
+from corgi.client.publish.publishing import DelayedPublishOptions, Item, Key, PublishOptions, Value
 from corgi.client.publish.receipts import Outcomes, PendingReceipt
 from corgi.client.timers import Timer as AsyncTimer
 from corgi.client.trace.events import EventKind, EventStart
@@ -125,11 +125,11 @@ class Topic(Generic[V]):
         self.name = topic.name
 
     @overload
-    def publish(self, value: V | None, **options: Unpack[PublishWords]) -> Receipt: ...
+    def publish(self, value: V | None, **options: Unpack[PublishOptions]) -> Receipt: ...
     @overload
-    def publish(self, value: V | None, *, delay: Duration, **options: Unpack[LaterWords]) -> Timer: ...
+    def publish(self, value: V | None, *, delay: Duration, **options: Unpack[DelayedPublishOptions]) -> Timer: ...
     @overload
-    def publish(self, value: V | None, *, deliver_at: Time, **options: Unpack[LaterWords]) -> Timer: ...
+    def publish(self, value: V | None, *, deliver_at: Time, **options: Unpack[DelayedPublishOptions]) -> Timer: ...
     def publish(self, value: V | None, **options: Any) -> Receipt | Timer:
         outcome: Receipt | AsyncTimer = self._thread.call(lambda: self._topic.publish(value, **options))
         return Timer(self._thread, outcome) if isinstance(outcome, AsyncTimer) else outcome
@@ -222,11 +222,15 @@ class Corgi:
         self.nodes = Nodes(thread, mq)
 
     @overload
-    def publish(self, topic: str, value: Value, **options: Unpack[PublishWords]) -> Receipt: ...
+    def publish(self, topic: str, value: Value, **options: Unpack[PublishOptions]) -> Receipt: ...
     @overload
-    def publish(self, topic: str, value: Value, *, delay: Duration, **options: Unpack[LaterWords]) -> Timer: ...
+    def publish(
+        self, topic: str, value: Value, *, delay: Duration, **options: Unpack[DelayedPublishOptions]
+    ) -> Timer: ...
     @overload
-    def publish(self, topic: str, value: Value, *, deliver_at: Time, **options: Unpack[LaterWords]) -> Timer: ...
+    def publish(
+        self, topic: str, value: Value, *, deliver_at: Time, **options: Unpack[DelayedPublishOptions]
+    ) -> Timer: ...
     def publish(self, topic: str, value: Value, **options: Any) -> Receipt | Timer:
         outcome: Receipt | AsyncTimer = self._thread.call(lambda: self._mq.publish(topic, value, **options))
         return Timer(self._thread, outcome) if isinstance(outcome, AsyncTimer) else outcome

@@ -11,7 +11,7 @@ from corgi.base.limits import KIB
 from corgi.base.records import RecordFields, encode_batch
 from corgi.base.trace_records import HANDLED_RANGES_MAX, CommitDetail
 from corgi.client.consume.delivered import AssignedUnit, Checkpoint, Finished, InFlightCommit, Result
-from corgi.client.publish.transactions import Part, Place
+from corgi.client.publish.transactions import Part, PartitionKey
 from corgi.wire.group_messages import CommitEntry
 
 RESULT_BYTES = 512 * KIB  # per commit, unless a single message has more
@@ -53,7 +53,7 @@ def _detail(unit: AssignedUnit, checkpoint: Checkpoint, taken: list[Finished]) -
     handled = unit.progress.take_handled(checkpoint)
     if len(handled) > HANDLED_RANGES_MAX:
         return None
-    sources: dict[Place, list[int]] = {}
+    sources: dict[PartitionKey, list[int]] = {}
     for finished in taken:
         for result in finished.results:
             sources.setdefault((result.topic, result.partition), []).append(finished.offset)
@@ -70,7 +70,7 @@ class _ResultBatches:
 
     def __init__(self) -> None:
         self.bytes = 0
-        self._filling: dict[Place, tuple[Result, list[RecordFields], int]] = {}
+        self._filling: dict[PartitionKey, tuple[Result, list[RecordFields], int]] = {}
         self._full: list[tuple[Result, list[RecordFields]]] = []
 
     @property

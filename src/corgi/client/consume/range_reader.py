@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator
 from corgi.base.limits import KIB, MIB
 from corgi.client.consume.subscription import messages_of
 from corgi.client.core.subscriber import Start, Subscription
-from corgi.client.fetching import PIECE_BYTES, Piece, Place, fetch
+from corgi.client.fetching import PIECE_BYTES, FetchTarget, Piece, fetch
 from corgi.client.messages import Message
 from corgi.client.shell import Shell
 
@@ -25,7 +25,7 @@ QUIET_S = 0.050  # a stream with more messages is rarely silent for this long
 FEW = 100  # with this few offsets left, fetch the rest without waiting
 
 
-def start_fetch(shell: Shell, place: Place, position: int, *, committed: bool) -> asyncio.Task[Piece]:
+def start_fetch(shell: Shell, place: FetchTarget, position: int, *, committed: bool) -> asyncio.Task[Piece]:
     """Start fetching the first piece."""
     return shell.loop.create_task(fetch(shell, place, position, committed=committed, bytes_max=FIRST_BYTES))
 
@@ -38,7 +38,7 @@ def cancel_fetch(fetching: asyncio.Task[Piece]) -> None:
 
 
 async def read_range(
-    shell: Shell, place: Place, first: Piece, position: int, stop: int, *, committed: bool
+    shell: Shell, place: FetchTarget, first: Piece, position: int, stop: int, *, committed: bool
 ) -> AsyncGenerator[list[Message[bytes]], None]:
     """Yield the messages from ``position`` to before ``stop``, starting with ``first``. Lists may be empty."""
     yield _between(first.messages, position, stop)
@@ -86,7 +86,7 @@ def _between(messages: list[Message[bytes]], position: int, stop: int) -> list[M
     return [message for message in messages if position <= message.offset < stop]
 
 
-def _arrived(stream: Subscription, place: Place, position: int) -> Piece:
+def _arrived(stream: Subscription, place: FetchTarget, position: int) -> Piece:
     """Take about one piece of the streamed messages after ``position``."""
     messages: list[Message[bytes]] = []
     size = 0

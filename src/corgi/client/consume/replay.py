@@ -12,7 +12,7 @@ from typing import Literal, NamedTuple
 from corgi.base.errors import CorgiError
 from corgi.client.arguments import OFFSET_MAX, between, moment, partition_numbers, topic_name
 from corgi.client.consume.range_reader import cancel_fetch, read_range, start_fetch
-from corgi.client.fetching import Piece, Place
+from corgi.client.fetching import FetchTarget, Piece
 from corgi.client.messages import Message
 from corgi.client.shell import Shell
 from corgi.client.topics import Topics, route_of
@@ -68,7 +68,7 @@ async def replay_pieces(
         if not 0 <= partition < route.partitions or partition not in first.offsets:
             raise CorgiError("unknown-partition", f"{name} has partitions 0 to {route.partitions - 1}")
     wanted = [partition for partition in chosen if first.offsets[partition] < last.offsets[partition]]
-    places = [Place(name, route.topic, partition, int(route.groups[partition])) for partition in wanted]
+    places = [FetchTarget(name, route.topic, partition, int(route.groups[partition])) for partition in wanted]
     fetches: deque[asyncio.Task[Piece]] = deque()
     try:
         for at, place in enumerate(places):

@@ -35,7 +35,7 @@ from corgi.client.arguments import (
 from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
 from corgi.client.publish.publishing import Key, Publisher, Value, as_bytes
-from corgi.client.publish.transactions import Identity, OwnProducers, Part, Place, TwoPhases
+from corgi.client.publish.transactions import Identity, OwnProducers, Part, PartitionKey, TwoPhases
 from corgi.client.shell import Shell
 from corgi.client.topics import ask_for
 from corgi.client.trace.context import passed_on
@@ -259,7 +259,7 @@ class AtomicBlocks:
 
     async def _batches(self, items: Sequence[_Item], groups: set[int]) -> list[_Batch]:
         """Group the items by partition. Items without a key or partition join the Paxos groups of the others."""
-        batches: dict[Place, _Batch] = {}
+        batches: dict[PartitionKey, _Batch] = {}
         unplaced: list[tuple[int, _Item, TopicRoute]] = []
 
         def put(number: int, item: _Item, route: TopicRoute, partition: int) -> None:

@@ -40,7 +40,7 @@ YIELD_ITEMS = 512
 CHUNK_ITEMS = 4_096  # values passed to the codec at a time
 
 
-class LaterWords(TypedDict, total=False):
+class DelayedPublishOptions(TypedDict, total=False):
     """The options of a delayed message; see ``Corgi.publish``."""
 
     key: Key
@@ -50,7 +50,7 @@ class LaterWords(TypedDict, total=False):
     timeout: Duration | None
 
 
-class PublishWords(LaterWords, total=False):
+class PublishOptions(DelayedPublishOptions, total=False):
     """The options of a message that is published immediately."""
 
     acks: Acks
@@ -82,11 +82,15 @@ class Publisher:
         self.timers = Timers(shell)
 
     @overload
-    async def publish(self, topic: str, value: Value, **options: Unpack[PublishWords]) -> Receipt: ...
+    async def publish(self, topic: str, value: Value, **options: Unpack[PublishOptions]) -> Receipt: ...
     @overload
-    async def publish(self, topic: str, value: Value, *, delay: Duration, **options: Unpack[LaterWords]) -> Timer: ...
+    async def publish(
+        self, topic: str, value: Value, *, delay: Duration, **options: Unpack[DelayedPublishOptions]
+    ) -> Timer: ...
     @overload
-    async def publish(self, topic: str, value: Value, *, deliver_at: Time, **options: Unpack[LaterWords]) -> Timer: ...
+    async def publish(
+        self, topic: str, value: Value, *, deliver_at: Time, **options: Unpack[DelayedPublishOptions]
+    ) -> Timer: ...
     async def publish(
         self,
         topic: str,

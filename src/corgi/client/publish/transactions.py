@@ -29,7 +29,7 @@ ACKS_QUORUM = 2
 NAMES_TRIED = 10_000  # with 1,024 Paxos groups, about one name in a thousand hashes to a given group
 _ENDED_CODES = ("transaction-aborted", "transaction-ended")
 RECHECK_SUPPORT_S = 5.0  # how often to check whether the cluster accepts single-request transactions yet
-Place = tuple[TopicId, int]
+PartitionKey = tuple[TopicId, int]
 Stored = tuple[int, int]  # offset, time in ms
 R = TypeVar("R", bound=m.WireMessage)
 _TransactionId = tuple[str, int, int, int]  # a transaction: name, producer id, epoch, number
@@ -45,7 +45,7 @@ class Part(NamedTuple):
     batch: bytes
 
     @property
-    def place(self) -> Place:
+    def place(self) -> PartitionKey:
         return self.topic, self.partition
 
 
@@ -61,7 +61,7 @@ class Identity:
         self.id = -1
         self.epoch = -1
         self.number = 0
-        self.sequences: dict[Place, int] = {}
+        self.sequences: dict[PartitionKey, int] = {}
 
     def begin(self, producer_id: int, epoch: int, number: int = 0) -> None:
         self.id, self.epoch, self.number = producer_id, epoch, number
@@ -271,7 +271,7 @@ class TwoPhases:
     async def _append(self, identity: Identity, parts: Sequence[Part], timeout_s: float) -> list[Stored]:
         """Append the batches, concurrently for different partitions."""
         stored: list[Stored] = [(-1, -1)] * len(parts)
-        by_place: dict[Place, list[int]] = {}
+        by_place: dict[PartitionKey, list[int]] = {}
         for number, part in enumerate(parts):
             by_place.setdefault(part.place, []).append(number)
 
