@@ -1,3 +1,3 @@
-"""One broker's best Python client each, behind the few calls of ``benchmarks.brokers.client.Client``."""
+"""Adapters from each broker's best Python client to ``benchmarks.brokers.client.Client``."""
 
-MASTER = "measured"  # the name by which Redis's sentinels know the master
+MASTER = "measured"  # the master's name in Redis Sentinel

@@ -1,4 +1,4 @@
-"""Corgi by its own SDK."""
+"""Corgi client, using the Corgi SDK."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from collections.abc import AsyncGenerator, Sequence
 import corgi
 from corgi.client.publish.receipts import PendingReceipt
 
-TURN = 100  # messages between two turns of the event loop
+TURN = 100  # messages published between yields to the event loop
 
 
 class Client:

@@ -1,7 +1,7 @@
-"""NATS JetStream by nats-py.
+"""NATS JetStream client, using nats-py.
 
-Publishing in volume is core NATS with an inbox for the acknowledgements, which is what JetStream's protocol is; the
-library's own ``publish_async`` does the same with a future for each message, and reaches about half.
+Bulk publishing uses core NATS with an inbox for the acknowledgements, which is the JetStream protocol. The library's
+``publish_async`` does the same with one future per message, and reaches about half the throughput.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from nats.aio.client import Client as Connection
 from nats.aio.msg import Msg
 from nats.js.api import AckPolicy, ConsumerConfig, StorageType, StreamConfig
 
-IN_FLIGHT = 4_000  # the library's own bound
+IN_FLIGHT = 4_000  # the library's default limit
 TURN = 200
 PENDING = 20_000  # delivered and not yet acknowledged
 WAIT_S = 60.0
@@ -33,7 +33,7 @@ class Client:
     @classmethod
     async def connect(cls, addresses: Sequence[str]) -> Client:
         async def quiet(_: Exception) -> None:
-            """What fails is raised where it is awaited."""
+            """Ignore the error: failures are raised where they are awaited."""
 
         servers = [f"nats://{address}" for address in addresses]
         return cls(
@@ -89,7 +89,7 @@ class Client:
         await self._stream.publish(topic, value, timeout=1)
 
     async def batches(self, topic: str, count: int) -> AsyncGenerator[list[bytes], None]:
-        """Pushed by the server: some three times as fast as ``fetch``."""
+        """Use a push consumer, which is about three times as fast as ``fetch``."""
         came: list[Msg] = []
         some = asyncio.Event()
 

@@ -1,4 +1,4 @@
-"""RabbitMQ's quorum queues by pika, whose callbacks are the fastest of Python's AMQP clients."""
+"""RabbitMQ quorum queue client, using pika's callback API, the fastest of the Python AMQP clients."""
 
 from __future__ import annotations
 
@@ -43,7 +43,7 @@ class Client:
         return client
 
     async def _open(self) -> Channel:
-        """The channel, on the first node that answers if it has been lost."""
+        """Return the channel. If it was lost, reconnect to the next node."""
         if self._channel is not None and self._channel.is_open:
             return self._channel
         opened: asyncio.Future[Channel] = asyncio.get_running_loop().create_future()
@@ -61,7 +61,7 @@ class Client:
                 opened.set_result(channel)
 
         host, port = self._addresses[0].split(":")
-        self._addresses.append(self._addresses.pop(0))  # the next one, next time
+        self._addresses.append(self._addresses.pop(0))  # rotate for the next attempt
         parameters = pika.ConnectionParameters(host, int(port), blocked_connection_timeout=WAIT_S)
         AsyncioConnection(parameters, open_channel, on_open_error_callback=fail, on_close_callback=fail)
         self._channel = await asyncio.wait_for(opened, CONNECT_S)
@@ -84,7 +84,7 @@ class Client:
             self._heard.clear()
             await asyncio.wait_for(self._heard.wait(), wait_s)
             if self._refused or self._channel is None or not self._channel.is_open:
-                await self.close()  # a channel that met a dead leader may refuse for ever
+                await self.close()  # a channel that hit a dead leader may keep failing
                 raise AMQPError("not confirmed")
 
     async def create(self, topic: str, partitions: int) -> None:
@@ -100,7 +100,7 @@ class Client:
         await asyncio.wait_for(deleted.wait(), WAIT_S)
 
     async def leader(self, topic: str) -> str:
-        """A queue is led by the node at which it was declared."""
+        """A queue's leader is the node on which it was declared."""
         return self._addresses[-1]
 
     async def publish(self, topic: str, values: Sequence[bytes], until: float) -> int:

@@ -1,4 +1,4 @@
-"""Kafka, and whatever speaks its protocol, by librdkafka (confluent-kafka)."""
+"""Client for Kafka and Kafka-compatible brokers, using librdkafka (confluent-kafka)."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Redis streams by redis-py with hiredis. The addresses are those of the sentinels, which know the master."""
+"""Redis Streams client, using redis-py with hiredis. The addresses are those of the sentinels."""
 
 from __future__ import annotations
 

@@ -1,1 +1,1 @@
-"""Three nodes of each broker on the loopback, set up as its own documents recommend for data that must last."""
+"""Three-node loopback clusters of each broker, configured as its documentation recommends for durable data."""

@@ -1,4 +1,4 @@
-"""Apache Kafka without ZooKeeper, each node a broker and a controller."""
+"""Apache Kafka in KRaft mode. Each node is both a broker and a controller."""
 
 from __future__ import annotations
 
@@ -22,7 +22,7 @@ default.replication.factor=3
 min.insync.replicas=2
 """
 SYNCED = "log.flush.interval.messages=1\n"
-MEMORY = ("-Xms1g", "-Xmx1g")  # as its start script sets it
+MEMORY = ("-Xms1g", "-Xmx1g")  # the default of Kafka's start script
 
 
 class Kafka(Servers):

@@ -1,4 +1,4 @@
-"""RabbitMQ with quorum queues. Its nodes find each other through a port mapper of their own, epmd."""
+"""RabbitMQ with quorum queues. The nodes discover each other through a private epmd (Erlang port mapper)."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from benchmarks.brokers.packages import Packages
 
 from corgi.server.ports import reserve_free
 
-PROGRAMS = "/usr/lib/rabbitmq/bin"  # Debian's wrappers on PATH change the user; these run as they are
+PROGRAMS = "/usr/lib/rabbitmq/bin"  # Debian's wrappers on PATH switch the user; these do not
 MEMBERS = tuple(f"peer{number}@localhost" for number in range(NODES))
 
 
@@ -60,7 +60,8 @@ class RabbitMQ(Servers):
         self.spawn("epmd", ["epmd", "-port", port, "-address", "127.0.0.1"])
         self.wait_listening("epmd", int(port))
         self.spawn("node-0", self.command(0), self.environment(0))
-        self.wait_listening("node-0", self.ports[0])  # the others join it; all at once they may miss each other
+        # The others join it; started together, they may not find each other.
+        self.wait_listening("node-0", self.ports[0])
 
     def command(self, number: int) -> Sequence[str]:
         return [str(self._program("rabbitmq-server"))]

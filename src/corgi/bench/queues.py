@@ -1,5 +1,7 @@
-"""What a topic with very many queues costs: to publish to, in memory, until a queue is read, when all nodes were
-killed, beside queues whose messages always fail, and beside one queue that is very long.
+"""Benchmark of a topic with very many queues.
+
+It measures publish throughput, memory per queue, time to a queue's first message, recovery after all nodes are killed,
+and the effect of always-failing queues and of one very long queue on the others.
 """
 
 from __future__ import annotations
@@ -22,17 +24,20 @@ from corgi.client.corgi import Corgi, connect
 
 GROUP = "bench"
 STAR_READER = "corgi.bench.star_reader"
-CHUNK = 100_000  # records that exist at once
-ATTACHES_UNTIMED = 20  # the first ones: the leaders read the keys
+CHUNK = 100_000  # records held in memory at once
+ATTACHES_UNTIMED = 20  # warm-up reads, excluded from the latency
 FAILING = b"failing-"
 LIMIT_S = 300.0
 
 
 @dataclass(frozen=True, slots=True)
 class QueuesOptions:
-    """``queues`` with one message of ``size`` bytes each; ``attaches``: so many of them are read, one after the other;
-    ``handled``: messages for handlers, beside ``failing`` queues; ``star``: messages of one queue among ten
-    times as many of others."""
+    """Options of the queues benchmark.
+
+    ``queues`` queues get one message of ``size`` bytes each, and ``attaches`` of them are read sequentially. Handlers
+    process ``handled`` messages, with and without ``failing`` queues that always fail. The hot queue has ``star``
+    messages, interleaved with ten times as many for other queues.
+    """
 
     queues: int = 1_000_000
     size: int = 100
@@ -54,8 +59,11 @@ class QueuesOptions:
 
 
 async def queues(target: Target, options: QueuesOptions) -> dict[str, Any]:
-    """One run: {"ordinary_per_s", "published_per_s", "ratio", "first_message", "handled_per_s", "beside_failing",
-    "star"}; of nodes of its own also "bytes_per_queue", "serves_after_s" and "all_after_s"."""
+    """Run the benchmark once and return its results.
+
+    The keys are "ordinary_per_s", "published_per_s", "ratio", "first_message", "handled_per_s", "beside_failing" and
+    "star". With a local cluster, there are also "bytes_per_queue", "serves_after_s" and "all_after_s".
+    """
     options.check()
     local = target.local
     found: dict[str, Any] = {}
@@ -98,7 +106,7 @@ async def _topic(mq: Corgi, options: QueuesOptions, *, queues: bool) -> str:
 
 
 async def _publish(mq: Corgi, topic: str, options: QueuesOptions) -> int:
-    """A message to each queue, in random order; how many in a second."""
+    """Publish one message to each queue, in random order. Return messages per second."""
     numbers = list(range(options.queues))
     random.Random(1).shuffle(numbers)
     seconds = 0.0
@@ -112,7 +120,7 @@ async def _publish(mq: Corgi, topic: str, options: QueuesOptions) -> int:
 
 
 async def _attach(mq: Corgi, topic: str, options: QueuesOptions) -> Histogram:
-    """From the wish for a queue to its first message."""
+    """Measure the latency from opening a queue to its first message."""
     latency = Histogram()
     for number in range(min(ATTACHES_UNTIMED, options.attaches)):
         await _first(mq, topic, _key(number))
@@ -131,14 +139,14 @@ async def _first(mq: Corgi, topic: str, key: bytes) -> float:
 
 
 async def _all(mq: Corgi, topic: str, expected: int) -> None:
-    """Until the cluster has told of all queues. Raises "invariant-failed"."""
+    """Wait for an exact count of the queues. Raises "invariant-failed" if it is not ``expected``."""
     total = (await mq.queues.list(topic, group=GROUP, limit=1, exact=True)).total
     if total != expected:
-        raise CorgiError("invariant-failed", f"{total} queues have a message, {expected} should")
+        raise CorgiError("invariant-failed", f'f"{total} queues have a message, expected {expected}"')
 
 
 async def _handle(mq: Corgi, options: QueuesOptions, failing: int) -> float:
-    """How many messages of other queues handlers get through in a second."""
+    """Return the handler throughput of the healthy queues, in messages per second."""
     topic = await _topic(mq, options, queues=True)
     items = [(FAILING + b"%d" % number, b"x") for number in range(failing)]
     items += [(_key(number % 10_000), b"x" * options.size) for number in range(options.handled)]
@@ -160,7 +168,7 @@ async def _handle(mq: Corgi, options: QueuesOptions, failing: int) -> float:
 
 
 async def _star(mq: Corgi, servers: str, options: QueuesOptions) -> dict[str, Any]:
-    """How fast one long queue is read, and how long others wait for their first message meanwhile and without it."""
+    """Measure the read rate of one hot queue, and the first-message latency of others with and without that reader."""
     topic = await _topic(mq, options, queues=True)
     others = min(options.star, options.queues)
     for first in range(0, options.star, CHUNK // 10):
@@ -177,7 +185,7 @@ async def _star(mq: Corgi, servers: str, options: QueuesOptions) -> dict[str, An
     reader = await asyncio.create_subprocess_exec(
         sys.executable, "-m", STAR_READER, *words, stdout=asyncio.subprocess.PIPE
     )
-    await line_of(reader)  # it has the first message
+    await line_of(reader)  # the reader has received its first message
     reading = asyncio.create_task(line_of(reader))
     beside = Histogram()
     while not reading.done():
