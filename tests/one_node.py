@@ -17,7 +17,7 @@ from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.membership.feature_levels import FeatureLevels
 from corgi.broker.options import NodeOptions
 from corgi.broker.requests import Requests
-from corgi.broker.service.host import Taker
+from corgi.broker.service.host import AppendReceiver
 from corgi.broker.service.steps import Steps
 from corgi.broker.services import Services
 from corgi.broker.status import status_reply
@@ -235,11 +235,18 @@ class OneNode:
         return [(NodeId(2), True, 0.01, 1.5), (NodeId(3), False, 9.0, 0.0)]
 
     def append(
-        self, group: GroupId, topic: TopicId, partition: int, batch: memoryview, taker: Taker, *, timeout_s: float
+        self,
+        group: GroupId,
+        topic: TopicId,
+        partition: int,
+        batch: memoryview,
+        receiver: AppendReceiver,
+        *,
+        timeout_s: float,
     ) -> None:
         """Each in a command of its own."""
         body = encode_append(topic, partition, batch)
-        self.submit(group, CommandKind.DATA, body, lambda outcome: taker.appended(outcome, 0), timeout_s=timeout_s)
+        self.submit(group, CommandKind.DATA, body, lambda outcome: receiver.appended(outcome, 0), timeout_s=timeout_s)
 
     def submit(
         self,

@@ -538,8 +538,8 @@ class Node(NodeContext):
         """Send outcomes to the origins that do not host the group."""
         for group in self.local_groups.here:
             if group.remote:
-                for peer, told in group.remote.take(group.id, group.machine):
-                    self.network.send(peer, told)
+                for peer, message in group.remote.take(group.id, group.machine):
+                    self.network.send(peer, message)
 
     @property
     def unflushed(self) -> bool:

@@ -44,12 +44,12 @@ from corgi.broker.queues.queue_files import QueueFiles
 from corgi.broker.queues.queues import Queues
 from corgi.broker.queues.settling import Settling
 from corgi.broker.queues.shares import Shares
-from corgi.broker.service.answers import Answers, Kind
+from corgi.broker.service.answers import Answers, QueryKind
 from corgi.broker.service.barriers import Barriers
-from corgi.broker.service.delivering import Delivering
+from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.new_producers import LOG_TIME, NewProducers
-from corgi.broker.service.producer_names import PRODUCER_NAME, NameNotes
+from corgi.broker.service.producer_names import PRODUCER_NAME, ProducerNameLog
 from corgi.broker.service.questions import Questions
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
@@ -72,7 +72,7 @@ from corgi.paxos.messages import PeerMessage
 from corgi.wire.messages import StatusReply
 
 # The kinds of queries that nodes send to each other.
-KINDS: tuple[Kind[Any, Any], ...] = (
+KINDS: tuple[QueryKind[Any, Any], ...] = (
     *consumers.KINDS,
     *transactions.KINDS,
     PLACES,
@@ -112,7 +112,7 @@ class Services:
         self.barriers = Barriers(node)
         self.answers = Answers(node, node.send, KINDS)
         self.questions = Questions(node, node.send, self.answers)
-        self.producer_names = NameNotes(node, self.questions)
+        self.producer_names = ProducerNameLog(node, self.questions)
         producers = NewProducers(node, self.questions)
         self.administration = Administration(
             node, self.questions, node.options.memory_groups, lambda: node.levels.noted
@@ -120,7 +120,7 @@ class Services:
         self.compaction = Compaction(node, node.values.read)
         self.reclaiming = Reclaiming(node, node.values.read)
         self.liveness = LivenessChecks(node, node.detector, node.heartbeat_soon)
-        self.delivering = Delivering(node, node.values.read)
+        self.delivering = DeliveryService(node, node.values.read)
         self.produces = Produces(node, self.router)
         self.spools = Spools(node, self.router)
         self.fetches = Fetches(node, self.router, self.barriers, self.delivering.polls)

@@ -14,7 +14,7 @@ from corgi.broker.consumers.questions import NAMES, NamesOf
 from corgi.broker.service.answers import PART_BYTES
 from corgi.broker.service.new_producers import LOG_TIME
 from corgi.broker.service.producer_ids import COUNTER_BITS, EPOCH_MS, NODE_BITS
-from corgi.broker.service.questions import ASKED_MAX, Told
+from corgi.broker.service.questions import ASKED_MAX, QueryResults
 from corgi.paxos.messages import Answer, Question
 from corgi.state.consumer_groups import encode_group
 from corgi.wire import messages as m
@@ -30,7 +30,7 @@ class Heard:
     """What came of a question."""
 
     def __init__(self) -> None:
-        self.all: list[Told[Any]] = []
+        self.all: list[QueryResults[Any]] = []
 
     @property
     def names(self) -> list[str]:
@@ -191,7 +191,7 @@ def test_a_large_answer_comes_in_parts_and_is_asked_for_again_when_one_is_lost()
 
 def test_questions_of_one_turn_share_a_barrier() -> None:
     node = OneNode()
-    found: list[Told[Any]] = []
+    found: list[QueryResults[Any]] = []
     for _ in range(3):
         node.services.questions.ask(None, NAMES, {GroupId(1): ALL, GroupId(2): ALL}, 5.0, found.append)
     assert [(group, kind) for group, kind, *_ in node.submitted] == [(1, CommandKind.BARRIER), (2, CommandKind.BARRIER)]
@@ -271,7 +271,7 @@ def test_an_answer_to_an_earlier_life_of_a_node_is_not_taken_for_another() -> No
     cluster.kill(TWO)
     cluster.start(TWO)
     cluster.run(0.05)
-    told: list[Told[Any]] = []
+    told: list[QueryResults[Any]] = []
     cluster.nodes[TWO].services.questions.ask(None, LOG_TIME, {GroupId(0): None}, 5.0, told.append)
     cluster.settle()
     cluster.wals[ONE].held = cluster.wals[THREE].held = False

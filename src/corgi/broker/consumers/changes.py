@@ -95,7 +95,7 @@ class GroupChanges:
         def end(one: tuple[GroupId, CursorKey, Cursor]) -> int:
             number, key, cursor = one
             owner = Owner(name, key.topic, key.partition, key.slice, cursor.owner_epoch + 1, "")
-            term.owners.claim(number, owner, timeout_s, count.told)
+            term.owners.claim(number, owner, timeout_s, count.add_result)
             batch = encode_checkpoint(key, None, self._host.wall_ms())
             self._append(number, batch, count, timeout_s)
             return COMMANDS_COST
@@ -150,7 +150,7 @@ class GroupChanges:
             number, unit, offset = one
             key = CursorKey(name, *unit)
             epoch = max(epochs.get(key, 0), group.owner_epoch(unit)) + 1
-            term.owners.claim(number, Owner(name, *unit, epoch, ""), timeout_s, count.told)
+            term.owners.claim(number, Owner(name, *unit, epoch, ""), timeout_s, count.add_result)
             record = CheckpointRecord(epoch, "", offset, (), "", True)
             self._append(number, encode_checkpoint(key, record, self._host.wall_ms()), count, timeout_s)
             return COMMANDS_COST

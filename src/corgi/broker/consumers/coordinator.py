@@ -34,7 +34,7 @@ from corgi.broker.consumers.questions import (
 from corgi.broker.consumers.records import StoredGroup, decode_record, encode_members
 from corgi.broker.consumers.terms import Records, Term, Terms
 from corgi.broker.service.host import ServiceHost, log_in
-from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.service.service import Service
 from corgi.state.commands import Owner
 from corgi.state.cursors import NEW
@@ -111,11 +111,11 @@ class Coordinator(Service):
         questions = self._questions
         everywhere = questions.everywhere()
 
-        def with_cursors(cursors: Told[PartitionCursors]) -> None:
+        def with_cursors(cursors: QueryResults[PartitionCursors]) -> None:
             done = partial(told, cursors)
             questions.ask(client, SETTLED, dict.fromkeys(everywhere, name), QUERY_S, done, current=False)
 
-        def told(cursors: Told[PartitionCursors], settled: Told[SettledIn]) -> None:
+        def told(cursors: QueryResults[PartitionCursors], settled: QueryResults[SettledIn]) -> None:
             try:
                 cursors.check()
                 settled.check()
@@ -335,7 +335,7 @@ class Coordinator(Service):
             if topic in topics.by_id:
                 asked.setdefault(topics.group_of(topic, partition), {})[topic, partition] = None
 
-        def told(found: Told[PartitionCursors]) -> None:
+        def told(found: QueryResults[PartitionCursors]) -> None:
             if found.errors:
                 self._terms.probe(term, found.errors)
                 then((), found.error)
@@ -431,7 +431,7 @@ class Coordinator(Service):
                 here = log_in(self._host.groups[number], *place) is not None
                 (known if here else asked.setdefault(number, [])).append(place)
 
-        def told(found: Told[Partitions]) -> None:
+        def told(found: QueryResults[Partitions]) -> None:
             if group.units_asked is not key:
                 return  # the topics have changed in the meantime
             group.units_asked = None

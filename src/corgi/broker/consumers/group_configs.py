@@ -20,6 +20,7 @@ from corgi.base.ports import ClientSession
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
 from corgi.broker.consumers.questions import SHARES, ShareRecord
 from corgi.broker.consumers.records import StoredShare, check_group_name, encode_record, kept_in, settings_key
+from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.group_settings import (
     CONSUMER,
     MemberTiming,
@@ -31,8 +32,7 @@ from corgi.broker.service.group_settings import (
     timing_of,
 )
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.questions import Questions, Told
-from corgi.broker.service.recent import Recent
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.service.service import Service
 from corgi.state.commands import guard_group_at
 from corgi.state.consumer_groups import ABSENT, encode_group
@@ -57,8 +57,10 @@ class GroupConfigs(Service):
         self._host = host
         self._questions = questions
         self._target_level = target_level
-        self._cached: Recent[str, tuple[int, ShareSettings]] = Recent(host.clock, inf)  # with the record's version
-        self._requested: Recent[str, bool] = Recent(host.clock, REFRESH_S)
+        self._cached: ExpiringCache[str, tuple[int, ShareSettings]] = ExpiringCache(
+            host.clock, inf
+        )  # with the record's version
+        self._requested: ExpiringCache[str, bool] = ExpiringCache(host.clock, REFRESH_S)
         self._retries: list[Callable[[], None]] = []
         self._retry_at = 0.0
 
@@ -102,7 +104,7 @@ class GroupConfigs(Service):
         for name in groups:
             keys.setdefault(self._home(name), []).extend((name, settings_key(name)))
 
-        def answered(found: Told[ShareRecord]) -> None:
+        def answered(found: QueryResults[ShareRecord]) -> None:
             rows = {row.name: row.settings or {} for row in found.all()}
             merged = {name: rows.get(name, {}) | rows.get(settings_key(name), {}) for name in groups}
             then(found.error, {name: settings for name, settings in merged.items() if settings})
@@ -140,7 +142,7 @@ class GroupConfigs(Service):
     def _attempt(self, name: str, changes: Changes, done: Callable[[int, str], None], *, validate_only: bool) -> None:
         home = self._home(name)
 
-        def answered(found: Told[ShareRecord]) -> None:
+        def answered(found: QueryResults[ShareRecord]) -> None:
             try:
                 found.check()
                 body = self._command(name, changes, {row.name: row for row in found.all()})

@@ -17,7 +17,7 @@ from corgi.base.ids import GroupId, TopicId
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.questions import CURSORS, HELD, CursorsOf, Held, NamesOf, Partition, PartitionCursors
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.service.steps import in_steps
 from corgi.state.commands import Owner, encode_owner
 from corgi.state.cursors import NEW, Cursor
@@ -67,7 +67,7 @@ class Owners:
 
     # -- updating ------------------------------------------------------------------------------------------------------
 
-    def load(self, told: Told[Held]) -> Iterator[None]:
+    def load(self, told: QueryResults[Held]) -> Iterator[None]:
         """Load the leaders' answers at the start of the term, in steps."""
 
         def take(held: Held) -> int:
@@ -122,7 +122,7 @@ class Owners:
             if topic in topics.by_id:
                 asked.setdefault(topics.group_of(topic, partition), {})[topic, partition] = None
 
-        def told(found: Told[PartitionCursors]) -> None:
+        def told(found: QueryResults[PartitionCursors]) -> None:
             partitions = {(one.topic, one.partition): one.cursors for one in found.all()}
             for unit in units:
                 cursors = partitions.get(unit[:2])
@@ -149,7 +149,7 @@ class Owners:
     def _compare(self, number: GroupId) -> None:
         begun = self._changes
 
-        def told(found: Told[Held]) -> None:
+        def told(found: QueryResults[Held]) -> None:
             rows = list(found.all())
             self._next_at += sum(len(held.units) for held in rows) * CURSOR_S
             self._host.steps.run(in_steps(rows, compare))

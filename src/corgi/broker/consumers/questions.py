@@ -19,9 +19,9 @@ from corgi.broker.consumers.records import (
     decode_record,
     kept_in,
 )
-from corgi.broker.service.answers import Kind
+from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup
-from corgi.broker.service.questions import Told
+from corgi.broker.service.questions import QueryResults
 from corgi.state.cursors import Cursor, CursorKey
 from corgi.state.settled import SettledKey
 
@@ -134,7 +134,7 @@ class GroupProgress:
 
     __slots__ = ("partitions", "sets")
 
-    def __init__(self, partitions: Told[PartitionCursors], sets: Told[SettledIn]) -> None:
+    def __init__(self, partitions: QueryResults[PartitionCursors], sets: QueryResults[SettledIn]) -> None:
         self.partitions = partitions
         self.sets = sets
 
@@ -243,10 +243,10 @@ def _recorded(body: bytes) -> Recorded:
     return Recorded("share" if isinstance(stored, StoredShare) else "")
 
 
-CURSORS = Kind(1, CursorsOf, PartitionCursors, _cursors)
-SETTLED = Kind(2, str, SettledIn, _settled)
-NAMES = Kind(3, NamesOf, Named, _names)
-HELD = Kind(5, NamesOf, Held, _held)
-OPEN = Kind(11, Partitions, Partitions, _open)
-SHARES = Kind(15, list[str], ShareRecord, _shares)
+CURSORS = QueryKind(1, CursorsOf, PartitionCursors, _cursors)
+SETTLED = QueryKind(2, str, SettledIn, _settled)
+NAMES = QueryKind(3, NamesOf, Named, _names)
+HELD = QueryKind(5, NamesOf, Held, _held)
+OPEN = QueryKind(11, Partitions, Partitions, _open)
+SHARES = QueryKind(15, list[str], ShareRecord, _shares)
 KINDS = (CURSORS, SETTLED, NAMES, HELD, OPEN, SHARES)

@@ -36,7 +36,7 @@ from corgi.broker.consumers.share_groups import ShareGroup, ShareGroups
 from corgi.broker.consumers.terms import CoordinatedGroup, Terms
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.service.steps import for_client
@@ -92,7 +92,7 @@ class GroupRequests(Service):
         """Raises CorgiError "overloaded"."""
         patience_s = timeout_s(message.timeout_ms)
 
-        def told(found: Told[PartitionCursors]) -> None:
+        def told(found: QueryResults[PartitionCursors]) -> None:
             if found.error:
                 client.reply(correlation, g.CursorsReply(found.error, BY_NUMBER[found.error].meaning))
                 return
@@ -120,7 +120,7 @@ class GroupRequests(Service):
     def list_groups(self, client: ClientSession, correlation: int, message: g.ListGroups) -> None:
         """Raises CorgiError "overloaded"."""
 
-        def told(found: Told[Named]) -> None:
+        def told(found: QueryResults[Named]) -> None:
             if found.error:
                 client.reply(correlation, g.ListGroupsReply(found.error, BY_NUMBER[found.error].meaning))
                 return
@@ -243,7 +243,7 @@ class GroupRequests(Service):
     def _infos(
         self,
         client: ClientSession,
-        told: Told[PartitionCursors],
+        told: QueryResults[PartitionCursors],
         units: Collection[g.Unit],
         then: Callable[[tuple[g.CursorInfo, ...]], None],
     ) -> None:
@@ -266,7 +266,7 @@ class GroupRequests(Service):
         self._host.steps.run(for_client(client, sorted(units), add, lambda: then(tuple(infos))))
 
     def _summaries(
-        self, client: ClientSession, told: Told[Named], then: Callable[[tuple[g.GroupSummary, ...]], None]
+        self, client: ClientSession, told: QueryResults[Named], then: Callable[[tuple[g.GroupSummary, ...]], None]
     ) -> None:
         """Summarise all groups, including those that have only cursors or settled sets."""
         found: dict[str, g.GroupSummary] = {}
@@ -301,7 +301,7 @@ class GroupRequests(Service):
         )
 
 
-def _units(told: Told[PartitionCursors]) -> list[g.Unit]:
+def _units(told: QueryResults[PartitionCursors]) -> list[g.Unit]:
     """Return the units that have a cursor."""
     return [(one.topic, one.partition, slice_) for one in told.all() for slice_ in one.cursors]
 

@@ -18,7 +18,7 @@ from corgi.broker.consumers.questions import SETTLED, SettledIn
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.service.group_settings import CONSUMER
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.service.router import PartitionRouter
 from corgi.state.outcomes import Outcome
 from corgi.state.settled import SettledKey, Settlement, encode_settlement
@@ -64,7 +64,7 @@ class ShareOffsets:
     ) -> None:
         """Report the positions in the ``asked`` partitions, or with None in all that the group has settled in."""
 
-        def told(found: Told[SettledIn]) -> None:
+        def told(found: QueryResults[SettledIn]) -> None:
             if found.errors:
                 done(found.error, ())
                 return
@@ -86,7 +86,7 @@ class ShareOffsets:
         def described(_error: int, stored: StoredSettings) -> None:
             then(any(not key.startswith(CONSUMER) for key in stored.get(name, ())))
 
-        def told(found: Told[SettledIn]) -> None:
+        def told(found: QueryResults[SettledIn]) -> None:
             if any(True for _ in found.all()):
                 then(True)
             else:

@@ -28,7 +28,7 @@ from corgi.broker.consumers.questions import HELD, Held, NamesOf
 from corgi.broker.consumers.records import Stored, check_group_name, decode_record, kept_in
 from corgi.broker.service.barriers import memory_in_use
 from corgi.broker.service.host import PaxosGroup, ServiceHost, awaits_topics
-from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
 from corgi.state.commands import guard_group_at
@@ -203,7 +203,7 @@ class Terms(Service):
         If so, end the term; the next one skips them.
         """
 
-        def told(found: Told[Held]) -> None:
+        def told(found: QueryResults[Held]) -> None:
             term.probing = False
             if found.errors:
                 self._end(term)
@@ -261,7 +261,7 @@ class Terms(Service):
         return replica.leading and int(replica.ballot) == term.ballot
 
     def _begin(self, term: Term) -> None:
-        def told(found: Told[Held]) -> None:
+        def told(found: QueryResults[Held]) -> None:
             if term.group in found.errors or (found.errors and awaits_topics(self._host)):
                 self._end(term)
             elif len(self._host.options.durable) > len(durable):  # this node has just learned of more Paxos groups
@@ -272,16 +272,16 @@ class Terms(Service):
         durable = list(self._host.options.durable)
         self._ask(term, durable, SUBMIT_TIMEOUT_S, told, topics=True)
 
-    def _begin_in_memory(self, term: Term, durable: Told[Held]) -> None:
+    def _begin_in_memory(self, term: Term, durable: QueryResults[Held]) -> None:
         """Query the memory groups, now that it is known whether they hold topics."""
 
-        def told(found: Told[Held]) -> None:
+        def told(found: QueryResults[Held]) -> None:
             term.unseen.update(durable.errors, found.errors)
             self._host.steps.run(self._begun(term, durable, found))
 
         self._ask(term, memory_in_use(self._host), MEMORY_PATIENCE_S, told)
 
-    def _begun(self, term: Term, *told: Told[Held]) -> Iterator[None]:
+    def _begun(self, term: Term, *told: QueryResults[Held]) -> Iterator[None]:
         """Load the owners and records, then resume the waiting requests.
 
         There may be thousands, so it runs in steps.
@@ -303,7 +303,7 @@ class Terms(Service):
             if not len(term.waiting) % RESUMED_PER_STEP:
                 yield
 
-    def _seen(self, term: Term, found: Told[Held]) -> None:
+    def _seen(self, term: Term, found: QueryResults[Held]) -> None:
         if not found.errors:
             self._end(term)
 
@@ -312,13 +312,13 @@ class Terms(Service):
         term: Term,
         groups: Collection[GroupId],
         patience_s: float,
-        then: Callable[[Told[Held]], None],
+        then: Callable[[QueryResults[Held]], None],
         *,
         topics: bool = False,
     ) -> None:
         """Query the owners in these Paxos groups, and call ``then`` unless the term has ended."""
 
-        def told(found: Told[Held]) -> None:
+        def told(found: QueryResults[Held]) -> None:
             if not term.ended:
                 then(found)
 

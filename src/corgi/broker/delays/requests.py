@@ -18,10 +18,10 @@ from corgi.base.ids import DELAY, GroupId, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.base.ports import ClientSession, Message
-from corgi.broker.service.answers import Kind
+from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import GATHERED_BYTES_MAX, timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.service.validation import check_writable
@@ -130,7 +130,7 @@ class DelayRequests(Service):
     def list_timers(self, client: ClientSession, correlation: int, message: d.ListTimers) -> None:
         """List the next timers of all Paxos groups. Raises CorgiError "overloaded"."""
 
-        def answered(found: Told[TimerPage]) -> None:
+        def answered(found: QueryResults[TimerPage]) -> None:
             if found.errors:
                 _reply(client, correlation, d.ListTimersReply(found.error, _meaning(found.error)))
                 return
@@ -190,8 +190,8 @@ def _timer(group: PaxosGroup, id_: bytes) -> Iterator[TimerStatus]:
     yield TimerStatus(None if pending is None else pending.due_ms, bool(timers.history.cancelled(id_)))
 
 
-TIMER = Kind(14, bytes, TimerStatus, _timer)
-TIMERS = Kind(8, TimerQuery, TimerPage, _timers)
+TIMER = QueryKind(14, bytes, TimerStatus, _timer)
+TIMERS = QueryKind(8, TimerQuery, TimerPage, _timers)
 
 
 def _meaning(error: int) -> str:

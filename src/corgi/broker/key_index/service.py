@@ -18,7 +18,7 @@ from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.indexer import RECORD_COST, SUFFIX, Environment, Indexer, owner_of
 from corgi.broker.key_index.memory_files import MemoryFiles
 from corgi.broker.key_index.runs import DamagedRun, Run
-from corgi.broker.service.delivering import Delivering
+from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.faults import report_rebuild
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
@@ -44,7 +44,7 @@ class KeyIndexes(Service):
         when_ticked: Receive the time, every TICK_S while there is an index.
     """
 
-    def __init__(self, host: ServiceHost, delivering: Delivering) -> None:
+    def __init__(self, host: ServiceHost, delivering: DeliveryService) -> None:
         self.indexers: dict[PartitionLog, Indexer] = {}
         self.when_dropped: list[Callable[[KeyIndex], None]] = []
         self.when_ticked: list[Callable[[float], None]] = []

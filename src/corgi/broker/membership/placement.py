@@ -146,9 +146,9 @@ class _Layout:
         possible."""
         loads = sorted((len(groups), node) for node, groups in self._on.items())
         tiers = [(load, [node for _, node in tier]) for load, tier in groupby(loads, key=lambda one: one[0])]
-        for least, targets in tiers:
-            for most, sources in reversed(tiers):
-                if most - least < 2:
+        for lowest, targets in tiers:
+            for highest, sources in reversed(tiers):
+                if highest - lowest < 2:
                     break
                 if moves := list(islice(self._moves(sources, targets), CHOICES)):
                     return moves
@@ -199,8 +199,8 @@ def _choose_leaders(
         if nodes:
             leads[places[group][0]].append(group)
     while leads:
-        least = min(map(len, leads.values()))
-        busiest = sorted((-len(groups), node) for node, groups in leads.items() if len(groups) >= least + 2)
+        lowest = min(map(len, leads.values()))
+        busiest = sorted((-len(groups), node) for node, groups in leads.items() if len(groups) >= lowest + 2)
         if not any(_pass_on(node, leads, places) for _, node in busiest):
             return
         yield

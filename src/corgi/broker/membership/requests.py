@@ -344,7 +344,7 @@ class MembershipRequests(Service):
             options.addresses[node],
             options.incarnation if node == options.node else self._incarnations.get(node, bytes(16)),
             options.labels.get(node, ""),
-            {name: told[node] for name, told in options.kafka.items() if node in told},
+            {name: addresses[node] for name, addresses in options.kafka.items() if node in addresses},
         )
 
     # -- replies -------------------------------------------------------------------------------------------------------

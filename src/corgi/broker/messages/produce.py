@@ -39,8 +39,8 @@ from corgi.broker.service.bounds import (
     timeout_s,
 )
 from corgi.broker.service.delay_headers import Append, DelayedTimes, divide
+from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.recent import Recent
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service
 from corgi.broker.service.validation import check_writable
@@ -168,7 +168,9 @@ class Produces(Service):
         self._silent: dict[ClientSession, int] = {}  # unfinished bytes with acks 0
         self.gaps = SequenceGaps()
         # Producers with a batch stored in a partition so recently that their state cannot have expired.
-        self._known: Recent[tuple[TopicId, int, int], bool] = Recent(host.clock, host.options.producer_idle_s / 2)
+        self._known: ExpiringCache[tuple[TopicId, int, int], bool] = ExpiringCache(
+            host.clock, host.options.producer_idle_s / 2
+        )
         self._delayed = DelayedTimes(host.clock, inf)
         self.bytes_in_flight = 0
         self.counters = ProduceCounters()

@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from corgi.base.ports import ClientSession
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.new_producers import NewProducers
-from corgi.broker.service.producer_names import NameNotes
+from corgi.broker.service.producer_names import ProducerNameLog
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.wire.messages import InitProducer, InitProducerReply
 
@@ -17,7 +17,7 @@ NEXT_MILLISECOND_S = 0.001
 class ProducerRequests(Service):
     """Issues producer ids to clients."""
 
-    def __init__(self, host: ServiceHost, producers: NewProducers, names: NameNotes) -> None:
+    def __init__(self, host: ServiceHost, producers: NewProducers, names: ProducerNameLog) -> None:
         self._host = host
         self._producers = producers
         self._names = names

@@ -23,7 +23,7 @@ from corgi.broker.queues.batch_cache import BatchCache
 from corgi.broker.queues.partition import Capacity, GroupWork, Partition, Shared
 from corgi.broker.queues.queue_files import QueueFiles
 from corgi.broker.queues.settlements import submit_settlement
-from corgi.broker.service.delivering import Delivering
+from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.faults import report_rebuild
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
@@ -48,7 +48,12 @@ class Leading(Service):
     """Other services register callbacks in ``when_ended``, ``when_reset`` and ``when_ticked`` (every LOOK_S)."""
 
     def __init__(
-        self, host: ServiceHost, router: PartitionRouter, delivering: Delivering, indexes: KeyIndexes, files: QueueFiles
+        self,
+        host: ServiceHost,
+        router: PartitionRouter,
+        delivering: DeliveryService,
+        indexes: KeyIndexes,
+        files: QueueFiles,
     ) -> None:
         self.partitions: dict[tuple[TopicId, int], Partition] = {}
         self.when_ended: list[Ended] = []

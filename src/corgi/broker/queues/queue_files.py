@@ -28,7 +28,7 @@ from corgi.broker.key_index.indexer import RECORD_COST, Indexer
 from corgi.broker.key_index.runs import Run
 from corgi.broker.key_index.service import TICK_S, KeyIndexes
 from corgi.broker.queues.batch_cache import BatchCache, StoredBatch
-from corgi.broker.service.delivering import Delivering
+from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.tasks import WAIT, Steps, Task
@@ -217,7 +217,7 @@ class QueueFiles(Service):
     ``allowance`` is how many bytes of the log may still be read before the next tick.
     """
 
-    def __init__(self, host: ServiceHost, indexes: KeyIndexes, delivering: Delivering) -> None:
+    def __init__(self, host: ServiceHost, indexes: KeyIndexes, delivering: DeliveryService) -> None:
         self.host = host
         self.indexes = indexes
         self.delivering = delivering

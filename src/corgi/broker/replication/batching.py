@@ -11,7 +11,7 @@ from __future__ import annotations
 from corgi.base.command import encode_append, encode_data
 from corgi.base.ids import TopicId
 from corgi.base.limits import KIB
-from corgi.broker.service.host import Taker
+from corgi.broker.service.host import AppendReceiver
 from corgi.state.outcomes import Outcome
 
 COMMAND_BYTES = 64 * KIB
@@ -21,22 +21,22 @@ BATCHES_MAX = 128
 class SharedCommand:
     """A command that is still collecting batches. All of them have the same timeout."""
 
-    __slots__ = ("_appends", "_size", "_takers", "deadline", "timeout_s")
+    __slots__ = ("_appends", "_receivers", "_size", "deadline", "timeout_s")
 
     def __init__(self, timeout_s: float, deadline: float) -> None:
         self.timeout_s = timeout_s
         self.deadline = deadline
         self._appends: list[tuple[TopicId, int, bytes]] = []
-        self._takers: list[Taker] = []
+        self._receivers: list[AppendReceiver] = []
         self._size = 0
 
     def takes(self, timeout_s: float) -> bool:
         """Return whether another batch with this timeout can be added."""
-        return timeout_s == self.timeout_s and self._size < COMMAND_BYTES and len(self._takers) < BATCHES_MAX
+        return timeout_s == self.timeout_s and self._size < COMMAND_BYTES and len(self._receivers) < BATCHES_MAX
 
-    def add(self, topic: TopicId, partition: int, batch: bytes, taker: Taker) -> None:
+    def add(self, topic: TopicId, partition: int, batch: bytes, receiver: AppendReceiver) -> None:
         self._appends.append((topic, partition, batch))
-        self._takers.append(taker)
+        self._receivers.append(receiver)
         self._size += len(batch)
 
     def body(self) -> bytes:
@@ -45,5 +45,5 @@ class SharedCommand:
         return encode_append(*appends[0]) if len(appends) == 1 else encode_data(appends)
 
     def applied(self, outcome: Outcome) -> None:
-        for at, taker in enumerate(self._takers):
-            taker.appended(outcome, at)
+        for at, receiver in enumerate(self._receivers):
+            receiver.appended(outcome, at)

@@ -12,7 +12,7 @@ from corgi.base.ids import Ballot, GroupId, Origin, TopicId, make_origin, next_b
 from corgi.broker.context import NodeContext
 from corgi.broker.replication.group import Group
 from corgi.broker.replication.proposals import Proposals
-from corgi.broker.service.host import Taker
+from corgi.broker.service.host import AppendReceiver
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.state.outcomes import Outcome
 
@@ -55,19 +55,26 @@ class Submitter:
         proposals.submit(kind, body, done, self._ctx.clock.now() + timeout_s, leader_ack)
 
     def append(
-        self, group: GroupId, topic: TopicId, partition: int, batch: memoryview, taker: Taker, *, timeout_s: float
+        self,
+        group: GroupId,
+        topic: TopicId,
+        partition: int,
+        batch: memoryview,
+        receiver: AppendReceiver,
+        *,
+        timeout_s: float,
     ) -> None:
         """Like ``submit``, for a small batch that shares a command with others from this iteration."""
         proposals = self._ctx.groups[group].proposals
         shared = proposals.shared
         if shared is None or not shared.takes(timeout_s):
             if group in self._disk_space.restricted or proposals.full:  # submit reports the error
-                self.submit(group, CommandKind.DATA, b"", partial(taker.appended, at=0), timeout_s=timeout_s)
+                self.submit(group, CommandKind.DATA, b"", partial(receiver.appended, at=0), timeout_s=timeout_s)
                 return
             self._ctx.flush_again = True
             shared = proposals.open_shared(timeout_s, self._ctx.clock.now() + timeout_s)
             self.shared.append(proposals)
-        shared.add(topic, partition, bytes(batch), taker)
+        shared.add(topic, partition, bytes(batch), receiver)
 
     def close(self) -> None:
         """Queue the shared commands that are still open."""

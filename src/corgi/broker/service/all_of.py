@@ -23,9 +23,9 @@ class AllOf:
             done(OK, "")
 
     def ended(self, outcome: Outcome) -> None:
-        self.told(outcome.error, outcome.detail)
+        self.add_result(outcome.error, outcome.detail)
 
-    def told(self, error: int, text: str = "") -> None:
+    def add_result(self, error: int, text: str = "") -> None:
         """Like ``ended``, for a command whose outcome was received elsewhere."""
         if error and not self._failure[0]:
             self._failure = (error, text or BY_NUMBER[error].meaning)

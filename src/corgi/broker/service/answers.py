@@ -1,6 +1,6 @@
 """The answering side of queries about a Paxos group's state, for local services and, on the leader, for other nodes.
 
-Each ``Kind`` of query reads a group's state and yields rows. A query that must be current runs after a barrier in the
+Each ``QueryKind`` reads a group's state and yields rows. A query that must be current runs after a barrier in the
 group's log. Once the barrier is applied here, the local state contains everything that was acknowledged anywhere before
 the query arrived, whichever node leads by then. Queries in the same event loop iteration share a barrier.
 
@@ -40,7 +40,7 @@ _encode = msgspec.msgpack.Encoder().encode
 _ARRAY = b"\xdd"  # the msgpack marker of an array with a four-byte length
 
 
-class Kind(Generic[Q, R]):
+class QueryKind(Generic[Q, R]):
     """One kind of query: its ``number`` on the wire, and the types of the query and of a row.
 
     ``rows`` yields the rows, taking a few microseconds for each. Values are applied in between, so it must iterate over
@@ -101,7 +101,7 @@ class Answers:
 
     __slots__ = ("_answering", "_barriers", "_host", "_kinds", "_send")
 
-    def __init__(self, host: ServiceHost, send: Send, kinds: Iterable[Kind[Any, Any]]) -> None:
+    def __init__(self, host: ServiceHost, send: Send, kinds: Iterable[QueryKind[Any, Any]]) -> None:
         """``send`` sends a message and a payload to a peer. ``kinds`` are the queries that peers may send."""
         self._host = host
         self._send = send
@@ -111,7 +111,7 @@ class Answers:
 
     def read(
         self,
-        kind: Kind[Q, R],
+        kind: QueryKind[Q, R],
         group: GroupId,
         question: Q,
         timeout_s: float | None,
@@ -146,7 +146,7 @@ class Answers:
         barrier.wait(then)
 
     def _read(
-        self, kind: Kind[Q, R], group: GroupId, question: Q, take: Callable[[R], bool], done: Callable[[int], None]
+        self, kind: QueryKind[Q, R], group: GroupId, question: Q, take: Callable[[R], bool], done: Callable[[int], None]
     ) -> Iterator[None]:
         source = self._host.groups[group]
         for work, row in enumerate(kind.rows(source, question) if source.held else (), start=1):

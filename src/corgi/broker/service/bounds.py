@@ -24,16 +24,16 @@ NODE_PRODUCE_BYTES_MAX = 256 * MIB  # unfinished produces of all clients; more a
 assert SILENT_BYTES_LOW < SILENT_BYTES_HIGH < SILENT_BYTES_MAX <= NODE_PRODUCE_BYTES_MAX
 
 
-def check_range(name: str, value: int, least: int, most: int) -> None:
+def check_range(name: str, value: int, minimum: int, maximum: int) -> None:
     """Raise CorgiError "invalid-argument", naming the argument and its range, if the value is outside it."""
-    if not least <= value <= most:
-        raise CorgiError("invalid-argument", f"{name} is {value}, but must be from {least} to {most}")
+    if not minimum <= value <= maximum:
+        raise CorgiError("invalid-argument", f"{name} is {value}, but must be from {minimum} to {maximum}")
 
 
-def check_count(name: str, count: int, most: int) -> None:
+def check_count(name: str, count: int, maximum: int) -> None:
     """Raise CorgiError "invalid-argument" for a list that is empty or too long."""
-    if not 1 <= count <= most:
-        raise CorgiError("invalid-argument", f"a request must have 1 to {most} {name}, but has {count}")
+    if not 1 <= count <= maximum:
+        raise CorgiError("invalid-argument", f"a request must have 1 to {maximum} {name}, but has {count}")
 
 
 def timeout_s(timeout_ms: int) -> float:

@@ -21,7 +21,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
 from corgi.base.records import Header, encode_batch, encode_claim, read_batch
-from corgi.broker.service.recent import Recent
+from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.state.timers import timer_record
 
 DELIVER_AT = "corgi-deliver-at"
@@ -35,7 +35,9 @@ _DELAY_MS_MAX = 10 * 366 * 24 * 3600 * 1000
 OVERDUE_MS = 60_000  # how long after their due time timers are assumed to be possibly pending
 
 Append = tuple[TopicId, int, Buffer]
-DelayedTimes = Recent[tuple[TopicId, int, int], bool]  # the due times of the timers that this node made, by partition
+DelayedTimes = ExpiringCache[
+    tuple[TopicId, int, int], bool
+]  # the due times of the timers that this node made, by partition
 
 
 def due_ms(headers: Iterable[Header], now_ms: int) -> int:

@@ -17,7 +17,7 @@ from corgi.state.index import PartitionLog
 from corgi.wire.messages import Deliver, SubscriptionEnded
 
 
-class Delivering(Service):
+class DeliveryService(Service):
     """What waits for messages: ``pushes`` to subscriptions, and ``polls``."""
 
     def __init__(self, host: ServiceHost, read: ReadValue) -> None:

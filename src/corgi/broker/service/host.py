@@ -18,7 +18,7 @@ from corgi.state.machine import Machine
 from corgi.state.outcomes import Outcome
 
 
-class Taker(Protocol):
+class AppendReceiver(Protocol):
     """The receiver of the result for a batch that shares a command with others."""
 
     def appended(self, outcome: Outcome, at: int) -> None:
@@ -127,7 +127,14 @@ class ServiceHost(Protocol):
     ) -> None: ...
 
     def append(
-        self, group: GroupId, topic: TopicId, partition: int, batch: memoryview, taker: Taker, *, timeout_s: float
+        self,
+        group: GroupId,
+        topic: TopicId,
+        partition: int,
+        batch: memoryview,
+        receiver: AppendReceiver,
+        *,
+        timeout_s: float,
     ) -> None: ...
 
     def peer_status(self) -> list[tuple[NodeId, bool, float, float]]: ...

@@ -8,10 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator
 
-from corgi.broker.service.answers import Kind
+from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.producer_ids import ProducerIds
-from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.questions import QueryResults, Questions
 
 LEARN_S = 5.0
 
@@ -20,7 +20,7 @@ def _log_time(group: PaxosGroup, _: None) -> Iterator[int]:
     yield group.machine.log_time_max_ms
 
 
-LOG_TIME = Kind(6, type(None), int, _log_time)
+LOG_TIME = QueryKind(6, type(None), int, _log_time)
 
 
 class NewProducers:
@@ -43,7 +43,7 @@ class NewProducers:
     def prepare(self, then: Callable[[], None]) -> None:
         """Fetch the log times, and call ``then`` when ready."""
 
-        def told(found: Told[int]) -> None:
+        def on_results(found: QueryResults[int]) -> None:
             self._log_time_ms = max(found.all(), default=0)
             waiting, self._waiting = self._waiting, []
             for call in waiting:
@@ -53,7 +53,7 @@ class NewProducers:
         if len(self._waiting) > 1:
             return
         everywhere = dict.fromkeys(self._questions.everywhere())
-        self._questions.ask(None, LOG_TIME, everywhere, LEARN_S, told, current=False)
+        self._questions.ask(None, LOG_TIME, everywhere, LEARN_S, on_results, current=False)
 
     def next(self) -> int | None:
         """Return an id, or None if this millisecond's ids are used up; retry in the next."""

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterator
 
 from corgi.base import levels
 from corgi.base.ids import EVENTS, GroupId
-from corgi.broker.service.answers import Kind
+from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.questions import Questions
 from corgi.state.outcomes import Outcome
@@ -24,10 +24,10 @@ def _name(group: PaxosGroup, producer: tuple[int, int]) -> Iterator[str]:
     yield group.machine.producer_names.find(*producer)
 
 
-PRODUCER_NAME = Kind(13, tuple[int, int], str, _name)  # by id and epoch
+PRODUCER_NAME = QueryKind(13, tuple[int, int], str, _name)  # by id and epoch
 
 
-class NameNotes:
+class ProducerNameLog:
     """Records and looks up producer names."""
 
     __slots__ = ("_host", "_questions")

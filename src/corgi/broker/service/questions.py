@@ -33,7 +33,7 @@ from corgi.base.errors import (
 )
 from corgi.base.ids import GroupId, NodeId
 from corgi.base.ports import ClientSession
-from corgi.broker.service.answers import UNSUPPORTED, Answers, Kind, Send
+from corgi.broker.service.answers import UNSUPPORTED, Answers, QueryKind, Send
 from corgi.broker.service.barriers import memory_in_use
 from corgi.broker.service.host import PaxosGroup, ServiceHost, replicas_of
 from corgi.broker.service.service import Service
@@ -54,7 +54,7 @@ Q = TypeVar("Q")
 R = TypeVar("R")
 
 
-class Told(Generic[R]):
+class QueryResults(Generic[R]):
     """The rows from each Paxos group that answered, and the error number of each that did not."""
 
     __slots__ = ("errors", "rows")
@@ -79,14 +79,14 @@ class Told(Generic[R]):
             yield from rows
 
 
-class Asking:
+class PendingQuery:
     """One caller's query, and the number of groups that have not answered yet."""
 
-    __slots__ = ("_done", "forget", "left", "over", "told")
+    __slots__ = ("_done", "forget", "left", "over", "results")
 
-    def __init__(self, left: int, done: Callable[[Told[Any]], None]) -> None:
+    def __init__(self, left: int, done: Callable[[QueryResults[Any]], None]) -> None:
         self.left = left
-        self.told: Told[Any] = Told()
+        self.results: QueryResults[Any] = QueryResults()
         self.over = False
         self.forget: Callable[[], None] | None = None
         self._done = done
@@ -95,9 +95,9 @@ class Asking:
         if self.over:
             return
         if error:
-            self.told.errors[group] = error
+            self.results.errors[group] = error
         else:
-            self.told.rows[group] = rows
+            self.results.rows[group] = rows
         self.passed()
 
     def passed(self) -> None:
@@ -107,7 +107,7 @@ class Asking:
             self.over = True
             if self.forget is not None:
                 self.forget()
-            self._done(self.told)
+            self._done(self.results)
 
 
 class _Sent:
@@ -120,8 +120,8 @@ class _Sent:
 
     def __init__(
         self,
-        asking: Asking,
-        kind: Kind[Any, Any],
+        asking: PendingQuery,
+        kind: QueryKind[Any, Any],
         group: GroupId,
         question: object,
         deadline: float,
@@ -169,7 +169,7 @@ class Questions(Service):
         self._send = send
         self._answers = answers
         self._able: set[NodeId] = set()  # connected peers that support queries
-        self._by_client: dict[ClientSession, dict[Asking, None]] = {}
+        self._by_client: dict[ClientSession, dict[PendingQuery, None]] = {}
         self._sent: dict[int, _Sent] = {}
         self._number = host.options.boot << COUNT_BITS  # answers to a previous process may still arrive
         self._check_at = 0.0
@@ -179,10 +179,10 @@ class Questions(Service):
     def ask(
         self,
         client: ClientSession | None,
-        kind: Kind[Q, R],
+        kind: QueryKind[Q, R],
         asked: Mapping[GroupId, Q],
         timeout_s: float,
-        done: Callable[[Told[R]], None],
+        done: Callable[[QueryResults[R]], None],
         *,
         current: bool = True,
         topics: bool = False,
@@ -196,9 +196,9 @@ class Questions(Service):
         Raises CorgiError "overloaded" if the client has too many pending queries.
         """
         if not asked:
-            done(Told())
+            done(QueryResults())
             return
-        asking = Asking(len(asked) + topics, done)
+        asking = PendingQuery(len(asked) + topics, done)
         if client is not None:
             self._keep(client, asking)
         deadline = self._host.clock.now() + timeout_s
@@ -206,7 +206,7 @@ class Questions(Service):
 
             def known(error: int) -> None:
                 if error:
-                    asking.told.errors[META] = error
+                    asking.results.errors[META] = error
                 asking.passed()
 
             self._answers.confirm(META, timeout_s, known)
@@ -215,7 +215,7 @@ class Questions(Service):
 
     def ask_one(
         self,
-        kind: Kind[Q, R],
+        kind: QueryKind[Q, R],
         group: GroupId,
         question: Q,
         timeout_s: float,
@@ -225,24 +225,24 @@ class Questions(Service):
     ) -> None:
         """Query one group for one row. ``done`` receives an error number or 0, and the row if there is one."""
 
-        def told(found: Told[R]) -> None:
+        def on_results(found: QueryResults[R]) -> None:
             done(found.error, next(iter(found.all()), None))
 
-        self.ask(None, kind, {group: question}, timeout_s, told, current=current)
+        self.ask(None, kind, {group: question}, timeout_s, on_results, current=current)
 
     def ask_all(
         self,
         client: ClientSession | None,
-        kind: Kind[Q, R],
+        kind: QueryKind[Q, R],
         question: Q,
         timeout_s: float,
-        done: Callable[[Told[R]], None],
+        done: Callable[[QueryResults[R]], None],
     ) -> None:
         """Like ``ask`` with ``topics``, for every group that may hold data."""
         host = self._host
         until = host.clock.now() + timeout_s
 
-        def told(found: Told[R]) -> None:
+        def on_results(found: QueryResults[R]) -> None:
             used = [group for group in self.everywhere() if group not in durable]  # certain only now
             if found.errors or not used:
                 done(found)
@@ -254,20 +254,20 @@ class Questions(Service):
                 found.errors[used[0]] = error.kind.number
                 done(found)
 
-        def joined(found: Told[R], more: Told[R]) -> None:
+        def joined(found: QueryResults[R], more: QueryResults[R]) -> None:
             found.rows.update(more.rows)
             found.errors.update(more.errors)
             done(found)
 
         durable = list(host.options.durable)
-        self.ask(client, kind, dict.fromkeys(durable, question), timeout_s, told, topics=True)
+        self.ask(client, kind, dict.fromkeys(durable, question), timeout_s, on_results, topics=True)
 
     def everywhere(self) -> list[GroupId]:
         """Return every group that may hold data, as far as this node knows."""
         host = self._host
         return [*host.options.durable, *memory_in_use(host)]
 
-    def _keep(self, client: ClientSession, asking: Asking) -> None:
+    def _keep(self, client: ClientSession, asking: PendingQuery) -> None:
         """Track a client's query until it is answered or the client disconnects."""
         waiting = self._by_client.setdefault(client, {})
         if len(waiting) >= ASKED_MAX:
@@ -275,7 +275,7 @@ class Questions(Service):
         waiting[asking] = None
         asking.forget = partial(self._forget, client, asking)
 
-    def _forget(self, client: ClientSession, asking: Asking) -> None:
+    def _forget(self, client: ClientSession, asking: PendingQuery) -> None:
         waiting = self._by_client.get(client, {})
         waiting.pop(asking, None)
         if not waiting:

@@ -20,9 +20,9 @@ from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, GroupId, TopicId
 from corgi.base.levels import Level
-from corgi.broker.service.answers import Kind
+from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.service.service import Service
 from corgi.broker.topics.reconciler import PartitionReconciler
 from corgi.state.commands import guard_topic_absent, guard_topic_at
@@ -71,7 +71,7 @@ def _opened(group: PaxosGroup, topic: TopicId) -> list[Opened]:
     return [Opened(one, machine.partitions[topic, one].version) for one in machine.held.get(topic, ())]
 
 
-OPENED = Kind(12, TopicId, Opened, _opened)
+OPENED = QueryKind(12, TopicId, Opened, _opened)
 
 
 class _Request:
@@ -481,7 +481,7 @@ class Administration(Service):
         if not asked and not self._host.meta.nodes.view.nodes:
             return
 
-        def answered(found: Told[Opened]) -> None:
+        def answered(found: QueryResults[Opened]) -> None:
             if waiting not in self._waiting.get(topic, ()):
                 return
             for group, rows in found.rows.items():

@@ -14,10 +14,10 @@ import msgspec
 from corgi.base.errors import OK, PARTITION_NOT_OPEN, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
-from corgi.broker.service.answers import Kind
+from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import INT64_MAX, REQUEST_PARTITIONS_MAX, check_count, check_range, timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.topics.compaction import dirty_ratio
@@ -71,7 +71,7 @@ def _find(log: PartitionLog, timestamp: int) -> tuple[Offset, int]:
     return log.end, NO_TIME
 
 
-PLACES = Kind(4, OffsetQuery, OffsetResult, _find_offsets)
+PLACES = QueryKind(4, OffsetQuery, OffsetResult, _find_offsets)
 
 
 class OffsetQueries(Service):
@@ -119,17 +119,17 @@ class OffsetQueries(Service):
                 continue
             (moving if one[2] in MOVES_UP else certain).setdefault(group, []).append(one)
 
-        def collect(asked: Mapping[GroupId, list[Wanted]], results: Told[OffsetResult]) -> None:
+        def collect(asked: Mapping[GroupId, list[Wanted]], results: QueryResults[OffsetResult]) -> None:
             found.update({one.wanted: self._known(one) for one in results.all()})
             for group, error in results.errors.items():
                 found.update(dict.fromkeys(asked[group], (error, NO_OFFSET, NO_TIME)))
 
-        def with_moving(results: Told[OffsetResult]) -> None:
+        def with_moving(results: QueryResults[OffsetResult]) -> None:
             collect(moving, results)
             left_s = max(until - self._host.clock.now(), 0.001)
             self._questions.ask(client, PLACES, _asked(certain), left_s, with_all)
 
-        def with_all(results: Told[OffsetResult]) -> None:
+        def with_all(results: QueryResults[OffsetResult]) -> None:
             collect(certain, results)
             then(found)
 

@@ -10,7 +10,7 @@ from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.producer_names import NameNotes
+from corgi.broker.service.producer_names import ProducerNameLog
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.trace.assembly import producer_of
@@ -28,7 +28,7 @@ class FindTogetherService(Service):
 
     __slots__ = ("_host", "_names", "_read", "_router")
 
-    def __init__(self, host: ServiceHost, router: PartitionRouter, names: NameNotes, read: ReadValue) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, names: ProducerNameLog, read: ReadValue) -> None:
         self._host = host
         self._router = router
         self._names = names

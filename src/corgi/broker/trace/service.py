@@ -17,7 +17,7 @@ from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost, log_in
-from corgi.broker.service.producer_names import NameNotes
+from corgi.broker.service.producer_names import ProducerNameLog
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.trace.assembly import Assembled, Assembly, InFlight, Producer
@@ -50,7 +50,7 @@ class Traces(Service):
         host: ServiceHost,
         router: PartitionRouter,
         barriers: Barriers,
-        names: NameNotes,
+        names: ProducerNameLog,
         read: ReadValue,
         in_memory: InMemory,
         in_flight: InFlight,

@@ -27,7 +27,7 @@ from corgi.base.limits import TRANSACTION_IDLE_S
 from corgi.base.ports import ClientSession
 from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.transactions.in_doubt import InDoubt
 from corgi.broker.transactions.questions import DECIDED, NamedState, Names
 from corgi.broker.transactions.record_format import NEXT, Phase, TransactionState, decode, done, encode, key_of
@@ -78,11 +78,11 @@ class Decisions:
         client: ClientSession,
         asked: Mapping[GroupId, Names],
         remaining_s: float,
-        then: Callable[[Told[NamedState]], None],
+        then: Callable[[QueryResults[NamedState]], None],
     ) -> None:
         """Query records for display: a transaction whose markers are applied counts as done. Raises "overloaded"."""
 
-        def on_reply(found: Told[NamedState]) -> None:
+        def on_reply(found: QueryResults[NamedState]) -> None:
             for rows in found.rows.values():
                 rows[:] = [
                     NamedState(one.name, done(one.decided)) if self.markers_applied(*one) else one for one in rows

@@ -23,9 +23,9 @@ from corgi.base.errors import OK, TRANSACTION_FENCED
 from corgi.base.ids import GroupId
 from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.barriers import META_GROUP
+from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.questions import Questions, Told
-from corgi.broker.service.recent import Recent
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.questions import NAMES, NamedState
 from corgi.broker.transactions.record_format import TransactionState
@@ -42,7 +42,9 @@ class Fencing:
         self._host = host
         self._questions = questions
         self._decisions = decisions
-        self._highest: Recent[Producer, int] = Recent(host.clock, inf)  # the last group that a successor would fence
+        self._highest: ExpiringCache[Producer, int] = ExpiringCache(
+            host.clock, inf
+        )  # the last group that a successor would fence
 
     def fence(self, name: str, written: TransactionState, remaining_s: float, then: Then) -> None:
         """Fence everything older than the record just written, in every Paxos group."""
@@ -54,9 +56,11 @@ class Fencing:
             if outcome.error:
                 marks.ended(outcome)
             else:
-                self._decisions.mark(self._host.options.durable[len(known) :], written, False, remaining_s, marks.told)
+                self._decisions.mark(
+                    self._host.options.durable[len(known) :], written, False, remaining_s, marks.add_result
+                )
 
-        self._decisions.mark(known, written, False, remaining_s, marks.told)
+        self._decisions.mark(known, written, False, remaining_s, marks.add_result)
         if may_grow:
             self._host.submit(META_GROUP, CommandKind.BARRIER, b"", passed, timeout_s=remaining_s, makes_room=True)
 
@@ -74,7 +78,7 @@ class Fencing:
             then(OK, "")
             return
 
-        def on_reply(found: Told[NamedState]) -> None:
+        def on_reply(found: QueryResults[NamedState]) -> None:
             epochs = [one.decided.epoch for one in found.all()]
             if epochs and epochs[0] > producer[1]:
                 then(TRANSACTION_FENCED, "a newer producer of this name has taken over")

@@ -26,9 +26,9 @@ import msgspec
 from corgi.base.command import CommandKind
 from corgi.base.errors import OK, TRANSACTION_ENDED, UNSETTLED
 from corgi.base.ids import GroupId
+from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.questions import Questions, Told
-from corgi.broker.service.recent import Recent
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.transactions.questions import FENCE, NAMES, FenceInfo, NamedState
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.broker.transactions.records import CACHE_S, Records, Then
@@ -68,8 +68,10 @@ class InDoubt:
         self._host = host
         self._questions = questions
         self._decisions = decisions
-        self._reported: Recent[int, dict[GroupId, FenceInfo]] = Recent(host.clock, CACHE_S)  # by producer
-        self._names: Recent[int, str] = Recent(host.clock, CACHE_S)  # of producers whose parts were investigated
+        self._reported: ExpiringCache[int, dict[GroupId, FenceInfo]] = ExpiringCache(host.clock, CACHE_S)  # by producer
+        self._names: ExpiringCache[int, str] = ExpiringCache(
+            host.clock, CACHE_S
+        )  # of producers whose parts were investigated
         self._asking: dict[str, list[Then]] = {}
         self._open: dict[GroupId, dict[int, tuple[_At, float]]] = {}  # by producer: which transaction, since when
 
@@ -117,7 +119,7 @@ class InDoubt:
         self._ask(elsewhere, found.producer_id, remaining_s, then)
 
     def _ask(self, groups: Iterable[GroupId], producer_id: int, remaining_s: float, then: Callable[[], None]) -> None:
-        def on_reply(fences: Told[FenceInfo]) -> None:
+        def on_reply(fences: QueryResults[FenceInfo]) -> None:
             known = self._reported.get(producer_id) or {}
             for group, rows in fences.rows.items():
                 for fence in rows:
@@ -222,7 +224,7 @@ class InDoubt:
                     name, SUBMIT_TIMEOUT_S, lambda error, text: self._end_stray(group, name, producer_id, at)
                 )
 
-        def on_reply(names: Told[NamedState]) -> None:
+        def on_reply(names: QueryResults[NamedState]) -> None:
             for one in names.all():
                 named(one.name)
 

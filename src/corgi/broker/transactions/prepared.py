@@ -25,7 +25,7 @@ from corgi.base.ports import ClientSession, Message
 from corgi.base.records import encode_batch
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
 from corgi.broker.transactions.questions import RECORD, WAITING, PreparedMessage, Unfinished
@@ -231,7 +231,7 @@ class Prepared:
         if now < self._query_at.get(group, now):
             return
 
-        def on_reply(found: Told[PreparedMessage]) -> None:
+        def on_reply(found: QueryResults[PreparedMessage]) -> None:
             self._query_at[group] = self._host.clock.now() + QUERY_S
             if not found.errors:
                 self._set_remote(group, {PREPARED + one.id.encode(): _as_record(one) for one in found.all()})

@@ -8,7 +8,7 @@ from typing import NamedTuple
 import msgspec
 
 from corgi.base.ids import Offset, TopicId
-from corgi.broker.service.answers import Kind
+from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.transactions.record_format import Phase, TransactionState, decode, key_of
 from corgi.state.transaction_records import PREPARED, TRANSACTION, StoredRecord
@@ -135,11 +135,11 @@ def _names(group: PaxosGroup, producer_id: int) -> Iterator[NamedState | None]:
         yield one if one is not None and one.decided.producer_id == producer_id else None
 
 
-UNFINISHED = Kind(7, type(None), Unfinished, _unfinished)
-FENCE = Kind(9, int, FenceInfo, _fence)  # of this producer
-NAMES = Kind(10, int, NamedState, _names)  # transactional names of this producer
-RECORD = Kind(16, bytes, StoredRecord, _record)  # of this key
-DECIDED = Kind(17, Names, NamedState, _decided)
-WAITING = Kind(18, list[str], PreparedMessage, _waiting)  # of these producers
-STORED = Kind(19, list[SentBatch], tuple[int, Offset], _stored)
+UNFINISHED = QueryKind(7, type(None), Unfinished, _unfinished)
+FENCE = QueryKind(9, int, FenceInfo, _fence)  # of this producer
+NAMES = QueryKind(10, int, NamedState, _names)  # transactional names of this producer
+RECORD = QueryKind(16, bytes, StoredRecord, _record)  # of this key
+DECIDED = QueryKind(17, Names, NamedState, _decided)
+WAITING = QueryKind(18, list[str], PreparedMessage, _waiting)  # of these producers
+STORED = QueryKind(19, list[SentBatch], tuple[int, Offset], _stored)
 KINDS = (UNFINISHED, FENCE, NAMES, RECORD, DECIDED, WAITING, STORED)

@@ -13,9 +13,9 @@ from zlib import crc32
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import UNSETTLED
 from corgi.base.ids import TRANSACTIONS, GroupId, Offset
+from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.questions import Questions
-from corgi.broker.service.recent import Recent
 from corgi.broker.transactions.questions import RECORD
 from corgi.broker.transactions.record_format import key_of
 from corgi.state.commands import guard_record_at
@@ -34,7 +34,7 @@ class Records:
     def __init__(self, host: ServiceHost, questions: Questions) -> None:
         self._host = host
         self._questions = questions
-        self._reported: Recent[str, StoredRecord] = Recent(host.clock, CACHE_S)
+        self._reported: ExpiringCache[str, StoredRecord] = ExpiringCache(host.clock, CACHE_S)
 
     def home(self, name: str) -> GroupId:
         """Return the Paxos group that stores the record of ``name``."""

@@ -10,8 +10,8 @@ from corgi.base.ports import ClientSession
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.new_producers import NewProducers
-from corgi.broker.service.producer_names import NameNotes
-from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.producer_names import ProducerNameLog
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.transactions.decisions import Decisions
@@ -34,7 +34,7 @@ class TransactionRequests(Service):
         router: PartitionRouter,
         questions: Questions,
         producers: NewProducers,
-        names: NameNotes,
+        names: ProducerNameLog,
     ) -> None:
         self._host = host
         self._questions = questions
@@ -82,7 +82,7 @@ class TransactionRequests(Service):
     def _list(self, client: ClientSession, correlation: int, message: t.ListTransactions) -> None:
         """List open transactions and prepared messages. Raises "overloaded"."""
 
-        def on_reply(found: Told[Unfinished]) -> None:
+        def on_reply(found: QueryResults[Unfinished]) -> None:
             if found.errors:
                 client.reply(correlation, t.ListTransactionsReply(found.error, BY_NUMBER[found.error].meaning))
                 return

@@ -30,7 +30,7 @@ from corgi.base.errors import (
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
 from corgi.broker.transactions.decisions import Decisions
@@ -176,7 +176,7 @@ class _Request:
                     SentBatch(at, one.topic, one.partition, one.bytes[:HEADER_BYTES])
                 )
 
-        def on_reply(found: Told[tuple[int, Offset]]) -> None:
+        def on_reply(found: QueryResults[tuple[int, Offset]]) -> None:
             for at, offset in found.all():
                 self._stored[at] = offset, -1
             then()

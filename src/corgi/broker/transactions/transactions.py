@@ -26,7 +26,7 @@ from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.new_producers import NewProducers
-from corgi.broker.service.producer_names import NameNotes
+from corgi.broker.service.producer_names import ProducerNameLog
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
 from corgi.broker.transactions.decisions import Decisions
@@ -138,7 +138,7 @@ class Transactions:
         decisions: Decisions,
         fencing: Fencing,
         producers: NewProducers,
-        names: NameNotes,
+        names: ProducerNameLog,
     ) -> None:
         self._host = host
         self._router = router

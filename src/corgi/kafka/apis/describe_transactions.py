@@ -5,7 +5,7 @@ from __future__ import annotations
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
-from corgi.broker.service.questions import Told
+from corgi.broker.service.questions import QueryResults
 from corgi.broker.transactions.questions import NamedState, Names
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.kafka.api import Api, Call, bodies
@@ -46,7 +46,7 @@ def handle(call: Call[Request]) -> None:
         return
     decisions = call.context.services.transactions.decisions
 
-    def told(records: Told[NamedState]) -> None:
+    def told(records: QueryResults[NamedState]) -> None:
         shown = dict(records.all())
         states = []
         for name in names:

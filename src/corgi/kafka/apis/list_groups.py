@@ -12,7 +12,7 @@ from corgi.base.errors import CorgiError
 from corgi.broker.consumers.protocol import TYPE
 from corgi.broker.consumers.questions import NAMES, Named, NamesOf
 from corgi.broker.consumers.share_groups import ShareGroup
-from corgi.broker.service.questions import Told
+from corgi.broker.service.questions import QueryResults
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Since
 from corgi.kafka.errors import Code, group_code_of
@@ -52,7 +52,7 @@ def handle(call: Call[Request]) -> None:
     """Respond once the leaders of all Paxos groups have reported their group names."""
     node = call.context.node
 
-    def told(names: Told[Named]) -> None:
+    def told(names: QueryResults[Named]) -> None:
         if names.error:
             call.answer(Response(0, group_code_of(names.error)))
             return
@@ -80,7 +80,7 @@ def handle(call: Call[Request]) -> None:
         call.answer(Response(0, group_code_of(error.kind.number)))
 
 
-def _coordinated(node: Node, names: Told[Named]) -> list[Coordinated]:
+def _coordinated(node: Node, names: QueryResults[Named]) -> list[Coordinated]:
     """Return the groups that this node coordinates.
 
     A group may appear several times: for its record, its cursors, its settled sets and its members.

@@ -10,7 +10,7 @@ from itertools import islice
 from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
-from corgi.broker.service.questions import Told
+from corgi.broker.service.questions import QueryResults
 from corgi.broker.transactions.questions import NamedState, Names
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.kafka.api import Api, Call, bodies
@@ -47,7 +47,7 @@ def handle(call: Call[Request]) -> None:
     context = call.context
     unknown = tuple([state for state in call.request.states if state not in STATES])
 
-    def told(records: Told[NamedState]) -> None:
+    def told(records: QueryResults[NamedState]) -> None:
         if records.errors:
             call.answer(Response(0, transaction_code_of(records.error)))
             return
@@ -61,7 +61,7 @@ def handle(call: Call[Request]) -> None:
     context.services.transactions.decisions.query_for_display(call.session, groups, CONFIRM_S, told)
 
 
-def _matching(call: Call[Request], records: Told[NamedState]) -> Iterator[State]:
+def _matching(call: Call[Request], records: QueryResults[NamedState]) -> Iterator[State]:
     request = call.request
     now_ms = call.context.node.wall_ms()
     for name, found in records.all():

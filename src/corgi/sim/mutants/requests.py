@@ -8,7 +8,7 @@ from typing import Any
 
 from corgi.base.ids import GroupId, Offset
 from corgi.broker.service.barriers import Barriers
-from corgi.broker.service.questions import Asking, Questions
+from corgi.broker.service.questions import PendingQuery, Questions
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 from corgi.state.index import PartitionLog
 
@@ -45,13 +45,13 @@ def confirm_the_first_group() -> tuple[object, str, Callable[..., Any]]:
 
 
 def wait_for_every_group() -> tuple[object, str, Callable[..., Any]]:
-    answered = Asking.answered
+    answered = PendingQuery.answered
 
-    def patient(self: Asking, group: GroupId, error: int, rows: list[Any]) -> None:
+    def patient(self: PendingQuery, group: GroupId, error: int, rows: list[Any]) -> None:
         if not error:
             answered(self, group, error, rows)
 
-    return Asking, "answered", patient
+    return PendingQuery, "answered", patient
 
 
 BRIEFLY = replace(PLAIN, short=True)

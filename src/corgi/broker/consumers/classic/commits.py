@@ -25,7 +25,7 @@ from corgi.broker.consumers.questions import CURSORS, CursorsOf, Partition, Part
 from corgi.broker.consumers.terms import CoordinatedGroup, Term
 from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.questions import Questions, Told
+from corgi.broker.service.questions import QueryResults, Questions
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.steps import for_client
 from corgi.state.commands import Owner
@@ -315,7 +315,7 @@ class ClassicCommits:
             if native is not None:
                 native.check_member(member, epoch)
 
-            def told(found: Told[PartitionCursors]) -> None:
+            def told(found: QueryResults[PartitionCursors]) -> None:
                 if found.errors or term.ended:
                     done(found.error or NOT_LEADER, {})
                 else:
@@ -345,7 +345,7 @@ class ClassicCommits:
         client: ClientSession,
         term: Term,
         name: str,
-        told: Told[PartitionCursors],
+        told: QueryResults[PartitionCursors],
         then: Callable[[dict[Partition, Found]], None],
     ) -> None:
         coordinated = self._groups.find(term, name)

@@ -13,7 +13,7 @@ K = TypeVar("K")
 V = TypeVar("V")
 
 
-class Recent(Generic[K, V]):
+class ExpiringCache(Generic[K, V]):
     """Keeps the last ENTRIES_MAX entries, each for ``life_s``."""
 
     __slots__ = ("_clock", "_entries", "_life_s")
