@@ -329,3 +329,32 @@ def test_a_backoff_holds_when_the_worker_still_claimed_the_message_at_a_new_lead
     world.work(5, number=3)
     world.run(1.0)
     assert world.client.taken == [0]
+
+
+@pytest.mark.parametrize("new_leader", [False, True])
+def test_a_message_that_is_deleted_in_flight_keeps_its_queue_until_its_worker_is_done(new_leader: bool) -> None:
+    world, other = World(), Client()
+    world.publish(b"anna")
+    world.work(1)
+    world.publish(b"anna")
+    world.ask(DeleteRecords(((TOPIC, 0, 1),)))
+    if new_leader:
+        world.kill(world.leader())
+        world.run(2.0)
+    world.work(0, number=2, held=(0,))
+    world.ask(StillWorking((), (2,)))
+    world.ask(Work(1, TOPIC, 0, "app", "other", 9), client=other)
+    assert other.taken == []
+    world.done(0)
+    assert other.taken == [1]
+
+
+def test_a_claim_that_its_own_acknowledgement_overtook_does_not_block_the_queue() -> None:
+    world = World()
+    world.publish(b"anna", b"anna")
+    world.done(0)
+    world.work(1, held=(0,))
+    world.run(1.0)
+    assert (world.client.taken, world.client.pushed[-1].error) == ([], errors.NOT_LEADER)
+    world.work(1, number=2)
+    assert world.client.taken == [1]

@@ -383,6 +383,8 @@ class Dispatch:
 
         If two workers claim the same queue, one has lost it, but there is no telling which. The queue is then free only
         when both have released it. Nothing is delivered until the index can name the queue of every claim.
+
+        A message that was purged or deleted while in flight still occupies its queue, as long as the index knows it.
         """
         self._claims += [(taker, offset) for offset in offsets if offset not in taker.out]
         self._resolve_claims()
@@ -390,9 +392,9 @@ class Dispatch:
     def _resolve_claims(self) -> None:
         claims, self._claims = self._claims, []
         for taker, offset in claims:
-            if self.settled.has(offset) or not self._source.log.start <= offset < self._source.log.end:
+            if not 0 <= offset < self._source.log.end:
                 continue
-            if self._source.covered_to(offset) <= offset:
+            if self._source.covered_to(offset) <= offset and not self._is_gone(offset):
                 self._source.wanted = min(self._source.wanted, offset)
                 self._claims.append((taker, offset))
             elif name := self._source.hash_at(offset):

@@ -37,6 +37,7 @@ WORKERS_MAX = 100_000  # of one connection
 GONE = "its consumer is gone"  # the recorded reason of an attempt whose worker died
 RECENT_SHARE = 1 / 3  # for this fraction of a session timeout, a confirmation of leadership need not be repeated
 EXPIRIES_AT_ONCE = 1_000
+RECONFIRM_S = 0.5  # after this, a worker that claims a settled message is asked whether it still has it
 
 
 class Attached(Protocol):
@@ -53,6 +54,7 @@ class Queues(Service):
         self._heard: dict[ClientSession, float] = {}
         self._expiry_check_at: dict[ClientSession, float] = {}  # none of the client's workers times out before then
         self._lost: dict[Worker, float] = {}  # workers without a connection, and until when they are waited for
+        self._reconfirm_at: dict[Worker, float] = {}
         leading.when_ticked.append(self._tick)
         leading.when_ended.append(self._ended)
         leading.when_reset.append(self._reset)
@@ -92,6 +94,8 @@ class Queues(Service):
         self._workers.setdefault(client, {})[message.number] = worker
         now = self._host.clock.now()
         self._expiry_check_at[client] = min(self._expiry_check_at.get(client, inf), now + message.session_ms / 1000)
+        if message.held:
+            self._reconfirm_at[worker] = now + RECONFIRM_S
         if queue is not None:
             before = cast("Worker | None", work.dispatch.read(worker))
             part.add_reader(queue, work)
@@ -177,11 +181,9 @@ class Queues(Service):
         self._lost.pop(worker, None)
         self._workers.get(worker.client, {}).pop(worker.attachment.number, None)
         worker.reattach(attachment)
-        settled = work.dispatch.settled
-        held = [offset for offset in message.held if not settled.has(offset)]
-        work.dispatch.give_back(worker, frozenset(held), locked=False)
+        work.dispatch.give_back(worker, frozenset(message.held), locked=False)
         if attachment.session in work.absent:  # its first request may have been delayed, and it has more by now
-            work.dispatch.keep(worker, held)
+            work.dispatch.keep(worker, message.held)
         return worker
 
     # -- heartbeats and leaving ---------------------------------------------------------------------------------------
@@ -314,9 +316,22 @@ class Queues(Service):
         """Expire workers that are dead, or that their client no longer names in its heartbeats."""
         for client in [client for client, at in self._expiry_check_at.items() if now >= at]:
             self._check_client(client, now)
+        for worker in [worker for worker, at in self._reconfirm_at.items() if now >= at]:
+            del self._reconfirm_at[worker]
+            self._reconfirm(worker)
         for worker in [worker for worker, until in self._lost.items() if now >= until][:EXPIRIES_AT_ONCE]:
             del self._lost[worker]
             self._expire(worker)
+
+    @staticmethod
+    def _reconfirm(worker: Worker) -> None:
+        """Have a worker attach again if it occupies a queue with a settled message.
+
+        Either the message was purged or deleted while its handler runs, or the worker's own acknowledgement overtook
+        its claim. In the second case nothing else would release the queue.
+        """
+        if worker.ready and any(map(worker.at.dispatch.settled.has, worker.out)):
+            worker.request_reattach()
 
     def _check_client(self, client: ClientSession, now: float) -> None:
         workers, heard_at, soonest = self._workers.get(client, {}), self._heard.get(client, now), inf
