@@ -94,6 +94,8 @@ class LeaseCheck:
     ) -> None:
         self.attempts = attempts
         self.interrupted = interrupted
+        # A reset revokes leases without waiting for their workers, so a stalled worker may overlap with its successor.
+        self.was_reset: Callable[[str, float, float], bool] = lambda _group, _first, _last: False
         self._violate = violate
         self._watches: list[Watch] = []
 
@@ -139,7 +141,8 @@ class LeaseCheck:
                 for queue, offset in watch.in_flight().items():
                     place = watch.spec.group, watch.spec.partition, queue, watch.spec.topic
                     other, another = held.setdefault(place, (watch, offset))
-                    if other.spec.worker != watch.spec.worker:
+                    fenced = self.was_reset(place[0], now - watch.spec.session_ms / 1000, now)
+                    if other.spec.worker != watch.spec.worker and not fenced:
                         where = f"{place[0]} partition {place[1]} queue {queue.decode()}"
                         what = f"{watch.machine.name} has {offset} while {other.machine.name} has {another}"
                         self._violate("queue-in-two-hands", f"{where}: {what}")

@@ -49,7 +49,7 @@ def _happened(history: QueueHistory, place: MessageId, value: bytes, outcomes: s
         case "purged":
             return history.was_purged(place.group, value)
         case "skipped":
-            return history.skipped(place)
+            return history.skipped(place) or (history.rewound(place) and history.was_deleted(place))
         case "in_flight" | "scheduled" | "cancelled" | "aborted" | "uncommitted":
             return False  # the message was stored, and every worker has left
     return True

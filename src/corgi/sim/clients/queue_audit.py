@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections import Counter
+from collections.abc import Iterator
 
 from corgi.base.dead_letters import dead_topic
 from corgi.base.errors import CorgiError
@@ -14,6 +16,7 @@ from corgi.sim.checks.queues import MessageId, Traced
 from corgi.sim.clients.machines import Machine
 from corgi.sim.clients.queue_context import RESULTS, TOPIC, QueueContext
 
+TRACES_AT_ONCE = 8  # with a shrunken history index, each trace scans for seconds
 TRACED = 5  # messages of each partition that every group handled, and as many that some group did not
 
 
@@ -31,11 +34,21 @@ async def audit(topic: QueueContext, machine: Machine) -> None:
             prefix = f"{group}<".encode()
             own = {value.removeprefix(prefix): count for value, count in results.items() if value.startswith(prefix)}
             history.made[group] = Counter(own)
-    for partition in range(topic.partitions):
-        for offset in _sample(topic, partition):
-            [trace] = await Traces(machine.shell).find(TOPIC, at=(partition, offset), include_deleted=True)
-            history.traces[partition, offset] = [Traced(event.kind, event.group, event.text) for event in trace.events]
-            topic.count("messages_traced")
+    sampled = iter([(number, offset) for number in range(topic.partitions) for offset in _sample(topic, number)])
+    await asyncio.gather(*[_trace(topic, machine, sampled) for _ in range(TRACES_AT_ONCE)])
+
+
+async def _trace(topic: QueueContext, machine: Machine, positions: Iterator[tuple[int, int]]) -> None:
+    for position in positions:
+        try:
+            [trace] = await Traces(machine.shell).find(TOPIC, at=position, include_deleted=True)
+        except CorgiError as error:
+            if error.code != "timeout" or not topic.context.connections.cluster.coverage["runs_with_shrunk_limits"]:
+                raise
+            topic.count("traces_timed_out")
+            return
+        topic.history.traces[position] = [Traced(event.kind, event.group, event.text) for event in trace.events]
+        topic.count("messages_traced")
 
 
 def _sample(topic: QueueContext, partition: int) -> list[int]:

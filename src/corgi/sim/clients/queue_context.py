@@ -49,6 +49,7 @@ class QueueContext:
         self._settings = queue_features.draw_settings(
             self.world.stream("queue settings"), self.features, self.all_groups
         )
+        self.leases.was_reset = self.history.was_reset
         self.history.expires = bool(self.features & {queue_features.RETENTION, queue_features.LIMITS})
         self.history.keeps_expired = bool(self._settings.get("queue_dead_letters"))
         declared = self._settings.get("cleanup_groups") or self.all_groups

@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from math import inf
 
-from corgi.base.errors import CorgiError
+from corgi.base.errors import NOT_LEADER, PARTITION_NOT_OPEN, CorgiError
 from corgi.base.murmur2 import partition_of
+from corgi.client.core.links import Answer
 from corgi.client.groups import Groups
 from corgi.client.queues import Queues
 from corgi.client.topics import Topics
@@ -15,12 +16,13 @@ from corgi.sim.checks.queues import Reset
 from corgi.sim.clients import queue_features as features
 from corgi.sim.clients.machines import Machine
 from corgi.sim.clients.queue_context import KEYS, TOPIC, QueueContext
-from corgi.wire.group_messages import ResetGroup
+from corgi.wire.group_messages import ResetGroup, ResetGroupReply
 from corgi.wire.messages import WireMessage
 
 PAUSE_S = 0.4
 PEEKED = 3
 TIMEOUT = "3s"
+REFUSED = (NOT_LEADER, PARTITION_NOT_OPEN)  # the node has not begun to execute the request
 # Errors that a correct cluster may return: a group has no members yet, or the topic or a message has just been deleted.
 EXPECTED = frozenset({"outcome-unknown", "unknown-group", "unknown-topic", "offset-out-of-range"})
 
@@ -33,7 +35,7 @@ class QueueOperator:
         self._world = topic.world
         self._until = until
         self._chance = topic.world.stream("queue operator")
-        self._resets_sent = 0
+        self._resets_unrefused = 0
         tasks = {
             features.RESETS: self._reset,
             features.PURGES: self._purge,
@@ -43,11 +45,14 @@ class QueueOperator:
         self.tasks = [task for name, task in tasks.items() if name in topic.features]
 
     async def run(self, machine: Machine) -> None:
-        machine.asked = self._count_resets
+        machine.asked, machine.saw = self._count_request, self._count_refusal
         await asyncio.gather(*[task(machine) for task in self.tasks])
 
-    def _count_resets(self, message: WireMessage) -> None:
-        self._resets_sent += isinstance(message, ResetGroup)
+    def _count_request(self, message: WireMessage) -> None:
+        self._resets_unrefused += isinstance(message, ResetGroup)
+
+    def _count_refusal(self, _: WireMessage, answer: Answer) -> None:
+        self._resets_unrefused -= isinstance(answer, ResetGroupReply) and answer.error in REFUSED
 
     async def _some_time(self) -> None:
         await asyncio.sleep(max(0.0, self._until - self._world.now) * (0.3 + 0.7 * self._chance.random()))
@@ -79,7 +84,7 @@ class QueueOperator:
         groups = Groups(machine.shell, Topics(machine.shell))
         confirmed = await self._attempt("queue_resets", lambda: groups.reset(group, TOPIC, targets, timeout=TIMEOUT))
         # A request that was sent twice, or never answered, may still take effect at any later time.
-        reset.ended = self._world.now if confirmed and self._resets_sent == 1 else inf
+        reset.ended = self._world.now if confirmed and self._resets_unrefused == 1 else inf
 
     async def _purge(self, machine: Machine) -> None:
         queues = Queues(machine.shell)

@@ -94,7 +94,7 @@ QUEUE_FEATURE_MUTANTS: dict[str, Mutant] = {
     "reset-ignored": Mutant(
         "a reset moves a consumer group of a queue topic",
         (ignore_resets,),
-        ("queue-reset",),
+        ("queue-reset", "trace-wrong"),
         rate=0.3,
         options=_with(features.RESETS),
     ),
