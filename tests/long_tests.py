@@ -41,6 +41,7 @@ LONG = (
     "test_full_filesystem",
     "test_namespaces",
     "test_guides",
+    "test_site",
     "test_examples",
     "test_mutants",
     "test_seeds",

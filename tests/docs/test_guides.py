@@ -76,8 +76,6 @@ async def test_the_code_of_a_guide_runs(
     page: Path, broker: Broker, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
     text = page.read_text(encoding="utf-8")
-    if "<!-- draft -->" in text:
-        pytest.skip("the page is being rewritten")
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("CORGI_CLUSTER", broker.servers)
     first, *others = BLOCK.finditer(text)

@@ -1,6 +1,6 @@
 """A leader dies under Kafka's own clients: nothing is lost, nothing doubled, and the pause is short.
 
-Each client runs in a process of its own, with its defaults but for what docs/kafka.md recommends; the longest pauses
+Each client runs in a process of its own, with the settings that the Kafka guide recommends; the longest pauses
 are told in the test's properties.
 """
 
@@ -26,7 +26,7 @@ IN_PYTHON = ["confluent", "aiokafka", "kafka-python"]
 CLIENTS = [*IN_PYTHON, *[client for client in foreign.CLIENTS if client not in IN_PYTHON]]
 BEFORE_S, AFTER_S = 1.0, 2.5
 PAUSE_S_MAX = 3.0  # of a machine that does much else; pytest -s shows the pauses
-SLOW_READERS = {"kafkajs": 30.0}  # it reads in groups only; of a dead coordinator it asks nobody else (docs/kafka.md)
+SLOW_READERS = {"kafkajs": 30.0}  # it reads in groups only; of a dead coordinator it asks nobody else (Kafka guide)
 
 
 @pytest.fixture

@@ -1,4 +1,4 @@
-"""One test per sentence of docs/consensus.md, on whole nodes in memory; the sentence is each test's docstring."""
+"""One test per rule of docs/internals/consensus.md, on in-memory nodes. Each test's docstring states its rule."""
 
 from __future__ import annotations
 
