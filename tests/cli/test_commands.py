@@ -354,7 +354,7 @@ def test_who_looks_where_nothing_is_hears_so(corgi: Shell) -> None:
         mq.publish("plain", b"x")
         mq.queues.purge("inbox", "user-17", group="push")
     for words, told in (
-        (("queue", "peek", "inbox", "user-17", "--group", "push"), "push has done all messages of user-17"),
+        (("queue", "peek", "inbox", "user-17", "--group", "push"), "push has settled all messages of user-17"),
         (("events", "inbox", "--until-end", "--start", "1h"), "no matching events"),
         (("events", "plain", "--until-end", "--start", "1h"), "plain has no queues: except in share groups"),
         (("dlq", "list", "inbox", "push"), "consumer group push has no unresolved dead letters of inbox"),

@@ -117,8 +117,8 @@ class GroupChanges:
         group, term = self._coordinator.group(name, places), self._terms.of(name)
         coordinated = self._classic.find(term, name)
         if coordinated is not None and coordinated.occupied:
-            text = f"Kafka clients are members of the consumer group {name!r}, and would not hear of a reset"
-            raise CorgiError("group-not-empty", text, hint="stop them first; they go on from there when they start")
+            text = f"the consumer group {name!r} has Kafka clients as members, which would not notice a reset"
+            raise CorgiError("group-not-empty", text, hint="stop them first; they will resume from the new offsets")
         units: list[tuple[GroupId, Unit, Offset]] = []
         sets: list[tuple[GroupId, SettledKey, Offset]] = []
         settling = {key.topic for _, key in places.settled()}
@@ -135,7 +135,7 @@ class GroupChanges:
                 raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
             sets = []
         if not group.bar([unit for _, unit, _ in units]):
-            raise CorgiError("unsettled", f"partitions of {name!r} are being given out")
+            raise CorgiError("unsettled", f"partitions of {name!r} are being assigned")
         self._coordinator.touch(name)
 
         def ended(error: int, text: str) -> None:

@@ -156,7 +156,7 @@ class Publisher:
                 await known
         except TimeoutError:
             outcome.give_up()
-            consequence = "the message may or may not be stored"
+            consequence = "the message may be stored or not"
             routing = self._shell.core.routing
             no_majority_error = routing.no_majority(routing.group_of(outcome.topic, outcome.partition), consequence)
             raise no_majority_error or CorgiError(
