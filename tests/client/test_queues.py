@@ -296,7 +296,7 @@ async def test_at_most_once_nothing_comes_again(mq: corgi.Corgi, name: str) -> N
 async def test_a_message_that_kills_its_consumers_goes_to_the_dead_letters(
     mq: corgi.Corgi, name: str, servers: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("corgi.broker.queues.queues.CLOSED_GRACE_S", 0.05)
+    monkeypatch.setattr("corgi.broker.queues.sessions.CLOSED_GRACE_S", 0.05)
     await inbox(mq, name, queues=1, messages=2)
     for _ in range(2):
         dying = await corgi.connect(servers)

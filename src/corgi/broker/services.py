@@ -34,16 +34,16 @@ from corgi.broker.messages.producer_requests import ProducerRequests
 from corgi.broker.messages.subscriptions import Subscriptions
 from corgi.broker.node_requests import NodeRequests
 from corgi.broker.queues.dead_letters import DeadLetters
-from corgi.broker.queues.hot import HotQueues
 from corgi.broker.queues.inspection import Inspection
-from corgi.broker.queues.leading import Leading
+from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.limits import Limits
 from corgi.broker.queues.lookup import Lookup
 from corgi.broker.queues.overtaken import OvertakenGroups
 from corgi.broker.queues.queue_files import QueueFiles
-from corgi.broker.queues.queues import Queues
+from corgi.broker.queues.sessions import WorkerSessions
 from corgi.broker.queues.settling import Settling
 from corgi.broker.queues.shares import Shares
+from corgi.broker.queues.top import HotQueues
 from corgi.broker.service.answers import Answers, QueryKind
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.delivering import DeliveryService
@@ -148,17 +148,22 @@ class Services:
         )
         self.key_indexes = KeyIndexes(node, self.delivering)
         self.queue_files = QueueFiles(node, self.key_indexes, self.delivering)
-        self.leading = Leading(node, self.router, self.delivering, self.key_indexes, self.queue_files)
+        self.led_partitions = LedPartitions(node, self.router, self.delivering, self.key_indexes, self.queue_files)
         lookup = Lookup(node.steps, node.values.read)
         letters = DeadLetters(node, node.values.read, self.administration)
         self.limits = Limits(
-            node, self.router, self.leading, letters, node.timekeeper.settled_ms, lambda: node.disk_space.restricted
+            node,
+            self.router,
+            self.led_partitions,
+            letters,
+            node.timekeeper.settled_ms,
+            lambda: node.disk_space.restricted,
         )
         self.retention = Retention(node, node.timekeeper.settled_ms, self.limits.hold)
-        self.hot_queues = HotQueues(node, self.leading, lookup)
-        self.queues = Queues(node, self.leading)
-        self.settling = Settling(node, self.router, self.leading, self.queues.heard)
-        self.shares = Shares(node, self.leading, configs.share_settings, configs.load, letters)
+        self.hot_queues = HotQueues(node, self.led_partitions, lookup)
+        self.queues = WorkerSessions(node, self.led_partitions)
+        self.settling = Settling(node, self.router, self.led_partitions, self.queues.heard)
+        self.shares = Shares(node, self.led_partitions, configs.share_settings, configs.load, letters)
         offsets = OffsetQueries(node, self.router, self.questions)
         self.movers = ReplicaMover(
             node,
@@ -201,11 +206,11 @@ class Services:
             self.traces,
             self.key_indexes,
             self.queue_files,
-            self.leading,
+            self.led_partitions,
             self.queues,
             self.settling,
-            Inspection(node, self.leading, self.key_indexes),
-            OvertakenGroups(node, self.router, self.leading),
+            Inspection(node, self.led_partitions, self.key_indexes),
+            OvertakenGroups(node, self.router, self.led_partitions),
             self.limits,
             self.hot_queues,
             self.shares,
@@ -221,6 +226,6 @@ class Services:
 
     def _holders(self, topic: TopicId, partition: int, offset: int) -> list[tuple[str, str]]:
         """Return each consumer group and worker that has the message in flight, if this node leads its partition."""
-        leading = self.leading.partitions.get((topic, partition))
-        works = {} if leading is None else leading.works
+        led = self.led_partitions.partitions.get((topic, partition))
+        works = {} if led is None else led.works
         return [(name, worker) for name, work in works.items() if (worker := work.dispatch.holder_of(offset))]

@@ -24,7 +24,7 @@ def samples(driver: Driver) -> Iterator[Sample]:
         services.spools,
         services.queues,
         services.settling,
-        services.leading,
+        services.led_partitions,
         services.queue_files,
         services.key_indexes,
     ):

@@ -18,7 +18,7 @@ EACH = 0.5  # probability that such a seed shrinks a given limit
 
 # Module below ``corgi`` -> constant -> the values that a seed chooses from.
 LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
-    "broker.queues.dispatch": {
+    "broker.queues.dispatcher": {
         "KNOWN_MAX": (1, 3),
         "RUN_MAX": (1, 3),
         "READ_MAX": (1, 3),
@@ -31,7 +31,7 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
     "broker.queues.rounds": {"BUCKET_BITS": (0, 3)},
     "broker.queues.queue_state": {"SHARDS": (1, 4)},
     "broker.queues.partition": {"ANNOUNCE_STEP": (2, 10), "MEMORY_FROM_READERS": (1, 2)},
-    "broker.queues.leading": {
+    "broker.queues.led_partitions": {
         "READY_QUEUES_MAX": (2, 10),
         "UNPACKED_QUEUES_MAX": (0, 5),
         "OPENED_BYTES": (100, 2_000),
@@ -56,7 +56,7 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
     "broker.key_index.census": {"STEP_POSTINGS": (2, 16), "SCALAR_MAX": (0, 2), "FIND_STEP": (1, 4)},
     "state.retry_table": {"PAGE_ENTRIES": (1, 2)},
     "broker.queues.limits": {
-        "TOGETHER_MAX": (1, 3),
+        "COMMAND_MESSAGES_MAX": (1, 3),
         "COMMANDS_MAX": (1, 2),
         "HELD_MAX": (1, 3),
         "LETTERS_MAX": (2, 5),

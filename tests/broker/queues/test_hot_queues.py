@@ -8,7 +8,7 @@ from collections import Counter
 from corgi.base.ids import Offset, TopicId
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.memory_files import MemoryFiles
-from corgi.broker.queues.hot import KEPT, RECENT, WINDOW_S, Frequent, Heat
+from corgi.broker.queues.top import KEPT, RECENT, WINDOW_S, Frequent, Heat
 from corgi.state.index import PartitionLog
 
 

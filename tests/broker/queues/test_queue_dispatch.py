@@ -9,8 +9,8 @@ import pytest
 from corgi.base.ids import Offset, TopicId
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.memory_files import MemoryFiles
-from corgi.broker.queues import dispatch
-from corgi.broker.queues.dispatch import KNOWN_MAX, RUN_MAX, Dispatch, Queue
+from corgi.broker.queues import dispatcher
+from corgi.broker.queues.dispatcher import KNOWN_MAX, RUN_MAX, Dispatcher, Queue
 from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled, Settlement, settle
 
@@ -36,7 +36,7 @@ class Partition:
         self.log = PartitionLog(TopicId(20), 0)
         self.index = KeyIndex(self.log, MemoryFiles(lambda _: None), 0)
         self.keys: list[int] = []
-        self.dispatch = Dispatch(self.index, Settled(), self)
+        self.dispatch = Dispatcher(self.index, Settled(), self)
         self.hands: dict[int, Worker] = {}
         self.now_ms = 0
 
@@ -273,7 +273,7 @@ def test_every_message_is_given_out_in_the_order_of_its_queue(seed: int, monkeyp
     chance = random.Random(seed)
     for name in ("KNOWN_MAX", "SKIP_MAX", "SCAN_STEP", "STEP_QUEUES", "UNPACKED_MIN", "READY_MIN"):
         if chance.random() < 0.6:
-            monkeypatch.setattr(dispatch, name, chance.randrange(1, 5))
+            monkeypatch.setattr(dispatcher, name, chance.randrange(1, 5))
     partition, now = Partition(), 0
     workers = [Worker(f"worker {number}") for number in range(3)]
     reader = Worker("reader", queue=3)
@@ -313,7 +313,7 @@ def test_every_message_is_given_out_in_the_order_of_its_queue(seed: int, monkeyp
     for _ in range(10_000):
         partition.advance(now + 100)
         taken = partition.take(workers[0], 10)
-        if not (taken or partition.dispatch.lined or partition.dispatch.next_ms or partition.dispatch.scan()):
+        if not (taken or partition.dispatch.ready_count or partition.dispatch.next_ms or partition.dispatch.scan()):
             break
         partition.done(*taken)
     assert partition.dispatch.settled.floor == partition.log.end
@@ -372,11 +372,11 @@ def drain(partition: Partition, worker: Worker, until: int, scans: int = 10_000)
 
 @pytest.mark.parametrize("scans", [10_000, 0], ids=["scan ahead", "scan behind"])
 def test_a_new_key_is_served_within_two_rounds_of_busy_queues(scans: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dispatch, "UNPACKED_MIN", 50)
-    monkeypatch.setattr(dispatch, "SCAN_STEP", 20)
+    monkeypatch.setattr(dispatcher, "UNPACKED_MIN", 50)
+    monkeypatch.setattr(dispatcher, "SCAN_STEP", 20)
     partition, worker = Partition(), Worker("one")
     partition.publish(*[1 + n % 300 for n in range(30_000)])
-    partition.dispatch = Dispatch(partition.index, Settled(), partition)
+    partition.dispatch = Dispatcher(partition.index, Settled(), partition)
     partition.publish(999)
     assert drain(partition, worker, 999, scans) <= 2 * 300
 

@@ -90,7 +90,7 @@ def test_a_limit_that_is_taken_away_holds_nothing_back() -> None:
 
 def test_many_queues_are_counted_part_by_part(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("corgi.broker.key_index.census.STEP_POSTINGS", 5)
-    monkeypatch.setattr(limits, "TOGETHER_MAX", 3)
+    monkeypatch.setattr(limits, "COMMAND_MESSAGES_MAX", 3)
     monkeypatch.setattr(limits, "COMMANDS_MAX", 2)
     world = World(queue_messages_max="1")
     world.publish(b"done", *[b"%d" % (i % 10) for i in range(40)])
@@ -140,7 +140,7 @@ def test_a_node_that_began_with_a_snapshot_knows_the_limits() -> None:
     fresh = limits.Limits(
         node,
         node.services.router,
-        node.services.leading,
+        node.services.led_partitions,
         None,
         node.wall_ms,
         set,

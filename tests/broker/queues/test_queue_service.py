@@ -12,9 +12,9 @@ from corgi.base.command import CommandKind, encode_command, encode_data, encode_
 from corgi.base.ids import CHECKPOINTS, Ballot, GroupId, Offset, Slot, TopicId, make_origin
 from corgi.base.records import encode_batch
 from corgi.broker.key_index.service import KeyIndexes
-from corgi.broker.queues.leading import Leading
+from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.queue_files import QueueFiles
-from corgi.broker.queues.queues import CLOSED_GRACE_S, Queues
+from corgi.broker.queues.sessions import CLOSED_GRACE_S, WorkerSessions
 from corgi.broker.queues.settling import Settling
 from corgi.delivery.turns import Turn
 from corgi.state.commands import encode_feature_level, encode_partition_open
@@ -73,8 +73,8 @@ class Host:
         self.options = SimpleNamespace(incarnation=bytes(16))
         self.delivering = delivering = SimpleNamespace(schedule=schedule, values=values)
         indexes = KeyIndexes(self, delivering)
-        self.leading = Leading(self, router, delivering, indexes, QueueFiles(self, indexes, delivering))
-        self.queues = Queues(self, self.leading)
+        self.leading = LedPartitions(self, router, delivering, indexes, QueueFiles(self, indexes, delivering))
+        self.queues = WorkerSessions(self, self.leading)
         self.settling = Settling(self, router, self.leading, self.queues.heard)
 
     def later(self, call: Any) -> None:

@@ -10,7 +10,7 @@ from corgi.base.batch import MAGIC
 from corgi.base.compiled_codec import encoder
 from corgi.broker.key_index import memtable, merging
 from corgi.broker.key_index.indexer import Indexer
-from corgi.broker.queues import dispatch, leading, queue_files
+from corgi.broker.queues import dispatcher, led_partitions, queue_files
 from corgi.state import settled
 from corgi.wire.group_messages import ResetGroup
 from corgi.wire.messages import DeleteRecords, DeleteTopic, Produce
@@ -146,6 +146,18 @@ def test_a_reset_skips_or_replays_and_fences_the_workers() -> None:
     assert world.client.taken == [1, 2]
 
 
+def test_after_a_reset_a_queue_stays_with_its_worker_until_that_has_heard_of_it() -> None:
+    world, other = World(), Client()
+    world.publish(b"anna", b"anna")
+    world.work(1)
+    world.done(0)
+    reset(world, 0)
+    world.ask(Work(1, TOPIC, 0, "app", "other", 9), client=other)
+    assert other.taken == []
+    world.work(0, number=2)
+    assert other.taken == [0, 1]
+
+
 # -- derived state
 
 
@@ -156,12 +168,12 @@ def test_an_error_in_the_dispatcher_rebuilds_it_and_no_message_gets_two_workers(
     world.publish(b"anna", b"anna")
     world.work(1)
     with monkeypatch.context() as broken:
-        broken.setattr(dispatch.Dispatch, "_admit", lambda *_, **__: [].pop())
+        broken.setattr(dispatcher.Dispatcher, "_admit", lambda *_, **__: [].pop())
         world.publish(b"ben")
     assert world.client.pushed[-1].error == errors.NOT_LEADER
     [report] = world.logged("queue-state-rebuilt")
     assert "IndexError" in report
-    world.run(leading.REBUILD_PAUSE_S)
+    world.run(led_partitions.REBUILD_PAUSE_S)
     world.ask(Work(1, TOPIC, 0, "app", "other", 9), client=other)
     world.work(1, number=2, held=(0,))
     world.ask(StillWorking((), (2,)))
@@ -270,7 +282,7 @@ def test_a_long_thin_queue_moves_to_a_file_before_its_reader_comes_and_back_when
     assert [(record.offset, record.key, record.value) for record in reader.records] == [
         (o, b"star", b"v") for o in star
     ]
-    assert world.services.leading.partitions[TOPIC, 0].shared.opened.bytes == 0, "nothing was cut from the log"
+    assert world.services.led_partitions.partitions[TOPIC, 0].shared.opened.bytes == 0, "nothing was cut from the log"
     world.ask(SettleMessages(TOPIC, 0, "app", tuple(star[:-5])), client=reader)
     world.run(3.0)
     assert tiers(world) == {b"star": "file"}

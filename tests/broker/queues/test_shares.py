@@ -210,7 +210,7 @@ def test_answers_that_a_leader_has_not_written_down_when_it_stops_are_not_told_a
         patched.setattr(shares._acquisition, "read", lambda *_: False)  # the next messages come from the disk
         shares.exchange(member.client, member.request({0: ACCEPT}), member.answered.append)  # type: ignore[arg-type]
     member.answered.clear()
-    shares._leading.stopping()
+    shares._led.stopping()
     inbox.run(0.5)
     [[part]] = member.answered
     assert BY_NUMBER[part.ack_error].code == "not-leader"

@@ -9,10 +9,10 @@ from corgi.base.errors import BY_NUMBER, NOT_LEADER, OK, TIMEOUT
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
 from corgi.broker.key_index.service import KeyIndexes
-from corgi.broker.queues.leading import Leading
+from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.listing import Lister, Listing
 from corgi.broker.queues.partition import Partition
-from corgi.broker.queues.queues import index_of
+from corgi.broker.queues.sessions import index_of
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
@@ -26,9 +26,9 @@ Reply = Callable[[int, str, Listing], None]
 
 
 class Inspection(Service):
-    def __init__(self, host: ServiceHost, leading: Leading, indexes: KeyIndexes) -> None:
+    def __init__(self, host: ServiceHost, led: LedPartitions, indexes: KeyIndexes) -> None:
         self._host = host
-        self._leading = leading
+        self._led = led
         self._indexes = indexes
 
     def handlers(self) -> Mapping[type, Handler]:
@@ -51,12 +51,12 @@ class Inspection(Service):
             index_of(part)
             Task(partial(self._find, part, message, began, reply), part.wake, partial(failed, part))
 
-        self._leading.at(message.topic, message.partition, go, reply)
+        self._led.with_partition(message.topic, message.partition, go, reply)
 
     def _find(self, part: Partition, message: FindQueues, began: float, reply: Reply, task: Task) -> Steps[None]:
         index, end, clock = index_of(part), part.log.end, self._host.clock
         deadline = began + timeout_s(message.timeout_ms)
-        settled = self._leading.settled(part, message.group)
+        settled = self._led.settled(part, message.group)
         while index.covered_to(settled.floor) < end and not part.ended and clock.now() < deadline:
             index.wanted = min(index.wanted, settled.floor)
             self._indexes.wake_soon(task)

@@ -20,9 +20,9 @@ from corgi.base.errors import BY_CODE, BY_NUMBER
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.broker.key_index.census import open_counts, open_offsets
 from corgi.broker.queues.dead_letters import EXPIRED, DeadLetters, portion
-from corgi.broker.queues.leading import Leading
-from corgi.broker.queues.partition import GroupWork, Partition
-from corgi.broker.queues.queues import index_of
+from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.partition import GroupConsumers, Partition
+from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlements import SUBMIT_S
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
@@ -31,9 +31,9 @@ from corgi.state.index import PartitionLog
 from corgi.state.settings import UNLIMITED, cleanup_groups, has_queues, keeps_expired, queue_limits
 from corgi.state.settled import Settlement, ranges_of
 
-LOOK_S = 1.0
+CHECK_S = 1.0
 COUNTED_PER_S = 1_000_000  # after counting more messages than this, the next count waits longer: 5 % of a core
-TOGETHER_MAX = 5_000  # messages that one command settles
+COMMAND_MESSAGES_MAX = 5_000  # messages that one command settles
 COMMANDS_MAX = 10  # of one check
 HELD_MAX = 5_000  # messages in flight that one command leaves out
 LETTERS_MAX = 10_000  # messages of one group that wait to become dead letters
@@ -67,24 +67,24 @@ class Limits(Service):
         self,
         host: ServiceHost,
         router: PartitionRouter,
-        leading: Leading,
+        led: LedPartitions,
         letters: DeadLetters,
         settled_ms: Callable[[], int],
         disk_full: Callable[[], Container[GroupId]],
     ) -> None:
         self._host = host
         self._router = router
-        self._leading = leading
+        self._led = led
         self._letters = letters
         self._settled_ms = settled_ms
         self._disk_full = disk_full
         self._limited: dict[str, TopicId] = {}
         self._begun = False
-        self._checks: dict[GroupWork, _Checks] = {}
+        self._checks: dict[GroupConsumers, _Checks] = {}
         self._overdue: dict[PartitionLog, Offset] = {}  # where retention wants each held partition to start
-        self._look_at = 0.0
-        leading.when_ended.append(self._ended)
-        leading.when_reset.append(self._forget)
+        self._check_at = 0.0
+        led.when_ended.append(self._ended)
+        led.when_reset.append(self._forget)
 
     def hold(self, group: PaxosGroup, log: PartitionLog, start: Offset) -> Offset:
         """Return how far retention may move the log start now. The rest waits for its dead letters to be stored.
@@ -118,13 +118,13 @@ class Limits(Service):
             self.topics_changed(self._router.topics.by_name)
 
     def next_deadline(self) -> float | None:
-        return self._look_at if self._limited or self._checks else None
+        return self._check_at if self._limited or self._checks else None
 
     def advance(self, now: float) -> None:
         """Check every consumer group of the topics with limits, whether it has workers or not."""
-        if now < self._look_at or not (self._limited or self._checks):
+        if now < self._check_at or not (self._limited or self._checks):
             return
-        self._look_at = now + LOOK_S
+        self._check_at = now + CHECK_S
         limited = frozenset(self._limited.values())
         for work in [work for work in self._checks if work.part.log.topic not in limited]:
             del self._checks[work]
@@ -132,14 +132,14 @@ class Limits(Service):
         for group in self._host.groups:
             if group.replica.leading:
                 for topic, partition in [key for key in group.machine.settled.by_partition if key[0] in limited]:
-                    self._leading.at(topic, partition, self._check, lambda _error, _text: None)
+                    self._led.with_partition(topic, partition, self._check, lambda _error, _text: None)
 
     def _ended(self, part: Partition, _error: int, _text: str) -> None:
         self._overdue.pop(part.log, None)
         for work in part.works.values():
             self._forget(work)
 
-    def _forget(self, work: GroupWork) -> None:
+    def _forget(self, work: GroupConsumers) -> None:
         self._checks.pop(work, None)
 
     def _check(self, part: Partition) -> None:
@@ -151,7 +151,7 @@ class Limits(Service):
             i = log.find_since(now_ms - age_ms, now_ms, machine.timeline)
             young = log.end if i == log.count else log.entry(i).base_offset
         for name in list(machine.settled.by_partition.get((log.topic, log.partition), ())):
-            work = self._leading.group_work(part, name)
+            work = self._led.consumers_of(part, name)
             checks = self._checks.setdefault(work, _Checks())
             if checks.busy or work.absent or work.dispatch.blocked:
                 continue
@@ -164,17 +164,15 @@ class Limits(Service):
                 checks.busy = True
                 self._host.steps.run(part.guarded(self._count(work, checks, length_max)))
 
-    def _may_count(self, work: GroupWork, checks: _Checks) -> bool:
+    def _may_count(self, work: GroupConsumers, checks: _Checks) -> bool:
         index = index_of(work.part)
         return self._host.clock.now() >= checks.at and index.covered_to(work.dispatch.settled.floor) >= index.tail.end
 
     # -- age ----------------------------------------------------------------------------------------------------------
 
-    def _expire_before(self, work: GroupWork, end: Offset) -> None:
+    def _expire_before(self, work: GroupConsumers, end: Offset) -> None:
         dispatch = work.dispatch
         first = Offset(max(dispatch.settled.floor, work.part.log.start))
-        if end < dispatch.too_old and dispatch.settled.next_open(max(end, first)) < dispatch.too_old:
-            dispatch.rescan(end)  # the limit was raised
         dispatch.too_old = end
         if dispatch.settled.next_open(first) >= end:
             return
@@ -197,13 +195,13 @@ class Limits(Service):
 
     # -- length -------------------------------------------------------------------------------------------------------
 
-    def _count(self, work: GroupWork, checks: _Checks, length_max: int) -> Iterator[None]:
+    def _count(self, work: GroupConsumers, checks: _Checks, length_max: int) -> Iterator[None]:
         """Count the messages of each queue, and expire the oldest of the queues that have too many."""
         log, dispatch, index = work.part.log, work.dispatch, index_of(work.part)
         first, end = Offset(max(dispatch.settled.floor, dispatch.too_old, log.start)), index.tail.end
         waiting = dispatch.settled.count_open(first, end)
         keep = keeps_expired(log.config)
-        budget = LETTERS_MAX if keep else TOGETHER_MAX * COMMANDS_MAX
+        budget = LETTERS_MAX if keep else COMMAND_MESSAGES_MAX * COMMANDS_MAX
         too_long = (yield from self._too_long(work, first, end, length_max, budget)) if waiting > length_max else []
         chosen: list[Offset] = []
         for name in too_long:
@@ -215,16 +213,16 @@ class Limits(Service):
         checks.counted = None if chosen else (end, length_max)
         if keep and chosen:
             checks.letters.extend(sorted(chosen))
-            self._look_soon()
+            self._check_soon()
         elif self._checks.get(work) is checks:
-            for at in range(0, len(chosen), TOGETHER_MAX):
-                some = chosen[at : at + TOGETHER_MAX]
+            for at in range(0, len(chosen), COMMAND_MESSAGES_MAX):
+                some = chosen[at : at + COMMAND_MESSAGES_MAX]
                 self._settle(work, ranges_of(some), len(some))
                 yield
 
     @staticmethod
     def _too_long(
-        work: GroupWork, first: Offset, end: Offset, length_max: int, limit: int
+        work: GroupConsumers, first: Offset, end: Offset, length_max: int, limit: int
     ) -> Generator[None, None, list[int]]:
         """Return up to about ``limit`` queues that have more than ``length_max`` unsettled messages."""
         found: dict[int, None] = {}
@@ -240,7 +238,7 @@ class Limits(Service):
         return list(found)
 
     def _surplus(
-        self, work: GroupWork, name: int, within: tuple[Offset, Offset], length_max: int, limit: int
+        self, work: GroupConsumers, name: int, within: tuple[Offset, Offset], length_max: int, limit: int
     ) -> Generator[None, None, list[Offset]]:
         """Withhold and return the oldest waiting messages of a queue, as far as it exceeds its limit."""
         dispatch = work.dispatch
@@ -256,17 +254,17 @@ class Limits(Service):
         return dispatch.withhold(waiting[: max(surplus, 0)], self._until_ms())
 
     def _until_ms(self) -> int:
-        return self._leading.steady_ms() + int(SUBMIT_S * 1000)
+        return self._led.steady_ms() + int(SUBMIT_S * 1000)
 
     # -- dead letters -------------------------------------------------------------------------------------------------
 
-    def _bury(self, work: GroupWork, checks: _Checks, young: Offset) -> None:
+    def _bury(self, work: GroupConsumers, checks: _Checks, young: Offset) -> None:
         """Move the next messages to the dead letters. ``young`` is the first message within ``queue_age_ms``."""
         letters, dispatch = checks.letters, work.dispatch
         some = [letters.popleft() for _ in range(portion(work.part.log, letters))]
         some = dispatch.withhold([offset for offset in some if not dispatch.settled.has(offset)], self._until_ms())
         if not some:
-            self._look_soon()
+            self._check_soon()
             return
         checks.busy = True
 
@@ -275,14 +273,14 @@ class Limits(Service):
             if self._checks.get(work) is not checks:
                 return
             if not error:
-                dispatch.settled = self._leading.settled(work.part, work.name)
+                dispatch.settled = self._led.settled(work.part, work.name)
                 self._host.count("queue_messages_expired", len(some))
                 dispatch.done(some)
-                work.stir()
-                self._look_soon()
+                work.wake_consumers()
+                self._check_soon()
             elif error == _MOVED or BY_NUMBER[error].retryable:
                 letters.extendleft(reversed(some))
-                self._look_at = min(self._look_at, self._host.clock.now() + LOOK_S / 10)
+                self._check_at = min(self._check_at, self._host.clock.now() + CHECK_S / 10)
             else:
                 self._host.note("dead-letters-refused", work.part.group, BY_NUMBER[error].meaning)
                 self._settle(work, ranges_of(some), len(some))
@@ -292,20 +290,20 @@ class Limits(Service):
             work.part, work.name, some, dispatch.settled.tries, done, RETENTION if by_retention else EXPIRED
         )
 
-    def _look_soon(self) -> None:
-        self._look_at = min(self._look_at, self._host.clock.now() + LETTERS_APART_S)
+    def _check_soon(self) -> None:
+        self._check_at = min(self._check_at, self._host.clock.now() + LETTERS_APART_S)
 
     # -- settling -----------------------------------------------------------------------------------------------------
 
-    def _settle(self, work: GroupWork, ranges: Iterable[tuple[int, int]], count: int) -> None:
+    def _settle(self, work: GroupConsumers, ranges: Iterable[tuple[int, int]], count: int) -> None:
         settlement = Settlement(tuple(ranges), by=settled_by.LIMITS)
-        self._leading.note(work.part, work.name, settlement, partial(self._settled, work, count))
+        self._led.write_settlement(work.part, work.name, settlement, partial(self._settled, work, count))
 
-    def _settled(self, work: GroupWork, count: int, error: int, _text: str) -> None:
+    def _settled(self, work: GroupConsumers, count: int, error: int, _text: str) -> None:
         if not error:  # otherwise the messages are delivered, or counted again
             self._host.count("queue_messages_expired", count)
             work.dispatch.recheck()
-            work.stir()
+            work.wake_consumers()
 
 
 def _is_owed(log: PartitionLog, group: str) -> bool:

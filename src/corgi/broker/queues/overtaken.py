@@ -9,7 +9,7 @@ from __future__ import annotations
 from functools import partial
 
 from corgi.base import settled_by
-from corgi.broker.queues.leading import Leading
+from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.settlements import submit_settlement
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
@@ -22,10 +22,10 @@ WARNING_INTERVAL_S = 60.0  # for one consumer group and topic
 
 
 class OvertakenGroups(Service):
-    def __init__(self, host: ServiceHost, router: PartitionRouter, leading: Leading) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, led: LedPartitions) -> None:
         self._host = host
         self._router = router
-        self._leading = leading
+        self._led = led
         self._warned_at: dict[tuple[str, int], float] = {}
 
     def leader_changed(self, group: PaxosGroup) -> None:
@@ -53,7 +53,7 @@ class OvertakenGroups(Service):
         submit_settlement(self._host, group.id, key, settlement, partial(self._settled, key, had_retries))
 
     def _settled(self, key: SettledKey, had_retries: bool, _outcome: Outcome) -> None:
-        work = self._leading.work_of(key)
+        work = self._led.find_consumers(key)
         if work is not None and (had_retries or work.dispatch.pauses):
             work.dispatch.recheck()
             work.schedule()

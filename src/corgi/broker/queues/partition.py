@@ -13,7 +13,7 @@ from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.runs import Run
 from corgi.broker.queues.batch_cache import BatchCache
 from corgi.broker.queues.containment import contained
-from corgi.broker.queues.dispatch import Dispatch, Taker
+from corgi.broker.queues.dispatcher import Dispatcher, Taker
 from corgi.broker.queues.queue_files import QueueFiles
 from corgi.broker.queues.sources import Source, Unkeyed
 from corgi.broker.service.host import ServiceHost
@@ -35,7 +35,7 @@ class Consumer(Taker, Job, Protocol):
 
 
 class Capacity:
-    """Whether the node's dispatchers together have reached their limits; see ``DispatchHost``."""
+    """Whether the node's dispatchers together have reached their limits; see ``DispatcherHost``."""
 
     crowded = False
     packing = False
@@ -54,7 +54,7 @@ class Shared(NamedTuple):
     failed: Callable[[Partition, Exception], None]
 
 
-class GroupWork:
+class GroupConsumers:
     """One consumer group in one partition.
 
     Attributes:
@@ -77,7 +77,7 @@ class GroupWork:
     def __init__(self, part: Partition, name: str, settled: Settled) -> None:
         self.part = part
         self.name = name
-        self.dispatch = Dispatch(part.source, settled, self)
+        self.dispatch = Dispatcher(part.source, settled, self)
         self.workers: dict[tuple[str, int | None], Consumer] = {}
         self.absent: dict[str, float] = {}
         self.confirmed: dict[str, float] = {}
@@ -96,7 +96,7 @@ class GroupWork:
     def read_committed(self, value: bool) -> None:
         self.dispatch.read_committed = value
 
-    def stir(self) -> None:
+    def wake_consumers(self) -> None:
         """Wake as many consumers as there is work for."""
         dispatch = self.dispatch
         if self.absent or dispatch.blocked:
@@ -105,12 +105,12 @@ class GroupWork:
         woken, dispatch.woken = dispatch.woken, {}
         for taker in woken:
             self.part.wake(cast("Consumer", taker))
-        for _ in range(min(len(self.idle), dispatch.lined)):
+        for _ in range(min(len(self.idle), dispatch.ready_count)):
             consumer = next(iter(self.idle))
             del self.idle[consumer]
             self.part.wake(consumer)
 
-    def look(self) -> bool:
+    def scan(self) -> bool:
         """Scan for ready queues if any consumer takes from all of them. Return whether there may be more."""
         if not (self.pooled or self.shares):
             return False
@@ -120,7 +120,7 @@ class GroupWork:
             self.schedule()
         return more
 
-    # -- DispatchHost -------------------------------------------------------------------------------------------------
+    # -- DispatcherHost -------------------------------------------------------------------------------------------------
 
     @property
     def crowded(self) -> bool:
@@ -174,12 +174,12 @@ class Partition:
         self.current = False
         self.ended = False
         self.waiting: list[Callable[[CorgiError | None], None]] = []
-        self.works: dict[str, GroupWork] = {}
-        self.readers: dict[int, dict[GroupWork, None]] = {}
+        self.works: dict[str, GroupConsumers] = {}
+        self.readers: dict[int, dict[GroupConsumers, None]] = {}
         self.in_memory: set[int] = set()
-        self.following: dict[GroupWork, None] = {}
-        self.timed: dict[GroupWork, None] = {}
-        self.due: dict[GroupWork, None] = {}
+        self.following: dict[GroupConsumers, None] = {}
+        self.timed: dict[GroupConsumers, None] = {}
+        self.due: dict[GroupConsumers, None] = {}
         self.client: ClientSession = NoClient()
         self.queued = False
         self._announced_to = 0
@@ -212,7 +212,7 @@ class Partition:
             self.due.update(self.following)
             self.wake(self)
 
-    def add_reader(self, name: int, work: GroupWork) -> None:
+    def add_reader(self, name: int, work: GroupConsumers) -> None:
         if not self.readers and self.index is not None:
             self._announced_to = self.index.tail.end
             self._runs_with_holes = self.index.runs if self.index.hole_from(0) else None
@@ -221,7 +221,7 @@ class Partition:
         if len(works) >= MEMORY_FROM_READERS:
             self.in_memory.add(name)
 
-    def remove_reader(self, name: int, work: GroupWork) -> None:
+    def remove_reader(self, name: int, work: GroupConsumers) -> None:
         works = self.readers.get(name, {})
         works.pop(work, None)
         if len(works) < MEMORY_UNTIL_READERS:
@@ -241,8 +241,8 @@ class Partition:
             del self.due[work]
             self.following.pop(work, None)
             work.dispatch.step()
-            work.look()
-            work.stir()
+            work.scan()
+            work.wake_consumers()
             if work.absent or work.dispatch.skipped or work.dispatch.next_ms is not None:
                 self.timed[work] = None
             turn.spend(1, work.dispatch.take_cost())
@@ -262,5 +262,5 @@ class Partition:
         for name in dict.fromkeys(filter(self.readers.__contains__, names)):
             for work in self.readers[name]:
                 work.dispatch.arrived(name)
-                work.stir()
+                work.wake_consumers()
         return self._announced_to < index.tail.end

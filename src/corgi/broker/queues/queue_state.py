@@ -13,7 +13,7 @@ NO_OFFSET = Offset(-1)
 CAREFUL_MAX = 127
 
 # A packed queue is its next offset, shifted left by _OFFSET_SHIFT, with ``careful`` and these flags in the low bits.
-_MORE, _LINED, _HEAD, _CLEARED = 1, 2, 4, 8
+_MORE, _READY, _HEAD, _CLEARED = 1, 2, 4, 8
 _CAREFUL_SHIFT, _OFFSET_SHIFT = 4, 11
 
 
@@ -40,7 +40,7 @@ class Taker(Protocol):
 class Queue:
     """A queue that has unsettled messages or a reader."""
 
-    __slots__ = ("careful", "cleared", "known", "lined", "more", "name", "next", "out", "reader", "until_ms", "worker")
+    __slots__ = ("careful", "cleared", "known", "more", "name", "next", "out", "reader", "ready", "until_ms", "worker")
 
     def __init__(self, name: int, next_: int, *, more: bool) -> None:
         self.name = name
@@ -53,7 +53,7 @@ class Queue:
         self.until_ms = 0  # nothing is delivered before this time
         self.cleared = NO_OFFSET  # this message need not wait for the time in the retry table
         self.careful = 0  # this many messages are delivered one by one, because a worker died
-        self.lined = False  # it is waiting for its turn
+        self.ready = False  # it is waiting for its turn
 
     @property
     def head(self) -> Offset:
@@ -73,7 +73,7 @@ class QueueTable:
 
     def put(self, queue: Queue) -> None:
         """Add a queue that is not in the table."""
-        state = queue.head << _OFFSET_SHIFT | queue.careful << _CAREFUL_SHIFT | queue.lined * _LINED
+        state = queue.head << _OFFSET_SHIFT | queue.careful << _CAREFUL_SHIFT | queue.ready * _READY
         if queue.known:
             state |= _HEAD | (queue.cleared == queue.known[0]) * _CLEARED
         if queue.more or len(queue.known) > 1:
@@ -102,7 +102,7 @@ class QueueTable:
         state = states.pop(i)
         head = Offset(state >> _OFFSET_SHIFT)
         queue = Queue(name, head, more=bool(state & _MORE))
-        queue.until_ms, queue.lined = times.pop(i), bool(state & _LINED)
+        queue.until_ms, queue.ready = times.pop(i), bool(state & _READY)
         queue.careful = state >> _CAREFUL_SHIFT & CAREFUL_MAX
         if state & _HEAD:
             queue.known, queue.next = [head], Offset(head + 1)

@@ -13,7 +13,7 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, Slot
 from corgi.broker.queues.batch_cache import StoredBatch, for_delivery
-from corgi.broker.queues.partition import GroupWork
+from corgi.broker.queues.partition import GroupConsumers
 from corgi.delivery.values import Waiter
 from corgi.state.index import Entry, PartitionLog
 
@@ -40,7 +40,7 @@ class Picked:
         self.offsets += offsets
 
 
-def pick(at: GroupWork, taken: list[Offset], waiter: Waiter, bytes_max: int, queue: int | None = None) -> Picked:
+def pick(at: GroupConsumers, taken: list[Offset], waiter: Waiter, bytes_max: int, queue: int | None = None) -> Picked:
     """Read about ``bytes_max`` of these ascending offsets, and remove those from the list.
 
     Offsets that hold nothing to deliver are removed too, and are released. ``queue``: all are messages of this queue.
@@ -58,7 +58,7 @@ def pick(at: GroupWork, taken: list[Offset], waiter: Waiter, bytes_max: int, que
 
 
 class _Reader:
-    def __init__(self, at: GroupWork, taken: list[Offset], waiter: Waiter) -> None:
+    def __init__(self, at: GroupConsumers, taken: list[Offset], waiter: Waiter) -> None:
         self.picked = Picked()
         self._at = at
         self._part = at.part

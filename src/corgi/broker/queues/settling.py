@@ -18,9 +18,9 @@ from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.limits import COMMAND_BYTES_MAX
 from corgi.base.ports import ClientSession
 from corgi.base.settled_by import worker_label
-from corgi.broker.queues.leading import Leading
-from corgi.broker.queues.partition import GroupWork, Partition
-from corgi.broker.queues.queues import index_of
+from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.partition import GroupConsumers, Partition
+from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.workers import Worker
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
@@ -53,11 +53,11 @@ class Settling(Service):
     """``heard`` is called for each request, which is a sign of life of its client."""
 
     def __init__(
-        self, host: ServiceHost, router: PartitionRouter, leading: Leading, heard: Callable[[ClientSession], None]
+        self, host: ServiceHost, router: PartitionRouter, led: LedPartitions, heard: Callable[[ClientSession], None]
     ) -> None:
         self._host = host
         self._router = router
-        self._leading = leading
+        self._led = led
         self._heard = heard
         self._warn_at = 0.0
 
@@ -67,7 +67,7 @@ class Settling(Service):
     def gauges(self) -> dict[str, float]:
         sizes = [
             (len(work.dispatch.settled.tries), tries_max(self._host.groups[part.group].level))
-            for part in self._leading.partitions.values()
+            for part in self._led.partitions.values()
             for work in part.works.values()
         ]
         return {
@@ -94,7 +94,7 @@ class Settling(Service):
             index_of(part)
             self._settle(part, client, message, self._results(part, message, payload), reply)
 
-        self._leading.at(message.topic, message.partition, go, reply)
+        self._led.with_partition(message.topic, message.partition, go, reply)
 
     def _results(self, part: Partition, message: SettleMessages, payload: memoryview) -> Appends:
         appends: Appends = []
@@ -119,7 +119,7 @@ class Settling(Service):
     def _settle(
         self, part: Partition, client: ClientSession, message: SettleMessages, appends: Appends, reply: Reply
     ) -> None:
-        settled, now_ms = self._leading.settled(part, message.group), self._host.wall_ms()
+        settled, now_ms = self._led.settled(part, message.group), self._host.wall_ms()
         message, refused = _valid_entries(message, settled, part)
         if refused and (appends or not (message.done or message.again or message.reopened)):
             log = part.log
@@ -176,18 +176,18 @@ class Settling(Service):
                 self._host.note("retry-table-full", part.group, text)
         return tuple(entries)
 
-    def _release(self, work: GroupWork, client: ClientSession, message: SettleMessages, *, applied: bool) -> None:
+    def _release(self, work: GroupConsumers, client: ClientSession, message: SettleMessages, *, applied: bool) -> None:
         """Update the dispatcher. A request that was not applied had results for a message that was settled before."""
         dispatch = work.dispatch
-        dispatch.settled = self._leading.settled(work.part, work.name)
+        dispatch.settled = self._led.settled(work.part, work.name)
         dispatch.done(message.done if applied else list(filter(dispatch.settled.has, message.done)), client)
-        now_ms = self._leading.steady_ms()
+        now_ms = self._led.steady_ms()
         for offset, delay_ms in message.again if applied else ():
             if dispatch.settled.has(offset):  # it was purged, or it expired, while it was in flight
                 dispatch.failed(offset, 0, client)
             elif unsure := dispatch.failed(offset, now_ms + delay_ms, client):
                 cast("Worker", unsure).request_reattach()
-        work.stir()
+        work.wake_consumers()
 
 
 def _valid_entries(

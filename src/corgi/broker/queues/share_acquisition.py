@@ -87,7 +87,7 @@ class Acquisition:
             wanted = min(wanted, settings.locks_max - sum([len(one.out) for one in work.shares.values()]))
         if wanted <= 0 or work.absent:
             return []
-        if work.dispatch.lined < wanted and work.look():
+        if work.dispatch.ready_count < wanted and work.scan():
             work.part.wake(work.part)
         offered = sorted(work.dispatch.take(share, wanted))
         exhausted = {offset for offset in offered if share.deliveries(offset) >= settings.attempts}

@@ -8,8 +8,8 @@ from functools import partial
 from corgi.base.errors import BY_NUMBER, CHECKPOINT_MOVED
 from corgi.base.ids import Offset
 from corgi.broker.queues.dead_letters import DeadLetters
-from corgi.broker.queues.leading import Leading
-from corgi.broker.queues.partition import GroupWork
+from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.service.host import ServiceHost
 
 REJECTED = b"rejected"
@@ -21,9 +21,9 @@ RETRY_FOR_S = 10.0
 class ShareDeadLetters:
     """If the letters cannot be stored within ``RETRY_FOR_S``, the messages return to their queues."""
 
-    def __init__(self, host: ServiceHost, leading: Leading, letters: DeadLetters) -> None:
+    def __init__(self, host: ServiceHost, led: LedPartitions, letters: DeadLetters) -> None:
         self._host = host
-        self._leading = leading
+        self._led = led
         self._letters = letters
         self._retries: list[Callable[[], None]] = []
 
@@ -32,7 +32,7 @@ class ShareDeadLetters:
         return bool(self._retries)
 
     def bury(
-        self, work: GroupWork, dead: Mapping[bytes, list[Offset]], then: Callable[[int], None] = lambda _: None
+        self, work: GroupConsumers, dead: Mapping[bytes, list[Offset]], then: Callable[[int], None] = lambda _: None
     ) -> None:
         """Dead-letter these messages, grouped by reason. Call ``then`` once, with 0 or the first error.
 
@@ -57,10 +57,10 @@ class ShareDeadLetters:
             attempt()
 
     def _attempt(
-        self, work: GroupWork, reason: bytes, offsets: list[Offset], deadline: float, then: Callable[[int], None]
+        self, work: GroupConsumers, reason: bytes, offsets: list[Offset], deadline: float, then: Callable[[int], None]
     ) -> None:
         def ended(error: int) -> None:
-            led = self._leading.partitions.get((work.part.log.topic, work.part.log.partition)) is work.part
+            led = self._led.partitions.get((work.part.log.topic, work.part.log.partition)) is work.part
             # "checkpoint-moved": somebody else has just settled one of them; the next attempt skips it.
             transient = error and (error == CHECKPOINT_MOVED or BY_NUMBER[error].retryable)
             if transient and led and self._host.clock.now() < deadline:
@@ -75,7 +75,7 @@ class ShareDeadLetters:
                 for offset in offsets:
                     work.dispatch.failed(offset, 0)
                 work.dispatch.reopen(offsets)
-            work.stir()
+            work.wake_consumers()
             then(error)
 
         self._letters.bury(work.part, work.name, offsets, work.dispatch.settled.tries, ended, reason)

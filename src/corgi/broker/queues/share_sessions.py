@@ -9,8 +9,8 @@ from corgi.base.command import Buffer
 from corgi.base.errors import OK
 from corgi.base.ids import Offset, TopicId
 from corgi.base.ports import ClientSession
-from corgi.broker.queues.dispatch import Queue
-from corgi.broker.queues.partition import GroupWork
+from corgi.broker.queues.dispatcher import Queue
+from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.service.tasks import NoClient
 from corgi.delivery.turns import Turn
 
@@ -145,7 +145,7 @@ class Share:
         "_resume", "at", "client", "ended", "locks", "name", "out", "queue", "queued", "run_max", "session", "wanted",
     )  # fmt: skip
 
-    def __init__(self, resume: Callable[[ShareSession], int], at: GroupWork, session: ShareSession) -> None:
+    def __init__(self, resume: Callable[[ShareSession], int], at: GroupConsumers, session: ShareSession) -> None:
         self._resume = resume
         self.at = at
         self.session = session

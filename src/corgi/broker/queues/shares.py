@@ -20,7 +20,7 @@ from corgi.base.errors import INVALID_ARGUMENT, NOT_LEADER, OK, CorgiError
 from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.queues.dead_letters import DeadLetters
-from corgi.broker.queues.leading import Leading
+from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import Partition
 from corgi.broker.queues.share_acquisition import Acquisition
 from corgi.broker.queues.share_dead_letters import NEVER_ACKNOWLEDGED, REJECTED, RELEASED_TOO_OFTEN, ShareDeadLetters
@@ -61,7 +61,7 @@ class Shares(Service):
     def __init__(
         self,
         host: ServiceHost,
-        leading: Leading,
+        led: LedPartitions,
         settings: Callable[[str], ShareSettings],
         load_settings: Callable[[str, Callable[[int], None]], None],
         letters: DeadLetters,
@@ -69,14 +69,14 @@ class Shares(Service):
         self.settings = settings
         self._load_settings = load_settings
         self._host = host
-        self._leading = leading
-        self._dead_letters = ShareDeadLetters(host, leading, letters)
+        self._led = led
+        self._dead_letters = ShareDeadLetters(host, led, letters)
         self._acquisition = Acquisition(host, self._dead_letters)
         self._sessions: dict[tuple[str, str], ShareSession] = {}
         self._deadlines: list[tuple[float, int, Exchange]] = []  # a heap of fetches that wait for messages
         self._sequence = 0
         self._check_at = 0.0
-        leading.when_ended.append(self._leadership_lost)
+        led.when_ended.append(self._leadership_lost)
 
     # -- sessions -----------------------------------------------------------------------------------------------------
 
@@ -135,10 +135,10 @@ class Shares(Service):
                 joined(OK, "")
                 return
             start = _start_offset(partition, self.settings(session.group), self._host.wall_ms())
-            self._leading.note(partition, session.group, Settlement(start=start), joined)
+            self._led.write_settlement(partition, session.group, Settlement(start=start), joined)
 
         def joined(error: int, text: str) -> None:
-            partition = self._leading.partitions.get((part.topic, part.partition))
+            partition = self._led.partitions.get((part.topic, part.partition))
             if self._sessions.get((session.group, session.member)) is not session:
                 refused(_UNKNOWN_MEMBER, "the share session has been closed")
             elif error or partition is None:
@@ -151,12 +151,12 @@ class Shares(Service):
             if error:
                 refused(error, "the share group's settings could not be read")
             else:
-                self._leading.at(part.topic, part.partition, go, refused)
+                self._led.with_partition(part.topic, part.partition, go, refused)
 
         self._load_settings(session.group, loaded)
 
     def _attach(self, session: ShareSession, partition: Partition) -> Share:
-        work = self._leading.group_work(partition, session.group)
+        work = self._led.consumers_of(partition, session.group)
         work.read_committed = self.settings(session.group).read_committed
         share: Share | None = work.shares.get(session.member)
         if share is not None and share.session is session and not share.ended:
@@ -184,8 +184,8 @@ class Shares(Service):
         if left := sorted(self._bury_exhausted(share, held)):  # end the locks in the log, for the next leader
             tries = tuple([(offset, 0, share.deliveries(offset)) for offset in left])
             why = tuple([(offset, SESSION_ENDED) for offset in left])
-            self._leading.note(work.part, work.name, Settlement(tries=tries, by=share.session.by, why=why))
-        work.stir()
+            self._led.write_settlement(work.part, work.name, Settlement(tries=tries, by=share.session.by, why=why))
+        work.wake_consumers()
 
     def _bury_exhausted(self, share: Share, offsets: list[Offset]) -> list[Offset]:
         """Dead-letter those of these unacknowledged messages that have had their last delivery; return the others."""
@@ -246,7 +246,7 @@ class Shares(Service):
         ):
             part.ack_error = _NOT_DELIVERED
             return
-        now_ms, steady_ms = self._host.wall_ms(), self._leading.steady_ms()
+        now_ms, steady_ms = self._host.wall_ms(), self._led.steady_ms()
         dispatch = share.at.dispatch
         for offset, kind in sorted(kinds.items()):
             deliveries = share.deliveries(offset) or 1
@@ -312,7 +312,7 @@ class Shares(Service):
                 released, locked = tuple(sorted(part.released)), tuple(sorted(part.locked))
                 settlement = Settlement(ranges_of(part.accepted), released, given=locked, by=share.session.by)
                 written = partial(self._written, exchange, part, share)
-                self._leading.note(share.at.part, share.at.name, settlement, written)
+                self._led.write_settlement(share.at.part, share.at.name, settlement, written)
         self._write_finished(exchange)
 
     def _written(self, exchange: Exchange, part: SharePart, share: Share, error: int, text: str) -> None:
@@ -325,7 +325,7 @@ class Shares(Service):
         elif not replica.leading or replica.ballot != share.at.part.ballot:
             part.error = NOT_LEADER  # the new leader may have delivered the messages before this was logged
             self._roll_back(part, share)
-        share.at.stir()
+        share.at.wake_consumers()
         self._write_finished(exchange)
 
     def _buried(self, exchange: Exchange, part: SharePart, error: int) -> None:
@@ -376,7 +376,7 @@ class Shares(Service):
             for share in work.shares.values():
                 share.ended = True
                 if share.session.fetching is not None:
-                    self._leading.schedule.wake(share)
+                    self._led.schedule.wake(share)
 
     def client_closed(self, client: ClientSession) -> None:
         for session in self._sessions.values():
@@ -416,7 +416,7 @@ class Shares(Service):
             share.at.dispatch.failed(offset, 0)
         self._host.count("share_locks_over", len(held))
         self._bury_exhausted(share, held)
-        share.at.stir()
+        share.at.wake_consumers()
 
     def next_deadline(self) -> float | None:
         if not (self._sessions or self._dead_letters.retrying):

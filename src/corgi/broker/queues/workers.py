@@ -9,8 +9,8 @@ from corgi.base.ids import Offset
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
 from corgi.broker.queues.containment import contained
-from corgi.broker.queues.dispatch import RUN_MAX, Queue
-from corgi.broker.queues.partition import GroupWork
+from corgi.broker.queues.dispatcher import RUN_MAX, Queue
+from corgi.broker.queues.partition import GroupConsumers
 from corgi.broker.queues.reading import pick
 from corgi.delivery.limits import FRAME_BATCHES
 from corgi.delivery.turns import Turn
@@ -48,7 +48,7 @@ class Worker:
         "out", "queue", "queued", "ready",
     )  # fmt: skip
 
-    def __init__(self, at: GroupWork, name: str, queue: int | None, attachment: Attachment) -> None:
+    def __init__(self, at: GroupConsumers, name: str, queue: int | None, attachment: Attachment) -> None:
         self.at = at
         self.name = name
         self.queue = queue
@@ -91,10 +91,10 @@ class Worker:
             if not self.client.closed:
                 self.client.push(WorkEnded(self.attachment.number, error, text), ())
 
-    def request_reattach(self) -> None:
+    def request_reattach(self, error: int = NOT_LEADER, text: str = "report the messages in flight again") -> None:
         """Ask the client to attach again and report its messages in flight."""
         if not self.ended and not self.client.closed:
-            self.client.push(WorkEnded(self.attachment.number, NOT_LEADER, "report the messages in flight again"), ())
+            self.client.push(WorkEnded(self.attachment.number, error, text), ())
 
     def value_ready(self) -> None:
         self._waiting = False
@@ -132,11 +132,11 @@ class Worker:
     def _take(self) -> None:
         at, credit = self.at, min(self._credit(), TAKEN_MAX)
         if credit <= 0:
-            if self.queue is None and at.idle and at.dispatch.lined:
-                at.stir()  # it may have been woken in place of a worker that has credit
+            if self.queue is None and at.idle and at.dispatch.ready_count:
+                at.wake_consumers()  # it may have been woken in place of a worker that has credit
             return
-        if self.queue is None and at.dispatch.lined < credit:
-            at.look()
+        if self.queue is None and at.dispatch.ready_count < credit:
+            at.scan()
         self._taken = sorted(at.dispatch.take(self, credit))
         if not self._taken and self.queue is None:
             at.idle[self] = None

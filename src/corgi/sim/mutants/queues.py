@@ -10,10 +10,10 @@ import msgspec
 
 from corgi.base.errors import OK
 from corgi.base.ids import Offset
-from corgi.broker.queues.dispatch import Dispatch, Taker
-from corgi.broker.queues.leading import Leading
-from corgi.broker.queues.partition import GroupWork, Partition
-from corgi.broker.queues.queues import Queues
+from corgi.broker.queues.dispatcher import Dispatcher, Taker
+from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.partition import GroupConsumers, Partition
+from corgi.broker.queues.sessions import WorkerSessions
 from corgi.broker.queues.settling import Settling
 from corgi.broker.trace.index import Segment
 from corgi.client.core.queue_workers import Attachment, QueueWorkers
@@ -24,25 +24,25 @@ from corgi.wire.queue_messages import Work
 
 
 def do_not_wait_for_absent_workers() -> tuple[object, str, Callable[..., Any]]:
-    group_work = Leading.group_work
+    consumers_of = LedPartitions.consumers_of
 
-    def hasty(self: Leading, part: Partition, name: str) -> GroupWork:
-        found = group_work(self, part, name)
+    def hasty(self: LedPartitions, part: Partition, name: str) -> GroupConsumers:
+        found = consumers_of(self, part, name)
         found.absent.clear()
         return found
 
-    return Leading, "group_work", hasty
+    return LedPartitions, "consumers_of", hasty
 
 
 def hear_nothing_of_what_workers_have() -> tuple[object, str, Callable[..., Any]]:
-    welcome = Queues._welcome
+    welcome = WorkerSessions._welcome
 
-    def deaf(self: Queues, work: Any, message: Work, *args: Any) -> Any:
+    def deaf(self: WorkerSessions, work: Any, message: Work, *args: Any) -> Any:
         if (message.worker, None) not in work.workers:
             message = msgspec.structs.replace(message, held=())
         return welcome(self, work, message, *args)
 
-    return Queues, "_welcome", deaf
+    return WorkerSessions, "_welcome", deaf
 
 
 def change_sets_in_place() -> tuple[object, str, Callable[..., Any]]:
@@ -86,10 +86,10 @@ def answer_settlements_at_once() -> tuple[object, str, Callable[..., Any]]:
 
 
 def blame_no_message_for_a_death() -> tuple[object, str, Callable[..., Any]]:
-    def nothing(self: Dispatch, taker: Taker) -> list[Offset]:
+    def nothing(self: Dispatcher, taker: Taker) -> list[Offset]:
         return []
 
-    return Dispatch, "begun", nothing
+    return Dispatcher, "begun", nothing
 
 
 def lose_the_last_history_record() -> tuple[object, str, Callable[..., Any]]:

@@ -28,7 +28,7 @@ from corgi.broker.queues.rounds import NEW, Rounds
 from corgi.broker.queues.sources import Source
 from corgi.state.settled import Settled
 
-__all__ = ["Dispatch", "Queue", "Taker"]
+__all__ = ["Dispatcher", "Queue", "Taker"]
 
 KNOWN_MAX = 16  # messages of one queue that are looked up in advance
 RUN_MAX = 64  # messages of one queue that a worker receives at once
@@ -47,7 +47,7 @@ _NAME_BITS = 63
 assert RUN_MAX <= CAREFUL_MAX
 
 
-class DispatchHost(Protocol):
+class DispatcherHost(Protocol):
     """The surroundings of a dispatcher."""
 
     @property
@@ -75,7 +75,7 @@ class DispatchHost(Protocol):
     def fail(self, error: Exception) -> None: ...
 
 
-class Dispatch:
+class Dispatcher:
     """See the module.
 
     Attributes:
@@ -89,7 +89,7 @@ class Dispatch:
         read_committed: Deliver nothing at or after the last stable offset.
     """
 
-    def __init__(self, source: Source, settled: Settled, host: DispatchHost) -> None:
+    def __init__(self, source: Source, settled: Settled, host: DispatcherHost) -> None:
         self.settled = settled
         self.woken: dict[Taker, None] = {}
         self.skipped: list[tuple[int, int]] = []
@@ -123,7 +123,7 @@ class Dispatch:
         return cost
 
     @property
-    def lined(self) -> int:
+    def ready_count(self) -> int:
         """The number of queues that are ready for any worker."""
         return self._rounds.count + len(self._unplaced)
 
@@ -175,7 +175,7 @@ class Dispatch:
     @contained(bool)
     def scan(self) -> bool:
         """Admit the queues of the next messages, unless enough are ready. Return whether there were messages."""
-        if (self.lined >= READY_MIN and self._host.crowded) or len(self._timers) >= WAITING_MAX or self._broken:
+        if (self.ready_count >= READY_MIN and self._host.crowded) or len(self._timers) >= WAITING_MAX or self._broken:
             return False
         if self.settled.pieces:
             self.scanned_to = min(self.settled.next_open(self.scanned_to), self._source.log.end)
@@ -220,7 +220,7 @@ class Dispatch:
                 queue.known.append(first)
                 queue.next = Offset(first + 1)
             queue.more |= last >= queue.next
-            if queue.lined:
+            if queue.ready:
                 continue
             tried = tries.get(first) if wall_ms and queue.known == [first] else None
             if tried and tried.not_before_ms > wall_ms and not (queue.out or queue.until_ms or queue.cleared == first):
@@ -281,17 +281,19 @@ class Dispatch:
             if len(taken) >= limit:
                 break
             if queue := self._whose_turn(self._rounds.pop()):
-                taken += self._give(queue, taker, max(1, min(taker.run_max, (limit - len(taken)) // (self.lined + 1))))
-        if self.lined and not taken and limit > 0:
+                taken += self._give(
+                    queue, taker, max(1, min(taker.run_max, (limit - len(taken)) // (self.ready_count + 1)))
+                )
+        if self.ready_count and not taken and limit > 0:
             self._host.schedule()
         return taken
 
     def _whose_turn(self, name: int) -> Queue | None:
-        """Take a queue out of the line, and return it if any worker may have it."""
+        """Take a queue out of its round, and return it if any worker may have it."""
         queue = self._load(name)
         if queue is None:
             return None
-        queue.lined = False
+        queue.ready = False
         if queue.out:
             return None
         if queue.until_ms or queue.reader is not None:
@@ -524,11 +526,10 @@ class Dispatch:
 
     def rescan(self, offset: Offset) -> None:
         """Forget the packed queues and scan again, because any message from ``offset`` on may have been reopened."""
-        self.too_old = min(self.too_old, offset)
         self.scanned_to = max(min(self.scanned_to, offset, self.settled.floor), self._source.log.start)
         self._table, self._rounds, self._unplaced, self._timers = QueueTable(), Rounds(), deque(), []
         for queue in list(self._queues.values()):
-            queue.lined = False
+            queue.ready = False
             self._rewind(queue, offset)
             if queue.until_ms:
                 self._wait(queue, queue.until_ms)
@@ -554,7 +555,7 @@ class Dispatch:
         """Resume the queues that wait for a message which has been settled or deleted since."""
         self.pauses = {offset: until for offset, until in self.pauses.items() if not self._is_gone(offset)}
         if len(self._timers) > 2 * self._table.waiting + len(self._queues) + STEP_QUEUES:
-            self.rescan(max(self.settled.floor, self.too_old))  # most timers are stale
+            self.rescan(self.settled.floor)  # most timers are stale
         for name in [name for name, queue in self._queues.items() if queue.until_ms]:
             self._resume_if_settled(name)
         self._unchecked_shards = SHARDS
@@ -606,7 +607,7 @@ class Dispatch:
         queue.reader = None
         if queue.out:
             return True
-        if queue.head >= self.scanned_to and not (queue.until_ms or queue.careful or queue.lined):
+        if queue.head >= self.scanned_to and not (queue.until_ms or queue.careful or queue.ready):
             del self._queues[queue.name]  # the scan finds it again
         else:
             self._rest(queue)
@@ -634,11 +635,11 @@ class Dispatch:
             self._hand_to_rival(queue)
             if queue.out:
                 return
-        if queue.until_ms or (queue.lined and self._packs()):
+        if queue.until_ms or (queue.ready and self._packs()):
             self._pack(queue)
         elif queue.known or queue.more:
             self._make_ready(queue)
-        elif queue.reader is None and not queue.lined:
+        elif queue.reader is None and not queue.ready:
             del self._queues[queue.name]
 
     def _make_ready(self, queue: Queue, *, new: bool = False) -> None:
@@ -646,8 +647,8 @@ class Dispatch:
             return
         if queue.reader is not None:
             self.woken[queue.reader] = None
-        elif not queue.lined:
-            queue.lined = True
+        elif not queue.ready:
+            queue.ready = True
             if new or queue.known:
                 self._rounds.add(queue.name, NEW if new else queue.known[0])
                 if self._packs():

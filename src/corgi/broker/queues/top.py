@@ -17,15 +17,15 @@ from corgi.base.errors import BY_NUMBER, OK
 from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
-from corgi.broker.queues.leading import Leading
+from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.lookup import Found, Lookup
 from corgi.broker.queues.partition import Partition
-from corgi.broker.queues.queues import index_of
+from corgi.broker.queues.sessions import index_of
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.wire.queue_messages import FindHotQueues, FindHotQueuesReply, HotQueue
 
-LOOK_S = 0.5
+CHECK_S = 0.5
 WINDOW_S = 5.0
 KEPT = 500
 SAMPLE = 500  # messages that are counted in one check,
@@ -104,22 +104,22 @@ class Heat:
 
 
 class HotQueues(Service):
-    def __init__(self, host: ServiceHost, leading: Leading, lookup: Lookup) -> None:
+    def __init__(self, host: ServiceHost, led: LedPartitions, lookup: Lookup) -> None:
         self._host = host
-        self._leading = leading
+        self._led = led
         self._lookup = lookup
         self._heats: dict[Partition, Heat] = {}
-        self._look_at = 0.0
-        leading.when_ended.append(self._ended)
-        leading.when_ticked.append(self._tick)
+        self._check_at = 0.0
+        led.when_ended.append(self._ended)
+        led.when_ticked.append(self._tick)
 
     def handlers(self) -> Mapping[type, Handler]:
         return {FindHotQueues: plain(self.find)}
 
     def _tick(self, now: float) -> None:
-        if now >= self._look_at:
-            self._look_at = now + LOOK_S
-            for part in self._leading.partitions.values():
+        if now >= self._check_at:
+            self._check_at = now + CHECK_S
+            for part in self._led.partitions.values():
                 try:
                     if part.queues:
                         self._heat(part, now)
@@ -165,4 +165,4 @@ class HotQueues(Service):
 
             self._lookup.find(part.group, part.log, unnamed.values(), found)
 
-        self._leading.at(message.topic, message.partition, go, reply)
+        self._led.with_partition(message.topic, message.partition, go, reply)

@@ -20,7 +20,7 @@ from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.runs import DamagedRun
 from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.queues.batch_cache import BatchCache
-from corgi.broker.queues.partition import Capacity, GroupWork, Partition, Shared
+from corgi.broker.queues.partition import Capacity, GroupConsumers, Partition, Shared
 from corgi.broker.queues.queue_files import QueueFiles
 from corgi.broker.queues.settlements import submit_settlement
 from corgi.broker.service.delivering import DeliveryService
@@ -33,7 +33,7 @@ from corgi.state.settings import compacted, has_queues
 from corgi.state.settled import RANGES_MAX, Settled, SettledKey, Settlement
 
 BEGIN_S = 5.0  # for the barrier with which a new leader starts
-LOOK_S = 0.1  # between checks of timers and absent workers
+CHECK_S = 0.1  # between checks of timers and absent workers
 REBUILD_PAUSE_S = 1.0  # a partition whose state failed is not used again before this
 READY_QUEUES_MAX = 1_000_000  # in all dispatchers of a node, at 32 bytes each
 UNPACKED_QUEUES_MAX = 25_000  # of those; an unpacked queue takes up to 1 KiB, and needs fewer lookups
@@ -44,8 +44,8 @@ Answer = Callable[[int, str], None]  # error number, message
 Ended = Callable[[Partition, int, str], None]
 
 
-class Leading(Service):
-    """Other services register callbacks in ``when_ended``, ``when_reset`` and ``when_ticked`` (every LOOK_S)."""
+class LedPartitions(Service):
+    """Other services register callbacks in ``when_ended``, ``when_reset`` and ``when_ticked`` (every CHECK_S)."""
 
     def __init__(
         self,
@@ -57,7 +57,7 @@ class Leading(Service):
     ) -> None:
         self.partitions: dict[tuple[TopicId, int], Partition] = {}
         self.when_ended: list[Ended] = []
-        self.when_reset: list[Callable[[GroupWork], None]] = []
+        self.when_reset: list[Callable[[GroupConsumers], None]] = []
         self.when_ticked: list[Callable[[float], None]] = []
         self.schedule = delivering.schedule
         self._host = host
@@ -75,12 +75,12 @@ class Leading(Service):
         )
         self._unkeyed: dict[GroupId, dict[Partition, Offset]] = {}  # plain topics, and their ends when last applied
         self._paused: dict[tuple[TopicId, int], float] = {}
-        self._look_at = 0.0
+        self._check_at = 0.0
         indexes.when_dropped.append(self._index_dropped)
 
     # -- partitions ---------------------------------------------------------------------------------------------------
 
-    def at(self, topic: TopicId, partition: int, go: Callable[[Partition], None], answer: Answer) -> None:
+    def with_partition(self, topic: TopicId, partition: int, go: Callable[[Partition], None], answer: Answer) -> None:
         """Call ``go`` with the partition once it can be used. Any error, also one from ``go``, goes to ``answer``."""
         try:
             part = self._partition(topic, partition)
@@ -179,12 +179,12 @@ class Leading(Service):
 
     # -- consumer groups ----------------------------------------------------------------------------------------------
 
-    def group_work(self, part: Partition, name: str) -> GroupWork:
+    def consumers_of(self, part: Partition, name: str) -> GroupConsumers:
         """Return the state of a consumer group in the partition, creating it on first use."""
         work = part.works.get(name)
         if work is None:
             settled = self.settled(part, name)
-            work = part.works[name] = GroupWork(part, name, settled)
+            work = part.works[name] = GroupConsumers(part, name, settled)
             now = self._host.clock.now()
             work.absent = {session: now + timeout_ms / 1000 for session, timeout_ms in settled.workers.items()}
             if work.absent:
@@ -200,11 +200,7 @@ class Leading(Service):
         """Return the time of the monotonic clock, so that a backoff is not affected when the wall clock steps."""
         return int(self._host.clock.now() * 1000)
 
-    def open_again(self, work: GroupWork, offset: Offset) -> None:
-        """Messages from ``offset`` on that the dispatcher has passed over may be unsettled."""
-        work.dispatch.rescan(offset)
-
-    def note(self, part: Partition, group: str, settlement: Settlement, then: Answer | None = None) -> None:
+    def write_settlement(self, part: Partition, group: str, settlement: Settlement, then: Answer | None = None) -> None:
         """Write a settlement for a consumer group."""
 
         def applied(outcome: Outcome) -> None:
@@ -217,7 +213,7 @@ class Leading(Service):
         key = SettledKey(group, part.log.topic, part.log.partition)
         submit_settlement(self._host, part.group, key, settlement, applied)
 
-    def work_of(self, key: SettledKey) -> GroupWork | None:
+    def find_consumers(self, key: SettledKey) -> GroupConsumers | None:
         """Return the state of a group, with its newest settled set, if this node dispatches for it."""
         part = self.partitions.get((key.topic, key.partition))
         work = None if part is None else part.works.get(key.group)
@@ -231,13 +227,13 @@ class Leading(Service):
         changed = group.machine.settled.changed
         if changed.sets or changed.reset:
             for key in changed.sets:
-                self.work_of(key)
-            for work in filter(None, map(self.work_of, changed.reset)):
+                self.find_consumers(key)
+            for work in filter(None, map(self.find_consumers, changed.reset)):
                 for reset in self.when_reset:
                     reset(work)
                 work.dispatch.reset()
             for key, offsets in changed.reopened:
-                if reopened := self.work_of(key):
+                if reopened := self.find_consumers(key):
                     reopened.dispatch.reopen(offsets)
             changed.sets.clear()
             changed.reset.clear()
@@ -260,14 +256,14 @@ class Leading(Service):
             self._end(part, NOT_LEADER, "the node is stopping")
 
     def advance(self, now: float) -> None:
-        if now < self._look_at or not self.partitions:
+        if now < self._check_at or not self.partitions:
             return
-        self._look_at = now + LOOK_S
+        self._check_at = now + CHECK_S
         for ticked in self.when_ticked:
             ticked(now)
         ready = unpacked = 0
         for part in self.partitions.values():
-            ready += sum([work.dispatch.lined for work in part.following])
+            ready += sum([work.dispatch.ready_count for work in part.following])
             unpacked += sum([work.dispatch.unpacked for work in part.following])
             for work in list(part.timed):
                 self._check(work, now)
@@ -278,13 +274,13 @@ class Leading(Service):
             for part in self.partitions.values():
                 part.grown()
 
-    def _check(self, work: GroupWork, now: float) -> None:
+    def _check(self, work: GroupConsumers, now: float) -> None:
         """Give up on absent workers, settle offsets that hold nothing to deliver, and end backoffs."""
         dispatch = work.dispatch
         if gone := [session for session, until in work.absent.items() if now >= until]:
             for session in gone:
                 del work.absent[session]
-            self.note(work.part, work.name, Settlement(left=tuple(gone)))
+            self.write_settlement(work.part, work.name, Settlement(left=tuple(gone)))
         if dispatch.skipped:
             ranges, dispatch.skipped = _joined(dispatch.skipped[:RANGES_MAX]), dispatch.skipped[RANGES_MAX:]
 
@@ -293,7 +289,7 @@ class Leading(Service):
                     dispatch.skipped += ranges
                     work.part.timed[work] = None
 
-            self.note(work.part, work.name, Settlement(tuple(ranges), by=settled_by.SKIPPED), written)
+            self.write_settlement(work.part, work.name, Settlement(tuple(ranges), by=settled_by.SKIPPED), written)
         due_ms = dispatch.next_ms
         if gone or (due_ms is not None and due_ms <= self.steady_ms()):
             work.schedule()
@@ -301,12 +297,12 @@ class Leading(Service):
             del work.part.timed[work]
 
     def next_deadline(self) -> float | None:
-        return self._look_at if self.partitions else None
+        return self._check_at if self.partitions else None
 
     def gauges(self) -> dict[str, float]:
         parts = self.partitions.values()
         return {
-            "queues_ready": sum(work.dispatch.lined for part in parts for work in part.following),
+            "queues_ready": sum(work.dispatch.ready_count for part in parts for work in part.following),
             "queues_in_memory": sum(len(part.in_memory) for part in parts),
             "queue_memory_bytes": self._shared.memory.bytes,
         }

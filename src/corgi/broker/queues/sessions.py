@@ -23,8 +23,8 @@ from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
 from corgi.broker.key_index.index import KeyIndex
-from corgi.broker.queues.leading import BEGIN_S, LOOK_S, Leading
-from corgi.broker.queues.partition import GroupWork, Partition
+from corgi.broker.queues.led_partitions import BEGIN_S, CHECK_S, LedPartitions
+from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.workers import Attachment, Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
@@ -44,20 +44,20 @@ class Attached(Protocol):
     def __call__(self, error: int, text: str, led_before_ms: int = 0, term: int = 0, awaited: bool = False) -> None: ...
 
 
-class Queues(Service):
+class WorkerSessions(Service):
     """See the module."""
 
-    def __init__(self, host: ServiceHost, leading: Leading) -> None:
+    def __init__(self, host: ServiceHost, led: LedPartitions) -> None:
         self._host = host
-        self._leading = leading
+        self._led = led
         self._workers: dict[ClientSession, dict[int, Worker]] = {}
         self._heard: dict[ClientSession, float] = {}
         self._expiry_check_at: dict[ClientSession, float] = {}  # none of the client's workers times out before then
         self._lost: dict[Worker, float] = {}  # workers without a connection, and until when they are waited for
         self._reconfirm_at: dict[Worker, float] = {}
-        leading.when_ticked.append(self._tick)
-        leading.when_ended.append(self._ended)
-        leading.when_reset.append(self._reset)
+        led.when_ticked.append(self._tick)
+        led.when_ended.append(self._ended)
+        led.when_reset.append(self._reset)
 
     def handlers(self) -> Mapping[type, Handler]:
         return {q.Work: plain(self.work), q.StopWork: plain(self.stop), q.StillWorking: plain(self.still_working)}
@@ -79,7 +79,7 @@ class Queues(Service):
                 raise CorgiError("too-many-subscriptions", f"a connection can have at most {WORKERS_MAX} workers")
             self._attach(part, client, message, answer)
 
-        self._leading.at(message.topic, message.partition, begin, answer)
+        self._led.with_partition(message.topic, message.partition, begin, answer)
 
     def heard(self, client: ClientSession) -> None:
         self._heard[client] = self._host.clock.now()
@@ -89,7 +89,7 @@ class Queues(Service):
         queue = None if message.queue is None else index.hash_of(message.queue)
         session = message.session or message.worker
         attachment = Attachment(client, message.number, message.room, message.session_ms, session)
-        work = self._leading.group_work(part, message.group)
+        work = self._led.consumers_of(part, message.group)
         worker = self._welcome(work, message, queue, attachment)
         self._workers.setdefault(client, {})[message.number] = worker
         now = self._host.clock.now()
@@ -114,8 +114,8 @@ class Queues(Service):
             work.confirmed[session] = max(led_at, work.confirmed.get(session, led_at))
             worker.ready, worker.named_at = True, self._host.clock.now()
             answer(OK, "", int((now - led_at) * 1000), int(part.ballot), session in work.absent)
-            self._leading.schedule.wake(worker)
-            work.stir()
+            self._led.schedule.wake(worker)
+            work.wake_consumers()
 
         self._confirm(worker, attachment, message.start, ready)
 
@@ -128,7 +128,7 @@ class Queues(Service):
         one command.
         """
         work, session, now = worker.at, attachment.session, self._host.clock.now()
-        in_log = self._leading.settled(work.part, work.name).workers.get(session) == attachment.timeout_ms
+        in_log = self._led.settled(work.part, work.name).workers.get(session) == attachment.timeout_ms
         in_log = in_log and session not in work.leaving
         led_at = work.confirmed.get(session, -inf)
         if in_log and now - led_at < attachment.timeout_ms / 1000 * RECENT_SHARE:
@@ -158,12 +158,12 @@ class Queues(Service):
         else:
             work.leaving.discard(session)
             joined = Settlement(joined=((session, attachment.timeout_ms),), start=start)
-            self._leading.note(work.part, work.name, joined, confirmed)
+            self._led.write_settlement(work.part, work.name, joined, confirmed)
 
     def _barrier(self, group: GroupId, done: Callable[[Outcome], None]) -> None:
         self._host.submit(group, CommandKind.BARRIER, b"", done, timeout_s=BEGIN_S)
 
-    def _welcome(self, work: GroupWork, message: q.Work, queue: int | None, attachment: Attachment) -> Worker:
+    def _welcome(self, work: GroupConsumers, message: q.Work, queue: int | None, attachment: Attachment) -> Worker:
         """Return the worker, new or attached again. Raises CorgiError if it cannot be attached."""
         worker = cast("Worker | None", work.workers.get((message.worker, queue)))
         if worker is None:
@@ -253,14 +253,14 @@ class Queues(Service):
 
         def noted(error: int = OK, _text: str = "") -> None:
             if error and not work.part.ended:  # the disk may be full
-                self._lost[worker] = self._host.clock.now() + LOOK_S
+                self._lost[worker] = self._host.clock.now() + CHECK_S
                 return
             self._host.count("queue_workers_lost")
             self._remove(worker)
 
         if again:
             why = tuple([(offset, GONE) for offset, _, _ in again])
-            self._leading.note(work.part, work.name, Settlement(tries=tuple(again), why=why), noted)
+            self._led.write_settlement(work.part, work.name, Settlement(tries=tuple(again), why=why), noted)
         else:
             noted()
 
@@ -283,32 +283,34 @@ class Queues(Service):
                 del work.sessions[session]
                 work.confirmed.pop(session, None)
                 self._leave_if_empty(work, session)
-        work.stir()
+        work.wake_consumers()
 
-    def _leave_if_empty(self, work: GroupWork, session: str) -> None:
+    def _leave_if_empty(self, work: GroupConsumers, session: str) -> None:
         in_log = session in work.dispatch.settled.workers and session not in work.leaving
         if in_log and session not in work.sessions and not work.part.ended:
             work.leaving.add(session)
-            self._leading.note(work.part, work.name, Settlement(left=(session,)), partial(_has_left, work, session))
-
-    def _detach(self, workers: Iterable[object], error: int, text: str) -> None:
-        for worker in cast("Iterable[Worker]", workers):
-            worker.end(error, text)
-            self._lost.pop(worker, None)
-            mine = self._workers.get(worker.client)
-            if mine is not None and mine.get(worker.attachment.number) is worker:
-                del mine[worker.attachment.number]
+            self._led.write_settlement(
+                work.part, work.name, Settlement(left=(session,)), partial(_has_left, work, session)
+            )
 
     def _ended(self, part: Partition, error: int, text: str) -> None:
         for work in part.works.values():
-            self._detach(work.workers.values(), error, text)
+            for worker in cast("Iterable[Worker]", work.workers.values()):
+                worker.end(error, text)
+                self._lost.pop(worker, None)
+                mine = self._workers.get(worker.client)
+                if mine is not None and mine.get(worker.attachment.number) is worker:
+                    del mine[worker.attachment.number]
 
-    def _reset(self, work: GroupWork) -> None:
-        """Fence the workers of a group that was reset, so that they drop the messages they have prefetched."""
-        workers = cast("list[Worker]", list(work.workers.values()))
-        self._detach(workers, CONSUMER_FENCED, "the consumer group was reset")
-        for worker in workers:
-            self._remove(worker)
+    @staticmethod
+    def _reset(work: GroupConsumers) -> None:
+        """Tell the workers of a group that was reset to drop their messages.
+
+        Each keeps its queues until it attaches again, stops or times out, because it may not have heard yet.
+        """
+        for worker in cast("Iterable[Worker]", work.workers.values()):
+            worker.ready = False
+            worker.request_reattach(CONSUMER_FENCED, "the consumer group was reset")
 
     # -- time ---------------------------------------------------------------------------------------------------------
 
@@ -350,7 +352,7 @@ class Queues(Service):
         return {"queue_workers": float(sum(map(len, self._workers.values())))}
 
 
-def _has_left(work: GroupWork, session: str, error: int, _text: str) -> None:
+def _has_left(work: GroupConsumers, session: str, error: int, _text: str) -> None:
     if not error and session not in work.dispatch.settled.workers:
         work.leaving.discard(session)
 
