@@ -141,7 +141,7 @@ QUEUE_MUTANTS: dict[str, Mutant] = {
     "trace-index-loses-records": Mutant(
         "the history index returns every record about a message",
         (lose_the_last_history_record,),
-        ("trace-incomplete",),
+        ("trace-wrong", "trace-incomplete"),
         rate=0.5,
         options=replace(QUEUES, nodes=3, faults=("kill", "pause")),
     ),
