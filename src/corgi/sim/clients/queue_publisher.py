@@ -15,6 +15,7 @@ from corgi.sim.clients.machines import Machine
 from corgi.sim.clients.queue_context import KEYS, TOPIC, QueueContext
 from corgi.sim.clients.queue_workers import DEADLY
 from corgi.sim.world import WALL_AT_ZERO_MS
+from corgi.state import settled
 
 DEADLY_SHARE = 0.02  # of the messages, until there has been one
 BLOCK_SHARE = 0.15
@@ -32,7 +33,8 @@ class QueuePublisher:
         self._publisher = Publisher(machine.shell)
         self._blocks = AtomicBlocks(machine.shell, self._publisher)
         self._published = 0
-        self._deadly_sent = False
+        # A full retry table does not count deaths, so with a tiny one a deadly message could kill workers forever.
+        self._deadly_left = settled.TRIES_MAX > KEYS
 
     async def run(self) -> None:
         interval_s = self._chance.choice((0.05, 0.1, 0.3))
@@ -55,8 +57,8 @@ class QueuePublisher:
         key = f"k{int(KEYS * chance.random() ** 2)}"
         partition = partition_of(key.encode(), topic.partitions)
         try:
-            if not self._deadly_sent and not topic.healed and chance.random() < DEADLY_SHARE:
-                self._deadly_sent = True  # never delayed: killing one worker after another takes long enough
+            if self._deadly_left and not topic.healed and chance.random() < DEADLY_SHARE:
+                self._deadly_left = False  # never delayed: killing one worker after another takes long enough
                 await self._send_now(key, partition, [DEADLY + self._values(1)[0]])
             elif features.TRANSACTIONS in topic.features and chance.random() < BLOCK_SHARE:
                 await self._send_now(key, partition, self._values(chance.choice((2, 3))))
