@@ -107,6 +107,7 @@ class QueueHistory:
     keys: dict[bytes, bytes] = field(default_factory=dict)  # by value
     left: dict[int, list[tuple[int, bytes]]] = field(default_factory=dict)  # (offset, value) read back at the end
     deleted: dict[int, set[int]] = field(default_factory=dict)  # offsets that retention or cleanup removed
+    late_from: dict[int, int] = field(default_factory=dict)  # a wrong clock released these after the workers had left
     joined_at: dict[tuple[str, int], int] = field(default_factory=dict)  # the log start when a group first appeared
     dead: dict[str, Counter[bytes]] = field(default_factory=dict)  # dead letters of each group
     made: dict[str, Counter[bytes]] = field(default_factory=dict)  # results of each exactly-once group
@@ -148,7 +149,8 @@ class QueueHistory:
     def may_be_dropped(self, place: MessageId, value: bytes) -> bool:
         """Return whether the group may have neither handled the message nor received a dead letter for it."""
         expired = self.expires and not self.keeps_expired
-        return expired or self.skipped(place) or self.was_purged(place.group, value)
+        late = place.offset >= self.late_from.get(place.partition, inf)
+        return expired or late or self.skipped(place) or self.was_purged(place.group, value)
 
 
 def published(history: QueueHistory) -> Iterator[Violation]:
@@ -165,7 +167,7 @@ def read_back(history: QueueHistory) -> Iterator[Violation]:
     for partition, left in history.left.items():
         stored = set(history.stored[partition])
         kept = {record for record in stored if record[0] not in history.deleted.get(partition, ())}
-        if missing := sorted(kept.difference(left)):
+        if missing := sorted(one for one in kept.difference(left) if one[0] < history.late_from.get(partition, inf)):
             yield Violation("lost-write", f"partition {partition} no longer has {missing[:5]}", 0.0)
         if strange := sorted(set(left) - stored):
             yield Violation("inconsistent-offsets", f"partition {partition} never stored {strange[:5]}", 0.0)

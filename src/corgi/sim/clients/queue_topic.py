@@ -57,6 +57,7 @@ class QueueTopic(QueueContext):
         self._quiet = 0  # consecutive polls that found nothing left to do
         self._drivers: list[Machine] = []  # the publisher, the operator and the auditor
         self._canceller: Machine | None = None
+        self._final_ends: dict[int, int] = {}  # when the workers were asked to leave
 
     def start(self, until: float) -> None:
         """Start publishing, and start the workers at random times before ``until`` (s)."""
@@ -127,6 +128,7 @@ class QueueTopic(QueueContext):
             if self._quiet < QUIET_POLLS:
                 return False
             self._phase = "leaving"
+            self._final_ends = {partition: self.record(partition).end for partition in range(self.partitions)}
             self.open = False
             if self.shares is not None:
                 self.shares.open = False
@@ -158,6 +160,8 @@ class QueueTopic(QueueContext):
         if self._phase != "over":
             return found + check_queues(history, over=False)  # the run reports separately that it is stuck
         self._add_final_state()
+        if not clocks_right:
+            history.late_from = self._final_ends
         self.context.history.other_operations += len(history.handled) + len(history.sends)
         self.count("timers_cancelled", len(self.delayed.cancelled))
         self.count("queue_messages_handled", len(history.handled))
