@@ -257,7 +257,7 @@ class OneNode:
         *,
         timeout_s: float,
         leader_ack: Callable[[], None] | None = None,
-        makes_room: bool = False,
+        frees_space: bool = False,
     ) -> None:
         assert 0 < timeout_s <= 600
         self.submitted.append((group, int(kind), bytes(body), done, leader_ack))

@@ -13,7 +13,7 @@ from opentelemetry.sdk.trace.export import SimpleSpanProcessor
 from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanExporter
 
 import corgi
-from corgi.client.trace.context import passed_on
+from corgi.client.trace.context import with_current_trace
 from corgi.contrib import otel
 from corgi.contrib.otel import trace_headers, traced
 from corgi.testing.plugin import RunningBroker
@@ -94,7 +94,7 @@ async def test_a_process_span_follows_the_conventions(
     spans: InMemorySpanExporter, error: BaseException, through_lambda: bool
 ) -> None:
     async def fail(_: corgi.Message[bytes]) -> None:
-        assert dict(passed_on(None) or ())["tracestate"] == b"ot=th:8"
+        assert dict(with_current_trace(None) or ())["tracestate"] == b"ot=th:8"
         raise error
 
     handler = (lambda message: fail(message)) if through_lambda else fail  # noqa: PLW0108 - it hides the coroutine
@@ -118,10 +118,10 @@ async def test_a_process_span_follows_the_conventions(
 
 
 def test_a_send_span_is_the_parent_of_the_messages_in_its_block(spans: InMemorySpanExporter) -> None:
-    before = passed_on(None)
+    before = with_current_trace(None)
     with otel.processing(ORDER), otel.sending("meals", count=2):
-        headers = dict(passed_on(None) or ())
-    assert passed_on(None) == before
+        headers = dict(with_current_trace(None) or ())
+    assert with_current_trace(None) == before
     send, process = spans.get_finished_spans()
     assert (send.name, send.kind, send.parent.span_id) == (
         "send meals",

@@ -241,14 +241,14 @@ def by_name() -> Iterator[Case]:
     yield share_fetch, lambda n: share_fetch.Request(n, "m", 0, 0, 0, 1, 1, 1), GROUP, Operation.READ
     yield share_acknowledge, lambda n: share_acknowledge.Request(n, "m", 0), GROUP, Operation.READ
     reached = describe_share_group_offsets
-    yield reached, lambda n: reached.Request((reached.AskedGroup(n, ()),)), GROUP, Operation.DESCRIBE
+    yield reached, lambda n: reached.Request((reached.RequestGroup(n, ()),)), GROUP, Operation.DESCRIBE
     moving = alter_share_group_offsets
     start = (moving.RequestPartition(0, 0),)
-    yield moving, lambda n: moving.Request(n, (moving.AskedTopic(MINE, start),)), GROUP, Operation.READ
-    yield moving, lambda n: moving.Request(MINE, (moving.AskedTopic(n, start),)), TOPIC, Operation.READ
+    yield moving, lambda n: moving.Request(n, (moving.RequestTopic(MINE, start),)), GROUP, Operation.READ
+    yield moving, lambda n: moving.Request(MINE, (moving.RequestTopic(n, start),)), TOPIC, Operation.READ
     ending = delete_share_group_offsets
-    yield ending, lambda n: ending.Request(n, (ending.AskedTopic(MINE),)), GROUP, Operation.DELETE
-    yield ending, lambda n: ending.Request(MINE, (ending.AskedTopic(n),)), TOPIC, Operation.READ
+    yield ending, lambda n: ending.Request(n, (ending.RequestTopic(MINE),)), GROUP, Operation.DELETE
+    yield ending, lambda n: ending.Request(MINE, (ending.RequestTopic(n),)), TOPIC, Operation.READ
 
 
 def of_the_cluster() -> Iterator[tuple[Any, Body, Operation]]:

@@ -18,7 +18,7 @@ from corgi.broker.recovery.identity import Identity
 from corgi.paxos.messages import Refuse
 from corgi.sim.cluster import Cluster, ClusterOptions, address_of
 from corgi.sim.world import World
-from corgi.state.nodes import GroupPlacement, NodeRecord, encode_changes, node_change, place_change
+from corgi.state.nodes import GroupPlacement, NodeRecord, encode_changes, node_change, placement_change
 from corgi.wire.messages import CreateTopic
 
 MEMORY = BUSY + 1
@@ -65,7 +65,7 @@ class Moves(FullScene):
         return {n for n in self.cluster.up() if not self.node(n).groups[group].absent}
 
     def move(self, group: int, *nodes: int) -> None:
-        self.record(place_change(group, GroupPlacement(nodes)))
+        self.record(placement_change(group, GroupPlacement(nodes)))
         self.until(lambda: self.holders(group) == set(nodes) and all(self.node(n).groups[group].held for n in nodes))
 
     def restart(self, *nodes: int) -> None:
@@ -100,7 +100,7 @@ def test_a_group_leaves_room_behind_and_comes_back_whole() -> None:
 def test_the_power_fails_while_a_group_is_given_up(after_s: float) -> None:
     scene = Moves()
     scene.write(1, 40, trim=False)
-    scene.record(place_change(BUSY, GroupPlacement((1, 2, 4))))
+    scene.record(placement_change(BUSY, GroupPlacement((1, 2, 4))))
     while not scene.node(3).groups[BUSY].absent and scene.world.now < 20:
         scene.run(0.0005)
     scene.run(after_s)
@@ -154,7 +154,7 @@ def old_disk_votes() -> bool:
 
 def test_an_old_disk_is_not_trusted_by_those_who_know_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
     assert not old_disk_votes()
-    monkeypatch.setattr(Identity, "_are_enough", lambda self, peers: len(peers) >= 2)
+    monkeypatch.setattr(Identity, "_form_majorities", lambda self, peers: len(peers) >= 2)
     assert old_disk_votes(), "the story does not catch who asks just anybody"
 
 
@@ -191,7 +191,7 @@ def test_a_learner_of_a_memory_group_begins_anew_when_the_members_go_on_with_a_l
     scene = Moves(memory_groups=1)
     for node in (1, 2, 3):
         scene.node(node).services.movers._change_set = lambda *_: None
-    scene.record(place_change(MEMORY, GroupPlacement((1, 2, 4))))
+    scene.record(placement_change(MEMORY, GroupPlacement((1, 2, 4))))
     scene.until(lambda: 4 in scene.holders(MEMORY))
     for _ in range(5):
         scene.submit(1, MEMORY, CommandKind.BARRIER, b"")
@@ -259,7 +259,7 @@ def test_no_write_waits_long_while_groups_move_and_their_leaders_are_killed() ->
     scene.call(7, write)
     for moving in (groups[:2], groups[2:]):
         for nodes in ((1, 2, 4), (1, 4, 5), (4, 5, 6)):
-            scene.record(*(place_change(group, GroupPlacement(nodes)) for group in moving))
+            scene.record(*(placement_change(group, GroupPlacement(nodes)) for group in moving))
             scene.until(lambda: nodes[-1] in scene.holders(moving[0]))  # noqa: B023
             leader = ballot_node(scene.node(7).groups[moving[0]].replica.ballot)
             scene.cluster.kill(leader)
@@ -334,7 +334,7 @@ def test_an_outcome_that_comes_before_the_news_of_meta_is_taken_behind_it() -> N
     scene, told = Moves(4), []
     leader = scene.node(scene.node(1).groups[0].replica.leader)
     send, leader.meta_sync._send = leader.meta_sync._send, lambda *_: None
-    scene.record(place_change(BUSY, GroupPlacement((1, 2, 3))))
+    scene.record(placement_change(BUSY, GroupPlacement((1, 2, 3))))
     leader.meta_sync._send = send
     scene.call(4, partial(scene.node(4).submit, 0, CommandKind.BARRIER, b"", told.append, timeout_s=1.0))
     scene.run(0.1)
@@ -346,7 +346,7 @@ def test_who_was_just_taken_out_is_not_taken_in_again_before_it_knows_that_it_is
     scene = Moves(4)
     scene.move(BUSY, 1, 2, 3, 4)
     leader = scene.node(scene.node(1).groups[BUSY].replica.leader)
-    scene.record(place_change(BUSY, GroupPlacement((1, 2, 3))))
+    scene.record(placement_change(BUSY, GroupPlacement((1, 2, 3))))
     while not scene.node(4).groups[BUSY].absent:
         scene.run(0.001)
     with pytest.raises(CorgiError, match="not caught up"):
@@ -361,10 +361,10 @@ def test_no_sound_replica_goes_while_one_that_stays_does_not_vote() -> None:
     scene.cluster.kill(wiped)
     scene.cluster.wipe(wiped)
     scene.cluster.start(wiped)
-    scene.node(wiped).identity._ask_rejoins = lambda: None
+    scene.node(wiped).identity._request_rejoins = lambda: None
     scene.run(0.2)
-    scene.record(place_change(BUSY, GroupPlacement((1, 2, 3))))
+    scene.record(placement_change(BUSY, GroupPlacement((1, 2, 3))))
     scene.run(1.0)
     assert 4 in scene.holders(BUSY)
-    del scene.node(wiped).identity._ask_rejoins
+    del scene.node(wiped).identity._request_rejoins
     scene.until(lambda: 4 not in scene.holders(BUSY))

@@ -10,7 +10,7 @@ from corgi.base.ids import META
 from corgi.state import catalog
 from corgi.state.catalog import Catalog, Update
 from corgi.state.machine import Machine
-from corgi.state.nodes import GroupPlacement, encode_changes, place_change
+from corgi.state.nodes import GroupPlacement, encode_changes, placement_change
 from corgi.state.topics import TopicRecord, encode_topic_record
 
 NODE = st.integers(0, 2)
@@ -42,7 +42,7 @@ def test_a_catalog_is_the_partition_as_of_its_end(steps, journal_max) -> None:
                     record = None if truth.topics.get(step) else TopicRecord(0, 1, 0, 1, {})
                     log.append(encode_topic_record(step, record, 1))
                 case int():
-                    log.append(encode_changes([place_change(0, GroupPlacement((step,)))], 1))
+                    log.append(encode_changes([placement_change(0, GroupPlacement((step,)))], 1))
                 case (node,):
                     for batch in log[machines[node].topics.end :][:3]:
                         append(machines[node], batch)

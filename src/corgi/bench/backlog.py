@@ -66,16 +66,16 @@ async def backlog(target: Target, options: BacklogOptions) -> dict[str, Any]:
         try:
             await _fill(mq, topic, options)
             gc.freeze()
-            told: dict[str, Any] = {}
+            figures: dict[str, Any] = {}
             lost = duplicated = 0
             for way, take in zip(WAYS, (_stream, _group, _handlers), strict=True):
                 count = _Count(options)
                 async with asyncio.timeout(PATIENCE_S):
                     await take(mq, topic, count, options)
-                told[f"{way}_per_s"] = round(options.records / count.seconds)
+                figures[f"{way}_per_s"] = round(options.records / count.seconds)
                 lost += options.records - count.distinct
                 duplicated += count.taken - count.distinct
-            return {**told, "lost": lost, "duplicated": duplicated}
+            return {**figures, "lost": lost, "duplicated": duplicated}
         except TimeoutError:
             raise CorgiError("timeout", f"the backlog was not consumed in {PATIENCE_S:.0f} s") from None
         finally:

@@ -3,7 +3,7 @@
     python -m corgi.bench.group_members SERVERS TOPIC GROUP
 
 Each line of stdin is a JSON command, answered with a line of JSON when it is complete. {"join": name} and {"leave":
-name} return {}. {"tell": null} returns the batches consumed since the last such command: {"took": [[partition, first
+name} return {}. {"report": null} returns the batches consumed since the last such command: {"took": [[partition, first
 offset, last offset, longest wait in ms, name, monotonic time]], "gained": units}. The process exits when stdin closes.
 """
 

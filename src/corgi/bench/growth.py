@@ -108,7 +108,7 @@ async def idle(options: GrowthOptions) -> Figures:
     async with _cluster(options, 3) as (local, mq):
         few = await percent()
         await asyncio.to_thread(local.grow, 6)
-        await _led_from_home(mq)
+        await _wait_for_preferred_leaders(mq)
         return {"cpu_percent": _compared({3: few, 9: await percent()})}
 
 
@@ -210,13 +210,13 @@ async def _cluster(options: GrowthOptions, nodes: int, more: str = "") -> AsyncI
             async with connect(local.native) as mq:
                 for topic in (LOAD, DATA):
                     await mq.topics.create(topic, partitions=PARTITIONS)
-                await _led_from_home(mq)
+                await _wait_for_preferred_leaders(mq)
                 yield local, mq
         finally:
             local.stop(grace_s=0.0)
 
 
-async def _led_from_home(mq: Corgi) -> None:
+async def _wait_for_preferred_leaders(mq: Corgi) -> None:
     deadline = time.monotonic() + HOME_S
     homes = {(group.goal[0], group.group) for group in (await mq.nodes.plan()).groups}
     while time.monotonic() < deadline:

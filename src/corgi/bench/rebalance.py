@@ -113,7 +113,7 @@ class _Run:
         before = await self._rest(len(staying))
         publishing = asyncio.create_task(self._publish())
         await asyncio.sleep(1 / options.rate)
-        await self._tell()  # messages so far belong to no step
+        await self._collect()  # messages so far belong to no step
         count = len(staying)
         for what, some in [("join", some) for some in groups] + [("leave", some) for some in reversed(groups)]:
             count += len(some) if what == "join" else -len(some)
@@ -121,7 +121,7 @@ class _Run:
             after = await self._rest(count)
             await asyncio.sleep(2 / options.rate)  # let each partition receive a message after the step
             gained = self._gained
-            self._judge(before, after, await self._tell(), self._gained - gained)
+            self._judge(before, after, await self._collect(), self._gained - gained)
             before = await self._rest(count)
         self._stop = True
         await publishing
@@ -145,10 +145,12 @@ class _Run:
         async with _patience("the group did not become stable"):
             while True:
                 with contextlib.suppress(CorgiError):  # the group may not exist yet
-                    told = await self._mq.groups.describe(self._topic)
-                    owned = {unit.partition: (unit.member, unit.owner_epoch) for unit in told.units if unit.member}
-                    settled = told.state == "stable" and len(told.members) == members
-                    attached = len(told.deliveries) == len(owned) == self._options.partitions
+                    description = await self._mq.groups.describe(self._topic)
+                    owned = {
+                        unit.partition: (unit.member, unit.owner_epoch) for unit in description.units if unit.member
+                    }
+                    settled = description.state == "stable" and len(description.members) == members
+                    attached = len(description.deliveries) == len(owned) == self._options.partitions
                     if settled and attached:
                         return _Ownership(owned, await self._sessions())
                 await asyncio.sleep(POLL_S)
@@ -182,7 +184,7 @@ class _Run:
         """Wait until as many messages were consumed as were published."""
         async with _patience("not every message was consumed"):
             while sum(last - first + 1 for _, first, last, *_ in self._took) < self._published:
-                await self._tell()
+                await self._collect()
                 await asyncio.sleep(POLL_S)
 
     async def _result(self, steps: int) -> dict[str, Any]:
@@ -211,11 +213,11 @@ class _Run:
             "reordered": reordered,
         }
 
-    async def _tell(self) -> list[list[Any]]:
-        told = [await _ask(process, {"tell": None}) for process in self._processes]
-        took = [one for process in told for one in process["took"]]
+    async def _collect(self) -> list[list[Any]]:
+        reports = [await _ask(process, {"report": None}) for process in self._processes]
+        took = [one for process in reports for one in process["took"]]
         self._took += took
-        self._gained = sum([process["gained"] for process in told])
+        self._gained = sum([process["gained"] for process in reports])
         return took
 
     async def _all(self, what: str, names: Iterable[str]) -> None:
@@ -236,12 +238,12 @@ def _spread(figures: list[float]) -> dict[str, float]:
 
 
 @contextlib.asynccontextmanager
-async def _patience(told: str) -> AsyncIterator[None]:
+async def _patience(failure: str) -> AsyncIterator[None]:
     try:
         async with asyncio.timeout(PATIENCE_S):
             yield
     except TimeoutError:
-        raise CorgiError("timeout", f"{told} within {PATIENCE_S:.0f} s") from None
+        raise CorgiError("timeout", f"{failure} within {PATIENCE_S:.0f} s") from None
 
 
 @contextlib.asynccontextmanager

@@ -61,10 +61,10 @@ async def requests(target: Target, options: RequestsOptions) -> dict[str, Any]:
 
 async def _measure(target: Target, options: RequestsOptions, topic: str) -> dict[str, Any]:
     async with asyncio.timeout(TIMEOUT_MS / 1000):
-        told = await _ask(_address(target.native), Metadata((topic,)))
-    info = told.topics[0]
-    leader = told.groups[info.groups[0]].leader
-    (node,) = [one for one in told.nodes if one.node == leader]
+        metadata = await _ask(_address(target.native), Metadata((topic,)))
+    info = metadata.topics[0]
+    leader = metadata.groups[info.groups[0]].leader
+    (node,) = [one for one in metadata.nodes if one.node == leader]
     batch = encode_batch([(None, make_values(1, options.size)[0], [], time.time_ns() // 1_000_000)])
     load = _Load(Produce(ACKS_QUORUM, TIMEOUT_MS, ((info.topic, 0, len(batch)),)), batch)
     connections = await load.dial((node.host, node.port), options.connections)

@@ -93,7 +93,7 @@ def median_of(runs: Sequence[Mapping[str, Any]]) -> dict[str, Any]:
     return out
 
 
-def check_count(name: str, value: float, least: float, most: float) -> None:
+def check_count(name: str, value: float, minimum: float, maximum: float) -> None:
     """Raise CorgiError "invalid-argument" if ``value`` is out of range."""
-    if not least <= value <= most:
-        raise CorgiError("invalid-argument", f"{name} = {value:g}: expected {least:g} to {most:g}")
+    if not minimum <= value <= maximum:
+        raise CorgiError("invalid-argument", f"{name} = {value:g}: expected {minimum:g} to {maximum:g}")

@@ -62,7 +62,7 @@ async def throughput(target: Target, options: ThroughputOptions) -> dict[str, An
             began = time.perf_counter()
             await _publish(mq, topic, values, options, latency)
             seconds = time.perf_counter() - began
-            await _check_all_there(mq, topic, options)
+            await _check_all_stored(mq, topic, options)
         finally:
             await mq.topics.delete(topic)
     figures = {
@@ -128,7 +128,7 @@ async def _awaited(mq: Corgi, topic: str, values: Sequence[bytes], tasks: int, l
             group.create_task(work())
 
 
-async def _check_all_there(mq: Corgi, topic: str, options: ThroughputOptions) -> None:
+async def _check_all_stored(mq: Corgi, topic: str, options: ThroughputOptions) -> None:
     ends = await mq.topics.offsets(topic, "latest")
     held = sum(ends.values())
     if held != options.records + options.warm_up:

@@ -283,7 +283,7 @@ class Node(NodeContext):
             self.levels,
             self.gossip,
             services.answers,
-            services.questions,
+            services.queries,
         )
 
     def _new_group(self, number: GroupId, machine: Machine, founders: tuple[NodeId, ...]) -> Group:
@@ -379,7 +379,7 @@ class Node(NodeContext):
         self.identity.peer_connected(peer)
         self.repairs.peer_connected(peer, version)
         self.levels.peer_connected(peer, version)
-        self.services.questions.peer_connected(peer, version)
+        self.services.queries.peer_connected(peer, version)
         self.installs.peer_connected(peer)
         for group in self.groups:
             group.replica.peer_connected(peer)
@@ -395,7 +395,7 @@ class Node(NodeContext):
         for group in self.groups:
             group.proposals.peer_lost(peer)
             group.replica.peer_lost(peer)
-        self.services.questions.peer_lost(peer)
+        self.services.queries.peer_lost(peer)
 
     def peer_message(self, peer: NodeId, message: PeerMessage, payload: memoryview) -> None:
         """Handle a message on a data connection. On CorgiError "malformed-frame", the driver drops the connection."""

@@ -6,7 +6,7 @@ from typing import Any, Protocol
 
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId, TopicId
-from corgi.broker.consumers import questions as consumers
+from corgi.broker.consumers import queries as consumers
 from corgi.broker.consumers.classic.commits import ClassicCommits
 from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.commits import Commits
@@ -50,7 +50,7 @@ from corgi.broker.service.delivering import DeliveryService
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.new_producers import LOG_TIME, NewProducers
 from corgi.broker.service.producer_names import PRODUCER_NAME, ProducerNameLog
-from corgi.broker.service.questions import Questions
+from corgi.broker.service.queries import Queries
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.broker.spool.spools import Spools
@@ -66,7 +66,7 @@ from corgi.broker.topics.requests import TopicRequests
 from corgi.broker.topics.retention import Retention
 from corgi.broker.trace.find_together import FindTogetherService
 from corgi.broker.trace.service import Traces
-from corgi.broker.transactions import questions as transactions
+from corgi.broker.transactions import queries as transactions
 from corgi.broker.transactions.requests import TransactionRequests
 from corgi.paxos.messages import PeerMessage
 from corgi.wire.messages import StatusReply
@@ -111,12 +111,10 @@ class Services:
         self.router = PartitionRouter(node)
         self.barriers = Barriers(node)
         self.answers = Answers(node, node.send, KINDS)
-        self.questions = Questions(node, node.send, self.answers)
-        self.producer_names = ProducerNameLog(node, self.questions)
-        producers = NewProducers(node, self.questions)
-        self.administration = Administration(
-            node, self.questions, node.options.memory_groups, lambda: node.levels.noted
-        )
+        self.queries = Queries(node, node.send, self.answers)
+        self.producer_names = ProducerNameLog(node, self.queries)
+        producers = NewProducers(node, self.queries)
+        self.administration = Administration(node, self.queries, node.options.memory_groups, lambda: node.levels.noted)
         self.compaction = Compaction(node, node.values.read)
         self.reclaiming = Reclaiming(node, node.values.read)
         self.liveness = LivenessChecks(node, node.detector, node.heartbeat_soon)
@@ -126,20 +124,20 @@ class Services:
         self.fetches = Fetches(node, self.router, self.barriers, self.delivering.polls)
         self.subscriptions = Subscriptions(node, self.router, self.barriers, self.delivering.pushes)
         self.metadata = MetadataQueries(node, self.administration, self.barriers)
-        self.transactions = TransactionRequests(node, self.router, self.questions, producers, self.producer_names)
-        self.terms = Terms(node, self.questions)
-        self.coordinator = Coordinator(node, self.questions, self.terms)
+        self.transactions = TransactionRequests(node, self.router, self.queries, producers, self.producer_names)
+        self.terms = Terms(node, self.queries)
+        self.coordinator = Coordinator(node, self.queries, self.terms)
         self.administration.when_opened = self.coordinator.topics_changed
         self.classic = ClassicGroups(node, self.terms)
-        self.classic_commits = ClassicCommits(node, self.router, self.questions, self.classic)
-        self.group_configs = configs = GroupConfigs(node, self.questions, lambda: node.levels.noted)
+        self.classic_commits = ClassicCommits(node, self.router, self.queries, self.classic)
+        self.group_configs = configs = GroupConfigs(node, self.queries, lambda: node.levels.noted)
         self.share_groups = ShareGroups(node, self.terms, self.classic, configs)
         self.consumer_members = ConsumerMembers(node, self.terms, self.classic, self.share_groups, configs)
-        self.share_offsets = ShareOffsets(node, self.router, self.questions, self.share_groups, configs)
+        self.share_offsets = ShareOffsets(node, self.router, self.queries, self.share_groups, configs)
         self.groups = GroupRequests(
             node,
             self.router,
-            self.questions,
+            self.queries,
             self.delivering.pushes,
             self.terms,
             self.coordinator,
@@ -164,7 +162,7 @@ class Services:
         self.queues = WorkerSessions(node, self.led_partitions)
         self.settling = Settling(node, self.router, self.led_partitions, self.queues.heard)
         self.shares = Shares(node, self.led_partitions, configs.share_settings, configs.load, letters)
-        offsets = OffsetQueries(node, self.router, self.questions)
+        offsets = OffsetQueries(node, self.router, self.queries)
         self.movers = ReplicaMover(
             node,
             node.replica_sets.change,
@@ -183,7 +181,7 @@ class Services:
             self.metadata,
             self.router,
             self.barriers,
-            self.questions,
+            self.queries,
             self.liveness,
             self.delivering,
             self.subscriptions,
@@ -216,7 +214,7 @@ class Services:
             self.shares,
             self.group_configs,
             self.share_groups,
-            DelayRequests(node, self.router, self.questions, lambda: node.levels.noted),
+            DelayRequests(node, self.router, self.queries, lambda: node.levels.noted),
             Release(node, self.delivering.values),
             ProducerRequests(node, producers, self.producer_names),
             NodeRequests(node.status, node.levels.raise_now),

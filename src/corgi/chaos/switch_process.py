@@ -68,7 +68,7 @@ def serve(switch: Switch, devices: Devices) -> None:
         timeout_s = -1 if due is None else max(0.0, due - time.monotonic())
         for file, _ in poll.poll(timeout_s):
             if file:
-                _pass_on(switch, devices, file, ends[file])
+                _forward_packets(switch, devices, file, ends[file])
                 continue
             data = os.read(0, READ_BYTES)
             if not data:
@@ -80,7 +80,7 @@ def serve(switch: Switch, devices: Devices) -> None:
             devices.send(switch.due(time.monotonic()))
 
 
-def _pass_on(switch: Switch, devices: Devices, file: int, end: int) -> None:
+def _forward_packets(switch: Switch, devices: Devices, file: int, end: int) -> None:
     now = time.monotonic()
     for _ in range(PACKETS_PER_TURN):
         try:

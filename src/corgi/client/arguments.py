@@ -184,11 +184,11 @@ def one_of(value: str, name: str, choices: tuple[str, ...]) -> str:
     return value
 
 
-def between(value: int, name: str, least: int, most: int) -> int:
+def between(value: int, name: str, minimum: int, maximum: int) -> int:
     """Check that ``value`` is an integer within the inclusive range."""
     kind: object = type(value)
-    if kind is not int or not least <= value <= most:
-        raise CorgiError("invalid-argument", f"{name} must be an integer from {least} to {most}, not {value!r}")
+    if kind is not int or not minimum <= value <= maximum:
+        raise CorgiError("invalid-argument", f"{name} must be an integer from {minimum} to {maximum}, not {value!r}")
     return value
 
 

@@ -71,8 +71,8 @@ def codec_for(type_: type[V], format_: Format) -> Codec[V]:
 
 def _check(type_: object) -> None:
     """Raise TypeError now, instead of at the first message, for a class that msgspec does not support."""
-    told = msgspec.inspect.type_info(type_)
-    custom = told.cls if isinstance(told, msgspec.inspect.CustomType) else object
+    info = msgspec.inspect.type_info(type_)
+    custom = info.cls if isinstance(info, msgspec.inspect.CustomType) else object
     if custom is not object and not _is_model(custom) and not issubclass(custom, _WRITTEN):
         raise TypeError("make it a msgspec.Struct, a dataclass or a pydantic model, or pass codec=corgi.Codec(...)")
 

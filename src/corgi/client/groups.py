@@ -155,9 +155,11 @@ class Groups:
         reply = await ask_for(self._shell, message, ListGroupsReply, timeout_s=timeout_s)
         found = {group.name: group for group in reply.groups}
         if any(group.kind in ("queues", "share") for group in reply.groups):
-            for told in await ask_each_node(self._shell, message, ListGroupsReply):
+            for response in await ask_each_node(self._shell, message, ListGroupsReply):
                 # Only the coordinator knows the members of a share group.
-                found.update({group.name: group for group in told.groups if group.kind == "share" and group.members})
+                found.update(
+                    {group.name: group for group in response.groups if group.kind == "share" and group.members}
+                )
         return [GroupSummary(g.name, g.members, g.topics, g.slices, int(g.coordinator), g.kind) for g in found.values()]
 
     async def describe(self, name: str, *, timeout: Duration = "10s") -> GroupDescription:
@@ -192,11 +194,11 @@ class Groups:
         units = [msgspec.structs.replace(unit, lag=0) if unit in hidden else unit for unit in units]
         deliveries = [
             GroupDelivery(
-                int(told.node), s.member, names.get(s.topic, str(s.topic)), s.partition, s.mode, s.offset, s.behind,
+                int(response.node), s.member, names.get(s.topic, str(s.topic)), s.partition, s.mode, s.offset, s.behind,
                 s.credit, s.batches, s.bytes, s.switches,
             )
-            for told in sessions
-            for s in told.sessions
+            for response in sessions
+            for s in response.sessions
         ]  # fmt: skip
         return GroupDescription(
             name,
@@ -285,8 +287,8 @@ class Groups:
                     if at - len(found) >= LACKING_MAX:
                         break
                     some = small[at : at + CHECKS_AT_ONCE]
-                    told = await asyncio.gather(*[self._is_hidden(unit, topics[unit.topic]) for unit in some])
-                    found.update([unit for unit, hidden in zip(some, told, strict=True) if hidden])
+                    verdicts = await asyncio.gather(*[self._is_hidden(unit, topics[unit.topic]) for unit in some])
+                    found.update([unit for unit, hidden in zip(some, verdicts, strict=True) if hidden])
         return found
 
     async def _is_hidden(self, unit: GroupUnit, info: TopicInfo) -> bool:
@@ -312,8 +314,8 @@ class Groups:
             numbers = partition_numbers(to, "to")
         for number in numbers:
             if not 0 <= number < len(info.groups):
-                told = f"the topic {info.name!r} has partitions 0 to {len(info.groups) - 1}, not {number}"
-                raise CorgiError("unknown-partition", told)
+                problem = f"the topic {info.name!r} has partitions 0 to {len(info.groups) - 1}, not {number}"
+                raise CorgiError("unknown-partition", problem)
         start_at(to)  # validation only
         if isinstance(to, Mapping):
             return {number: to[number] for number in numbers}

@@ -13,7 +13,7 @@ from corgi.client.consume.replay import replay
 from corgi.client.groups import GroupUnit
 from corgi.client.shell import Shell
 from corgi.client.topics import Topics, info_of
-from corgi.state.cursors import look_at_checkpoint
+from corgi.state.cursors import inspect_checkpoint
 
 LOOK_BACK_S = 60.0
 UNITS_MAX = 100  # only this many units, those with the highest lag, are examined
@@ -72,13 +72,13 @@ async def _before(
         wanted.setdefault(number, set()).add((unit.topic, unit.partition, unit.slice))
     for number, left in wanted.items():
         async for record in replay(shell, topics, "__checkpoints", since, "latest", [number], committed=False):
-            told = look_at_checkpoint(record.key or b"", record.value)
-            if told is None or told[1] is None or told[0].group != group:
+            checkpoint = inspect_checkpoint(record.key or b"", record.value)
+            if checkpoint is None or checkpoint[1] is None or checkpoint[0].group != group:
                 continue
-            place = names.get(told[0].topic, ""), told[0].partition, told[0].slice
+            place = names.get(checkpoint[0].topic, ""), checkpoint[0].partition, checkpoint[0].slice
             if place in left:
                 left.discard(place)
-                found[place] = told[1].offset
+                found[place] = checkpoint[1].offset
                 if not left:
                     break
     return found

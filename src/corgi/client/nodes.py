@@ -239,8 +239,8 @@ class Nodes:
             if node in routing.links:
                 break
             await asyncio.sleep(LINK_POLL_S)
-        told = await ask_each_node(self._shell, Status(), StatusReply)
-        return next((round(one.counters.get("spool_bytes", 0)) for one in told if one.node == node), None)
+        replies = await ask_each_node(self._shell, Status(), StatusReply)
+        return next((round(one.counters.get("spool_bytes", 0)) for one in replies if one.node == node), None)
 
     async def join(self, request: JoinCluster) -> JoinClusterReply:
         """Add an invited node to the cluster. ``corgi server --join`` calls this."""

@@ -29,7 +29,7 @@ from corgi.client.messages import Receipt
 from corgi.client.publish.publishing import Key, Value, as_bytes
 from corgi.client.shell import Shell
 from corgi.client.topics import ask_for, route_of
-from corgi.client.trace.context import passed_on
+from corgi.client.trace.context import with_current_trace
 from corgi.wire import transaction_messages as t
 
 if TYPE_CHECKING:
@@ -146,7 +146,7 @@ class PreparedMessages:
         name = topic_name(topic)
         raw_key, raw_value = as_bytes(key, "key"), as_bytes(value, "value")
         time_ms = int(time() * 1000) if timestamp is None else milliseconds(timestamp)
-        fields = passed_on([] if headers is None else header_list(headers)) or []
+        fields = with_current_trace([] if headers is None else header_list(headers)) or []
         check_ms = int(seconds(check_after, "check_after") * 1000)
         route = await route_of(self._shell, name)
         if raw_key is None and route.needs_key:

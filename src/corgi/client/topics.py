@@ -122,24 +122,24 @@ def error_in(answer: WireMessage) -> CorgiError | None:
 
 async def route_of(shell: Shell, topic: str) -> TopicRoute:
     """Return a topic's cached route, fetching it if necessary. Raises "unknown-topic"."""
-    told: list[CorgiError | None] = []
+    responses: list[CorgiError | None] = []
 
     def register(done: Callable[[], None]) -> None:
         def known(error: CorgiError | None) -> None:
-            told.append(error)
+            responses.append(error)
             done()
 
         shell.core.when_topic(topic, known)
 
     await shell.until(register)
-    if told[0] is not None:
-        raise told[0]
+    if responses[0] is not None:
+        raise responses[0]
     return shell.core.routing.topics[topic]
 
 
 async def ask_each_node(shell: Shell, message: WireMessage, kind: type[R]) -> list[R]:
     """Send a request to every connected node. Return the responses of type ``kind`` that arrive in time."""
-    told: list[R] = []
+    responses: list[R] = []
     links = list(shell.core.routing.links.values())
     open_answers = len(links)
     future: asyncio.Future[None] = shell.loop.create_future()
@@ -148,7 +148,7 @@ async def ask_each_node(shell: Shell, message: WireMessage, kind: type[R]) -> li
         nonlocal open_answers
         open_answers -= 1
         if isinstance(answer, kind):
-            told.append(answer)
+            responses.append(answer)
         if not open_answers and not future.done():
             future.set_result(None)
 
@@ -157,7 +157,7 @@ async def ask_each_node(shell: Shell, message: WireMessage, kind: type[R]) -> li
     if links:
         shell.wake()
         await asyncio.wait((future,), timeout=EACH_NODE_S)
-    return told
+    return responses
 
 
 async def info_of(shell: Shell, topic: str) -> TopicInfo:
@@ -247,8 +247,8 @@ class Topics:
         if colocate_with != "":
             topic_name(colocate_with)
         _check_partitions(partitions, 1)
-        told = {key: text for key, text in _config_text(config).items() if text is not None}
-        message = CreateTopic(name, partitions, told, colocate_with, timeout_ms=int(timeout_s * 1000))
+        settings = {key: text for key, text in _config_text(config).items() if text is not None}
+        message = CreateTopic(name, partitions, settings, colocate_with, timeout_ms=int(timeout_s * 1000))
         try:
             return self._described(await self._administer(message, timeout_s))
         except _RepeatedError as repeated:
@@ -314,15 +314,15 @@ class Topics:
             raise CorgiError("invalid-argument", f"at must be 'earliest', 'latest' or a time, not {at!r}")
         info = await info_of(self._shell, name)
         numbers = range(len(info.groups))
-        told = await self._ask_all(info, numbers, question)
+        responses = await self._ask_all(info, numbers, question)
         if question >= 0:
             found: Numbers = []
             for at_once in (
                 numbers[first : first + FETCHES_AT_ONCE] for first in range(0, len(numbers), FETCHES_AT_ONCE)
             ):
-                found += await asyncio.gather(*[self._at_time(info, n, question, *told[n]) for n in at_once])
+                found += await asyncio.gather(*[self._at_time(info, n, question, *responses[n]) for n in at_once])
         else:
-            found = [offset for offset, _ in told]
+            found = [offset for offset, _ in responses]
         return dict(zip(numbers, found, strict=True))
 
     async def alter(

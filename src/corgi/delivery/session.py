@@ -93,10 +93,10 @@ class DeliverySession:
         "member",
         "offset",
         "queued",
+        "reported_offset",
         "subscription",
         "switches",
         "tail",
-        "told",
         "waiting",
     )
 
@@ -122,7 +122,7 @@ class DeliverySession:
         self.credit = credit
         self.committed = committed
         # The position last reported to the subscriber; offsets from here to ``offset`` were filtered.
-        self.told = offset
+        self.reported_offset = offset
         self.tail = offset >= readable_end(log, committed=committed)
         self.queued = False
         self.waiting = False  # blocked on a disk read
@@ -197,7 +197,10 @@ class DeliverySession:
         )
         self._index = got.next_index
         if got.lengths:
-            start, self.told = self.told, max(got.reached, self.told) if got.reached >= 0 else got.next_offset
+            start, self.reported_offset = (
+                self.reported_offset,
+                max(got.reached, self.reported_offset) if got.reached >= 0 else got.next_offset,
+            )
             self._push(got.lengths, got.size, got.next_offset, turn)
             message = self._context.make_deliver(self.subscription, log.end, tuple(got.lengths), start)
             self.client.push(message, got.buffers)

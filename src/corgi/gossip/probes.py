@@ -37,7 +37,7 @@ class Probe:
 
     target: NodeId
     began_at: float
-    passed_on: bool = False
+    delegated: bool = False
 
 
 class Probes:
@@ -98,8 +98,8 @@ class Probes:
                 found.append((number, probe.target, Step.ACCUSE))
                 if heard_at < probe.began_at:
                     self.lower_health()
-            elif waited >= ANSWER_S * patience and not probe.passed_on:
-                probe.passed_on = True
+            elif waited >= ANSWER_S * patience and not probe.delegated:
+                probe.delegated = True
                 found.append((number, probe.target, Step.ASK_OTHERS))
         return found
 

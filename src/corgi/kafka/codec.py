@@ -230,9 +230,11 @@ def _read_tags(reader: Reader, tagged: dict[int, _Field], values: list[object], 
 
 
 def _write_tags(out: bytearray, tagged: dict[int, _Field], body: Body) -> None:
-    told = [(number, field) for number, field in sorted(tagged.items()) if getattr(body, field.name) != field.default]
-    put_uvarint(out, len(told))
-    for number, field in told:
+    present = [
+        (number, field) for number, field in sorted(tagged.items()) if getattr(body, field.name) != field.default
+    ]
+    put_uvarint(out, len(present))
+    for number, field in present:
         assert field.type is not None
         inner = bytearray()
         field.type.write(inner, getattr(body, field.name))

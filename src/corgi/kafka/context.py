@@ -88,8 +88,8 @@ class KafkaContext:
     def brokers(self, listener: str) -> dict[NodeId, Address]:
         """Return each node's address for clients of this listener."""
         recorded = self.node.meta.nodes.view.nodes
-        told = {node: record.kafka[listener] for node, record in recorded.items() if listener in record.kafka}
-        known = {**self.options.advertised.get(listener, {}), **told}
+        advertised = {node: record.kafka[listener] for node, record in recorded.items() if listener in record.kafka}
+        known = {**self.options.advertised.get(listener, {}), **advertised}
         return {node: at for node, at in known.items() if node in (*self.node.options.members, self.node.options.node)}
 
     def brokers_alive(self, listener: str) -> dict[NodeId, Address]:

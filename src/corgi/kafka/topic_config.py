@@ -221,7 +221,7 @@ class TopicKeys:
     def __init__(self, nodes: int) -> None:
         self._fixed = _fixed(nodes)
 
-    def told(self, config: Mapping[str, str]) -> list[ConfigEntry]:
+    def entries_for(self, config: Mapping[str, str]) -> list[ConfigEntry]:
         """Return all keys of a topic with these settings, sorted by name."""
         found = []
         for key, applied in APPLIED.items():
@@ -248,13 +248,13 @@ class TopicKeys:
             read_only = key not in KAFKA_HINTS
             found.append(ConfigEntry(key, value if hint is None else hint, read_only, source, fixed.kind, what))
         source = Source.TOPIC if "durability" in config else Source.DEFAULT
-        told = "memory" if lazy else "fsync"
+        actual = "memory" if lazy else "fsync"
         what = "fsync or memory: whether an acknowledged write is synced to disk; chosen when the topic is created"
-        found.append(ConfigEntry(DURABILITY, told, read_only=True, source=source, kind=Kind.STRING, what=what))
+        found.append(ConfigEntry(DURABILITY, actual, read_only=True, source=source, kind=Kind.STRING, what=what))
         source = Source.TOPIC if "queues" in config else Source.DEFAULT
-        told = "true" if has_queues(config) else "false"
+        actual = "true" if has_queues(config) else "false"
         what = "whether all records with one key are a queue; chosen when the topic is created"
-        found.append(ConfigEntry(QUEUES, told, read_only=True, source=source, kind=Kind.BOOLEAN, what=what))
+        found.append(ConfigEntry(QUEUES, actual, read_only=True, source=source, kind=Kind.BOOLEAN, what=what))
         return sorted(found, key=lambda one: one.key)
 
     def settings(self, wanted: Mapping[str, str | None], level: Level = levels.NEWEST) -> dict[str, str | None]:
@@ -308,7 +308,7 @@ def list_value(config: Mapping[str, str], key: str) -> list[str]:
     return text.split(",") if text else []
 
 
-def settings_but(keys: Mapping[str, object]) -> dict[str, str | None]:
+def resets_except(keys: Mapping[str, object]) -> dict[str, str | None]:
     """Return a reset for every setting whose Kafka key is not in ``keys``."""
     left = {setting for setting, key in _BY_SETTING.items() if key not in keys}
     return dict.fromkeys(left | (KAFKA_HINTS - keys.keys()))

@@ -121,7 +121,7 @@ class SlotTable:
 
     def release_all(self) -> None:
         """Remove all references."""
-        for block in self._everything():
+        for block in self._all_blocks():
             for at, count in enumerate(block.counts):
                 if count and block.positions[at] >= 0:
                     self._remove(Position(block.positions[at]), block.lengths[at])
@@ -154,7 +154,7 @@ class SlotTable:
     @property
     def memory_bytes(self) -> int:
         """The memory used by the table, excluding spare array capacity."""
-        return sum(len(block.positions) * 16 for block in self._everything())
+        return sum(len(block.positions) * 16 for block in self._all_blocks())
 
     def forget(self, below: Position, last: Slot) -> None:
         """Drop sparse blocks that end by slot ``last`` and are stored before ``below``, keeping their live slots."""
@@ -211,7 +211,7 @@ class SlotTable:
 
         Some may be missed if the table changes during iteration.
         """
-        for block in [block for block in self._everything() if block.missing]:
+        for block in [block for block in self._all_blocks() if block.missing]:
             for slot in [Slot(block.first + at) for at, position in enumerate(block.positions) if position < 0]:
                 if self.count(slot) and self.position(slot) < 0:
                     yield slot
@@ -230,7 +230,7 @@ class SlotTable:
         block.missing += more
         self.missing += more
 
-    def _everything(self) -> Iterator[_Block]:
+    def _all_blocks(self) -> Iterator[_Block]:
         yield from self._singles.values()
         yield from self._blocks.values()
 

@@ -327,8 +327,8 @@ class Journal:
         many = self._lazy_bytes + length > LAZY_BYTES_MAX
         last = layout.size + BATCH_HEADER_BYTES > self._free_in_segment()  # only the sealing header fits after it
         sync = seals or late or many or last or not layout.lazy or not layout.count
-        told = (layout.appended, sync, *layout.early_and_late())
-        batch = WriteBatch(self._segment, self._offset, length, self._number, buffers, *told)
+        contents = (layout.appended, sync, *layout.early_and_late())
+        batch = WriteBatch(self._segment, self._offset, length, self._number, buffers, *contents)
         self._offset += length
         self._begun = not seals
         self._outstanding = batch

@@ -129,7 +129,7 @@ class Acceptor:
         to = ballot_node(ballot)
         entries: list[tuple[Slot, Ballot, int]] = []
         values: list[Buffer] = []
-        size = told = 0
+        size = reported = 0
         chunk = 0
         for slot in sorted(self.votes):
             if slot <= prefix:
@@ -147,8 +147,8 @@ class Acceptor:
                 entries.append((slot, voted, len(value)))
                 values.append(value)
                 size += len(value)
-                told += len(value)
-        self._answered_until = self.host.now() + told / LINK_BYTES_S
+                reported += len(value)
+        self._answered_until = self.host.now() + reported / LINK_BYTES_S
         last = Promise(self.group, ballot, prefix, tuple(entries), chunk, True, readable, self.lossy)
         self.host.send(to, last, b"".join(values))
 

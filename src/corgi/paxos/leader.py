@@ -34,9 +34,9 @@ class _Chunks:
 
     def add(self, message: Promise, payload: memoryview) -> bool:
         """Add a chunk. Return True when the promise is complete."""
-        told = (message.prefix, message.readable, message.lossy)
-        if told != self._state:
-            self._state = told
+        reported = (message.prefix, message.readable, message.lossy)
+        if reported != self._state:
+            self._state = reported
             self.by_number.clear()
             self.last = -1
         self.by_number[message.chunk] = (message, payload)
@@ -111,10 +111,10 @@ class Candidate:
 
     def record_vote(self, node: NodeId, slot: Slot, ballot: Ballot, value: Buffer | None) -> None:
         """Record a vote of ``node``. ``value`` is None if it is corrupt on that node."""
-        told = self.votes.setdefault(slot, {}).setdefault(ballot, _BallotVotes())
-        told.mask |= self.members.bit[node]
-        if value is not None and told.value is None:
-            told.value = bytes(value)
+        reported = self.votes.setdefault(slot, {}).setdefault(ballot, _BallotVotes())
+        reported.mask |= self.members.bit[node]
+        if value is not None and reported.value is None:
+            reported.value = bytes(value)
 
     def _merge(self, sender: NodeId, message: Promise, values: memoryview) -> None:
         at = 0
@@ -195,10 +195,10 @@ class Candidate:
         members have promised the current one. Each acceptor reports its faulty votes down to a readable one, so a
         faulty vote never hides an earlier vote.
         """
-        told = self.votes.get(slot, {})
+        reported = self.votes.get(slot, {})
         silent = len(self.members.nodes) - sum(chosen < slot for chosen, _ in self._prefixes.values())
-        for ballot in sorted(told, reverse=True):
-            found = told[ballot]
+        for ballot in sorted(reported, reverse=True):
+            found = reported[ballot]
             if found.value is not None:
                 return found.value
             if found.mask.bit_count() + silent >= self.members.fewest:

@@ -362,12 +362,12 @@ class Replica:
         ``lives`` means that the sender leads in ``ballot`` or hears its leader.
         """
         if ballot_node(ballot) in self.members.bit or not ballot:
-            return self._hears(sender, ballot, prefix, lives=lives)
+            return self._on_leader_heartbeat(sender, ballot, prefix, lives=lives)
         if prefix > self.prefix:
             self.learner.request(sender, prefix)  # learn the set change that added or removed that leader
         return prefix > self.prefix
 
-    def _hears(self, sender: NodeId, ballot: Ballot, prefix: Slot, *, lives: bool) -> bool:
+    def _on_leader_heartbeat(self, sender: NodeId, ballot: Ballot, prefix: Slot, *, lives: bool) -> bool:
         """Implement ``on_heartbeat_entry`` for a ballot that belongs to a member."""
         view, proposer = self.view, self.proposer
         if ballot == view.ballot and prefix <= self.learner.prefix:  # the common case: nothing new

@@ -371,10 +371,10 @@ class Driver:
 
     def _advertised(self, addresses: Mapping[NodeId, tuple[str, int]] | None) -> NodeOptions:
         """Return the options completed with the addresses and the process id, which are known only now."""
-        told = {**(addresses or {}), **self._options.addresses}
-        if told.get(self._options.node, ("", 0))[1] == 0:
-            told[self._options.node] = (self._host, self.port)
-        return replace(self._options, addresses=told, process_id=os.getpid())
+        known = {**(addresses or {}), **self._options.addresses}
+        if known.get(self._options.node, ("", 0))[1] == 0:
+            known[self._options.node] = (self._host, self.port)
+        return replace(self._options, addresses=known, process_id=os.getpid())
 
     def _fail(self, error: CorgiError) -> None:
         """Stop the node after a fatal error. No more events are delivered and nothing more is sent."""
@@ -444,19 +444,19 @@ class Driver:
 
     # -- the event loop iteration ---------------------------------------------------------------------------------
 
-    def _deliver(self, tell: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
+    def _deliver(self, callback: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
         """Deliver an external event to the node. Raises the CorgiError with which the node rejects it."""
         if self.failure is not None or not self._started:
             return
         self._turn.wake()  # first, so that the flush precedes the callbacks this causes and the log writes once
-        self._deliver_quietly(tell, *arguments, **named)
+        self._deliver_quietly(callback, *arguments, **named)
 
-    def _deliver_quietly(self, tell: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
+    def _deliver_quietly(self, callback: Callable[P, None], *arguments: P.args, **named: P.kwargs) -> None:
         """Like ``_deliver``, without scheduling a flush."""
         if self.failure is not None or not self._started:
             return
         try:
-            tell(*arguments, **named)
+            callback(*arguments, **named)
         except InvariantError as error:
             self._fail(error)
         except CorgiError:

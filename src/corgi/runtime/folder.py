@@ -207,9 +207,9 @@ class Folder:
 
         Raises CorgiError "invalid-configuration" if the folder is not empty, "data-folder-in-use" or "disk-full".
         """
-        counts, told = (groups, memory_groups), (tuple(founders), ())
+        counts, initial = (groups, memory_groups), (tuple(founders), ())
         return cls._create(
-            path, cluster_id, node, counts, segment_bytes, recovering=False, level=levels.NEWEST, told=told
+            path, cluster_id, node, counts, segment_bytes, recovering=False, level=levels.NEWEST, initial=initial
         )
 
     @classmethod
@@ -243,7 +243,7 @@ class Folder:
         segment_bytes: int = SEGMENT_BYTES,
     ) -> Folder:
         """Like ``bootstrap``, for a new node of a running cluster. It has never voted, so it needs no recovery."""
-        told = (tuple(founders), tuple(members))
+        initial = (tuple(founders), tuple(members))
         counts = (groups, memory_groups)
         # The lowest level at which nodes can join. A higher one would raise the level of the whole cluster.
         level = levels.REPLICA_SETS
@@ -256,7 +256,7 @@ class Folder:
             recovering=False,
             level=level,
             incarnation=incarnation,
-            told=told,
+            initial=initial,
         )
 
     def mark_recovered(self) -> None:
@@ -321,7 +321,7 @@ class Folder:
         recovering: bool,
         level: Level,
         incarnation: bytes = b"",
-        told: tuple[tuple[int, ...], tuple[Known, ...]] = ((), ()),
+        initial: tuple[tuple[int, ...], tuple[Known, ...]] = ((), ()),
     ) -> Folder:
         if len(cluster_id) != 16:
             raise CorgiError("invalid-argument", f"a cluster id must have 16 bytes, not {len(cluster_id)}")
@@ -337,7 +337,7 @@ class Folder:
             boot = next_boot(0, _wall_ms(), SystemRandom())
             groups, memory_groups = counts
             events = (_format_of(level), cluster_id.hex(), node, disk, boot, groups, recovering)
-            founders, members = told
+            founders, members = initial
             return Identity(*events, memory_groups, kernel_boot_id(), level=level, founders=founders, members=members)
 
         try:
@@ -431,14 +431,14 @@ def _check_empty(path: Path) -> None:
         what = f"the data folder {path} already holds node {identity.node} of cluster {identity.cluster}"
         raise CorgiError("invalid-configuration", what, hint="start without --bootstrap and --rejoin")
     names = sorted(entry.name for entry in path.iterdir() if entry.name not in _NOT_OURS)
-    if names == [WAL] and _only_an_unused_segment(path / WAL):
+    if names == [WAL] and _is_unused_log(path / WAL):
         return
     if names:
         what = f"the data folder {path} is not empty: it contains {names[0]!r}"
         raise CorgiError("invalid-configuration", what, hint="use an empty folder")
 
 
-def _only_an_unused_segment(folder: Path) -> bool:
+def _is_unused_log(folder: Path) -> bool:
     """Return whether the log folder holds at most an unused first segment, as an interrupted bootstrap leaves."""
     names = {entry.name for entry in folder.iterdir() if not entry.name.endswith(UNFINISHED)}
     first = segment_path(folder, 1)
@@ -456,7 +456,7 @@ def _read(path: Path) -> Identity:
     try:
         text = (path / IDENTITY).read_bytes()
     except FileNotFoundError:
-        if (path / WAL).is_dir() and not _only_an_unused_segment(path / WAL):
+        if (path / WAL).is_dir() and not _is_unused_log(path / WAL):
             raise CorgiError("log-damaged", f"{IDENTITY} is missing from {path}, which contains a log") from None
         raise CorgiError("data-folder-empty", f"the data folder {path} holds no node") from None
     try:
@@ -483,12 +483,12 @@ def _read(path: Path) -> Identity:
 
 def _write(path: Path, identity: Identity) -> None:
     """Durably replace the identity. On OSError the old one is left in place."""
-    told = asdict(identity)
+    document = asdict(identity)
     if not identity.memory_groups:  # keep it readable by releases without memory groups
-        told = {key: value for key, value in told.items() if key not in _OF_MEMORY}
+        document = {key: value for key, value in document.items() if key not in _OF_MEMORY}
     if identity.format == FORMAT_OF_FIRST_LEVEL:
-        told = {key: value for key, value in told.items() if key not in _OF_LEVELS}
-    replace_file(path / IDENTITY, (json.dumps(told, indent=2) + "\n").encode())
+        document = {key: value for key, value in document.items() if key not in _OF_LEVELS}
+    replace_file(path / IDENTITY, (json.dumps(document, indent=2) + "\n").encode())
 
 
 def _wall_ms() -> int:

@@ -29,7 +29,7 @@ logger = logging.getLogger("corgi.kafka")
 class DeliverEvent(Protocol):
     """Delivers an event to the node. Raises the CorgiError with which the node rejects it."""
 
-    def __call__(self, tell: Callable[[], None], /) -> None: ...
+    def __call__(self, callback: Callable[[], None], /) -> None: ...
 
 
 class KafkaFrontend:

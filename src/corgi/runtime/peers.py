@@ -281,7 +281,7 @@ class Peers:
         for peer in self.options.members:
             if peer > self.options.node and peer not in self._addresses:
                 raise CorgiError("invalid-configuration", f"the address of node {peer} is not known")
-            self._begin_to_dial(peer)
+            self._start_dialling(peer)
         self._watching = self._turn.loop.call_later(WATCH_S, self._watch)
 
     def meet(self, peer: NodeId, address: tuple[str, int]) -> None:
@@ -289,7 +289,7 @@ class Peers:
         self._addresses[peer] = address
         self.options = replace(self.options, members=tuple(sorted({*self.options.members, peer})))
         if self._begun:
-            self._begin_to_dial(peer)
+            self._start_dialling(peer)
 
     def forget(self, peer: NodeId) -> None:
         """Drop a node that was removed from the cluster."""
@@ -300,7 +300,7 @@ class Peers:
             if end.peer == peer:
                 end.connection.abort()
 
-    def _begin_to_dial(self, peer: NodeId) -> None:
+    def _start_dialling(self, peer: NodeId) -> None:
         if peer > self.options.node and peer not in self._dialling:
             self._dialling[peer] = [
                 asyncio.create_task(self._dial(peer, purpose), name=f"corgi dial {peer} {purpose}")
@@ -439,7 +439,7 @@ class Peers:
             await asyncio.sleep(delay * (0.5 + self._random.random()))
             delay = min(delay * 2, RETRY_MAX_S)
 
-    def _begin_to_knock(self) -> None:
+    def _start_knocking(self) -> None:
         """Knock at each node that should have dialled this one and has not."""
         own = self.options.node
         if self.level < levels.REPLICA_SETS or own not in self._addresses:
@@ -502,5 +502,5 @@ class Peers:
                     "node %d is not reading: closing its link with %d bytes unsent", peer, end.connection.waiting()
                 )
                 end.connection.abort()
-        self._begin_to_knock()
+        self._start_knocking()
         self._watching = self._turn.loop.call_later(WATCH_S, self._watch)

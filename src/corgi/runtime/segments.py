@@ -183,13 +183,13 @@ def open_segments(folder: Path, first: int = 1) -> Iterator[tuple[int, Buffer]]:
             os.posix_fadvise(fd, 0, size, os.POSIX_FADV_SEQUENTIAL)
             with mmap.mmap(-1, size) as content, memoryview(content) as view:
                 for start in range(0, size, MIB):
-                    _read_what_can_be_read(fd, view[start : start + MIB], start)
+                    _read_skipping_bad_blocks(fd, view[start : start + MIB], start)
                 yield number, view
         finally:
             os.close(fd)
 
 
-def _read_what_can_be_read(fd: int, into: memoryview, offset: int) -> None:
+def _read_skipping_bad_blocks(fd: int, into: memoryview, offset: int) -> None:
     """Fill ``into`` from ``offset``, leaving unreadable blocks as zeros. Raises any OSError other than EIO."""
     try:
         os.preadv(fd, [into], offset)

@@ -99,8 +99,8 @@ def assemble(
         memory_lost=folder.memory_lost,
         addresses={NodeId(member.node): member.client_address for member in everyone},
         kafka={
-            name: {NodeId(node): (address.host, address.port) for node, address in told.items()}
-            for name, told in config.kafka_advertised.items()
+            name: {NodeId(node): (address.host, address.port) for node, address in advertised.items()}
+            for name, advertised in config.kafka_advertised.items()
         },
         reached={NodeId(member.node): member.peer_address for member in everyone},
         labels={NodeId(member.node): member.label for member in everyone},
@@ -130,8 +130,8 @@ def assemble(
         notes=FolderWriter.of(folder),
         kafka=KafkaOptions(
             {
-                name: {NodeId(node): address for node, address in told.items()}
-                for name, told in config.kafka_advertised.items()
+                name: {NodeId(node): address for node, address in advertised.items()}
+                for name, advertised in config.kafka_advertised.items()
             },
             config.kafka_create_topics,
             config.kafka_partitions,

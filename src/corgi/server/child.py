@@ -44,7 +44,7 @@ def main() -> int:
             order.config,
             order.mode,
             software=order.software,
-            on_ready=lambda told: _report(Report(told)),
+            on_ready=lambda ready: _report(Report(ready)),
             stop_with_stdin=True,
             accept_loss=order.accept_loss,
         )

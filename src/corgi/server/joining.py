@@ -62,8 +62,8 @@ def check_newcomer(values: Mapping[str, Any], label: str = "", advertise: str = 
 
 def own_member(values: Mapping[str, Any], node: int, label: str, advertise: str) -> Known:
     """Return the member entry for a node whose configuration lists no members."""
-    told = _request(values, "", b"", label, advertise)
-    return _known(KnownNode(NodeId(node), told.place, told.advertised, label, told.kafka))
+    request = _request(values, "", b"", label, advertise)
+    return _known(KnownNode(NodeId(node), request.place, request.advertised, label, request.kafka))
 
 
 def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", advertise: str = "") -> NodeId:
@@ -131,7 +131,7 @@ def _request(values: Mapping[str, Any], word: str, incarnation: bytes, label: st
     listen = parse_address(str(values.get("listen", f"{LOOPBACK}:{NATIVE_PORT}")), what="listen")
     place = parse_address(advertise, what="--advertise") if advertise else listen
     kafka = parse_listeners(str(values.get("kafka_listen", "")), what="kafka_listen")
-    told = {name: (place.host if is_wildcard(at.host) else at.host, at.port) for name, at in kafka.items()}
+    advertised = {name: (place.host if is_wildcard(at.host) else at.host, at.port) for name, at in kafka.items()}
     if is_wildcard(place.host):
         what = f"other nodes cannot connect to the wildcard address {place}"
         raise CorgiError(
@@ -139,7 +139,7 @@ def _request(values: Mapping[str, Any], word: str, incarnation: bytes, label: st
             what,
             hint="set --advertise HOST:PORT to the address that other nodes use to reach this node",
         )
-    return JoinCluster(word, incarnation, (place.host, place.port), (place.host, place.port), label, told)
+    return JoinCluster(word, incarnation, (place.host, place.port), (place.host, place.port), label, advertised)
 
 
 async def _ask(seed: str, request: JoinCluster) -> JoinClusterReply:

@@ -44,10 +44,10 @@ def advertised(
     a listener, or if an address is a wildcard.
     """
     members = {number: text for number, text in members.items() if text != NONE}
-    told = {number: parse_listeners(text, what=f"kafka of member {number}") for number, text in members.items()}
+    reported = {number: parse_listeners(text, what=f"kafka of member {number}") for number, text in members.items()}
     found: dict[str, dict[int, Address]] = {}
     for name, own in listeners.items():
-        addresses = {number: at[name] for number, at in told.items() if name in at}
+        addresses = {number: at[name] for number, at in reported.items() if name in at}
         addresses.setdefault(node, own)
         for number in members:
             if number not in addresses:

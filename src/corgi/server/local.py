@@ -225,8 +225,8 @@ class LocalCluster:
             self._lock = lock_folder(folder)
             return self._settle_identity()
         except OSError as error:
-            told = f"the folder {folder} cannot be used: {error.strerror or error}"
-            raise CorgiError("invalid-configuration", told, hint="use a writable folder") from None
+            message = f"the folder {folder} cannot be used: {error.strerror or error}"
+            raise CorgiError("invalid-configuration", message, hint="use a writable folder") from None
 
     def host(self, number: int) -> str:
         """Return the host on which a node listens."""

@@ -105,8 +105,8 @@ def close_pipes(process: subprocess.Popen[str]) -> None:
 def _error_of(node: LocalNode) -> CorgiError:
     """Return the error that a node logged before it exited at startup."""
     text = node.log.read_text(encoding="utf-8", errors="replace")
-    told = list(_ERROR_LINE.finditer(text))
-    code = told[-1]["code"] if told else "closed"
-    message = told[-1]["message"] if told else "its process exited without an error message"
+    matches = list(_ERROR_LINE.finditer(text))
+    code = matches[-1]["code"] if matches else "closed"
+    message = matches[-1]["message"] if matches else "its process exited without an error message"
     known = BY_CODE[code].code if code in BY_CODE else "closed"
     return CorgiError(known, f"node {node.node}: {message}", hint=f"see {node.log}")

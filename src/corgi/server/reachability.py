@@ -20,8 +20,8 @@ async def alone(config: ServerConfig) -> str:
     found = await asyncio.gather(*[_connect_error(member.peer_address) for member in others])
     if not all(found):
         return ""
-    told = zip(others, found, strict=True)
-    return ", ".join(f"node {member.node} at {member.address}: {why}" for member, why in told)
+    results = zip(others, found, strict=True)
+    return ", ".join(f"node {member.node} at {member.address}: {why}" for member, why in results)
 
 
 async def was_removed(node: int, cluster: bytes, others: Iterable[Address]) -> bool:

@@ -112,15 +112,15 @@ class _NodeProcess:
         driver = assemble(config, folder, software=self._software, disk=self._disk, accept_loss=self._accept_loss)
         with self._signals():
             serving = asyncio.create_task(self._serve(driver))
-            told = asyncio.create_task(self._stop.wait())
+            stop_requested = asyncio.create_task(self._stop.wait())
             try:
-                await asyncio.wait({serving, told}, return_when=asyncio.FIRST_COMPLETED)
+                await asyncio.wait({serving, stop_requested}, return_when=asyncio.FIRST_COMPLETED)
                 if not serving.done():
                     logs.info("stopping", node=config.node)
                     await self._end(driver, serving)
                 await serving
             finally:
-                told.cancel()
+                stop_requested.cancel()
                 await driver.stop(0.0)
         logs.info("stopped", node=config.node)
         return 0

@@ -80,7 +80,7 @@ def parse_security(text: str, listeners: Sequence[str], *, users: bool) -> dict[
     if not text.strip():
         return dict.fromkeys(listeners, SASL_PLAINTEXT if users else PLAINTEXT)
     if "=" not in text:
-        return dict.fromkeys(listeners, _word(text.strip()))
+        return dict.fromkeys(listeners, _security_protocol(text.strip()))
     found: dict[str, str] = {}
     for part in filter(None, (piece.strip() for piece in text.split(","))):
         name, _, word = part.partition("=")
@@ -88,14 +88,14 @@ def parse_security(text: str, listeners: Sequence[str], *, users: bool) -> dict[
         if name in found or name not in listeners:
             why = "is listed twice" if name in found else f"is not one of {', '.join(listeners)}"
             raise CorgiError("invalid-argument", f"kafka_security = {text!r}: the listener {name!r} {why}")
-        found[name] = _word(word.strip())
+        found[name] = _security_protocol(word.strip())
     for name in listeners:
         if name not in found:
             raise CorgiError("invalid-argument", f"kafka_security = {text!r} does not name the listener {name!r}")
     return found
 
 
-def _word(word: str) -> str:
+def _security_protocol(word: str) -> str:
     if word not in (PLAINTEXT, SASL_PLAINTEXT):
         hint = f"{PLAINTEXT} or {SASL_PLAINTEXT}"
         if word in ("ssl", "sasl_ssl"):
@@ -158,8 +158,8 @@ def _user(entry: UserEntry) -> User:
         except CorgiError as error:
             raise CorgiError("invalid-argument", f"users: {entry.name!r}, {error.message}", hint=error.hint) from None
         if credential.mechanism in credentials:
-            told = f"users: {entry.name!r}, credential {i + 1} is a second one for {credential.mechanism}"
-            raise CorgiError("invalid-argument", told)
+            message = f"users: {entry.name!r}, credential {i + 1} is a second one for {credential.mechanism}"
+            raise CorgiError("invalid-argument", message)
         credentials[credential.mechanism] = credential
     return User(entry.name, credentials, entry.superuser)
 

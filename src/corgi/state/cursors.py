@@ -322,7 +322,7 @@ def read_checkpoint(batch: Buffer) -> tuple[CheckpointKey, bytes | None]:
         raise CorgiError("invalid-argument", "a record of __checkpoints does not decode") from None
 
 
-def look_at_checkpoint(key: bytes, value: bytes | None) -> tuple[CheckpointKey, CheckpointRecord | None] | None:
+def inspect_checkpoint(key: bytes, value: bytes | None) -> tuple[CheckpointKey, CheckpointRecord | None] | None:
     """Decode a stored record for a trace. Return only the key of a settlement, and None for an unknown format."""
     try:
         named: CheckpointKey = _key(key)

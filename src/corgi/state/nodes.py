@@ -115,7 +115,7 @@ def invite_change(digest: str, invite: Invite | None) -> Change:
     return _INVITE, digest, invite
 
 
-def place_change(group: GroupId, place: GroupPlacement | None) -> Change:
+def placement_change(group: GroupId, place: GroupPlacement | None) -> Change:
     return _PLACE, str(group), place
 
 
@@ -177,7 +177,7 @@ class Nodes:
                 if int(what) != self.view.version:
                     raise CorgiError("unsettled", "the nodes or placements were changed concurrently")
             else:
-                _change_place(view, GroupId(int(what)), value)
+                _change_placement(view, GroupId(int(what)), value)
         return view
 
     def commit(self, view: View) -> View:
@@ -239,7 +239,7 @@ def _change_invite(view: View, digest: str, invite: object) -> None:
     view.invites[digest] = invite
 
 
-def _change_place(view: View, group: GroupId, place: object) -> None:
+def _change_placement(view: View, group: GroupId, place: object) -> None:
     if place is None:
         view.places.pop(group, None)
         return

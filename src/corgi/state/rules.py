@@ -66,7 +66,7 @@ def apply_atomic(state: GroupState, value: Buffer, body_at: int, end: int) -> tu
         return (MALFORMED, error.message), ()
     verdict = _check_guards(state, data)
     if verdict is None:
-        return _done_before(state, value, data)
+        return _already_committed(state, value, data)
     if verdict[0]:
         return verdict, ()
     results: list[AppendResult] = []
@@ -87,7 +87,7 @@ def apply_atomic(state: GroupState, value: Buffer, body_at: int, end: int) -> tu
     return _DONE, tuple(results)
 
 
-def _done_before(state: GroupState, value: Buffer, data: Data) -> tuple[Verdict, tuple[AppendResult, ...]]:
+def _already_committed(state: GroupState, value: Buffer, data: Data) -> tuple[Verdict, tuple[AppendResult, ...]]:
     """Handle a command whose cursor is already at the target offset.
 
     The producer sequences of its result batches show whether this command moved the cursor. Without group membership,

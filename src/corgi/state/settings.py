@@ -78,7 +78,7 @@ def check_settings(config: Mapping[str, str] | Mapping[str, str | None]) -> None
             check_setting(key, value)
 
 
-def check_together(config: Mapping[str, str]) -> None:
+def check_compatible(config: Mapping[str, str]) -> None:
     """Raise CorgiError "invalid-argument" if a topic's settings conflict with each other."""
     if has_queues(config) and compacted(config):
         raise CorgiError(
@@ -183,8 +183,8 @@ def has_queues(config: Mapping[str, str]) -> bool:
 def queue_limits(config: Mapping[str, str]) -> tuple[int, int]:
     """Return the maximum length of a queue and the maximum age in ms. Each is UNLIMITED if unset."""
     limits = [_integer(config[key]) if key in config else None for key in QUEUE_LIMITS]
-    most, age_ms = (UNLIMITED if limit is None or limit < 1 else limit for limit in limits)
-    return most, age_ms
+    max_messages, age_ms = (UNLIMITED if limit is None or limit < 1 else limit for limit in limits)
+    return max_messages, age_ms
 
 
 def keeps_expired(config: Mapping[str, str]) -> bool:

@@ -282,7 +282,7 @@ class SettledSets:
             present = self._prepare(key, present, settlement, log)
         if present.floor < log.start:  # deleted messages count as settled
             pieces = dict(present.pieces)
-            present = present._replace(floor=_risen(log.start, pieces), pieces=pieces or NOTHING)
+            present = present._replace(floor=_advance_floor(log.start, pieces), pieces=pieces or NOTHING)
         after = settle(present, settlement, log.end, level)
         if settlement.reopened:
             self.changed.reopened.append((key, settlement.reopened))
@@ -316,7 +316,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
     if settlement.done or settlement.reopened:
         changed = dict(pieces)
         _add_done(settled, settlement, changed, end)
-        floor = _risen(_reopen(floor, settlement.reopened, changed, end), changed)
+        floor = _advance_floor(_reopen(floor, settlement.reopened, changed, end), changed)
         pieces = changed or NOTHING
     if settlement.tries or settlement.given or (tries and settlement.done):
         tries = _retries_after(Settled(floor, pieces, tries), settlement, end, level)
@@ -340,7 +340,7 @@ def _add_done(settled: Settled, settlement: Settlement, pieces: dict[int, int], 
             raise CorgiError("invalid-argument", "the ranges of a settlement must be sorted and must not overlap")
         if stop > end:
             raise CorgiError("offset-out-of-range", f"cannot settle up to offset {stop}: the partition ends at {end}")
-        if settlement.once and _anything_done(settled, first, stop):
+        if settlement.once and _any_settled(settled, first, stop):
             raise CorgiError("checkpoint-moved", f"some messages from {first} to {stop} are already settled")
         last = stop
         first = max(first, settled.floor)
@@ -388,7 +388,7 @@ def _retries_after(settled: Settled, settlement: Settlement, end: Offset, level:
     return table.updated(entries) if entries else table
 
 
-def _anything_done(settled: Settled, first: int, end: int) -> bool:
+def _any_settled(settled: Settled, first: int, end: int) -> bool:
     if first < settled.floor:
         return True
     numbers = range(first >> PIECE_BITS, (end - 1 >> PIECE_BITS) + 1)
@@ -414,7 +414,7 @@ def _add(pieces: dict[int, int], first: int, end: int) -> None:
         first = stop
 
 
-def _risen(floor: Offset, pieces: dict[int, int]) -> Offset:
+def _advance_floor(floor: Offset, pieces: dict[int, int]) -> Offset:
     """Return the first unsettled offset from ``floor`` on, and delete the pieces below it."""
     floor = Settled(floor, pieces).next_open(floor)
     for number in [number for number in pieces if number < floor >> PIECE_BITS]:

@@ -126,9 +126,9 @@ def _unit(topic: int, partition: int, number: int) -> None:
     check_range("slice", number, 0, SLICES_MAX - 1)
 
 
-def _count(what: str, count: int, most: int) -> None:
-    if count > most:
-        raise CorgiError("invalid-argument", f"a request may have at most {most} {what}, not {count}")
+def _count(what: str, count: int, maximum: int) -> None:
+    if count > maximum:
+        raise CorgiError("invalid-argument", f"a request may have at most {maximum} {what}, not {count}")
 
 
 GROUP_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {

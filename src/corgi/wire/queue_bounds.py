@@ -58,7 +58,7 @@ def _numbers(message: q.StopWork | q.StillWorking) -> None:
     check_range("numbers", len(message.numbers), 0, NUMBERS_MAX)
 
 
-def _still(message: q.StillWorking) -> None:
+def _still_working(message: q.StillWorking) -> None:
     _numbers(message)
     check_range("numbers", len(message.whole), 0, NUMBERS_MAX)
     check_range("messages begun", len(message.begun), 0, NUMBERS_MAX)
@@ -82,7 +82,7 @@ QUEUE_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {
     q.Work: _work,
     q.SettleMessages: _settle,
     q.StopWork: _numbers,
-    q.StillWorking: _still,
+    q.StillWorking: _still_working,
     q.FindQueues: _find,
     q.FindHotQueues: _find_hot,
 }

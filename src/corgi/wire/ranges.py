@@ -16,9 +16,9 @@ def check_partition(topic: int, partition: int) -> None:
     check_range("partition", partition, 0, PARTITIONS_MAX - 1)
 
 
-def check_range(name: str, value: int, least: int, most: int) -> None:
-    if not least <= value <= most:
-        raise CorgiError("invalid-argument", f"{name} is {value}; it must be from {least} to {most}")
+def check_range(name: str, value: int, minimum: int, maximum: int) -> None:
+    if not minimum <= value <= maximum:
+        raise CorgiError("invalid-argument", f"{name} is {value}; it must be from {minimum} to {maximum}")
 
 
 def check_text(name: str, value: str) -> None:

@@ -138,9 +138,9 @@ def _timeout(timeout_ms: int) -> None:
     check_range("timeout_ms", timeout_ms, 1, TIMEOUT_MS_MAX)
 
 
-def _count(what: str, count: int, most: int) -> None:
-    if count > most:
-        raise CorgiError("invalid-argument", f"a request may have at most {most} {what}, not {count}")
+def _count(what: str, count: int, maximum: int) -> None:
+    if count > maximum:
+        raise CorgiError("invalid-argument", f"a request may have at most {maximum} {what}, not {count}")
 
 
 TRANSACTION_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {

@@ -249,12 +249,14 @@ def test_a_restarted_peer_is_listened_to_first(detector: FailureDetector, clock:
 
 def test_a_leader_that_is_heard_and_hears_nobody_tells_so_itself(detector: FailureDetector, clock: TestClock) -> None:
     group = GroupId(0)
-    assert not detector.out_of_touch(PEER, group, BALLOT), "nothing was heard: silence is judged elsewhere"
+    assert not detector.reports_stale_quorum(PEER, group, BALLOT), "nothing was heard: silence is judged elsewhere"
     detector.on_heartbeat(PEER, beat(clock, 1, age=299))
-    assert not detector.out_of_touch(PEER, group, BALLOT)
+    assert not detector.reports_stale_quorum(PEER, group, BALLOT)
     detector.on_heartbeat(PEER, beat(clock, 2, age=300))
-    assert detector.out_of_touch(PEER, group, BALLOT)
+    assert detector.reports_stale_quorum(PEER, group, BALLOT)
     assert detector.linked(PEER)
-    assert not detector.out_of_touch(PEER, group, make_ballot(5, PEER)), "that was said of an earlier leadership"
+    assert not detector.reports_stale_quorum(PEER, group, make_ballot(5, PEER)), (
+        "that was said of an earlier leadership"
+    )
     detector.on_heartbeat(PEER, beat(clock, 3, age=-1))
-    assert not detector.out_of_touch(PEER, group, BALLOT), "it does not lead, which is told otherwise"
+    assert not detector.reports_stale_quorum(PEER, group, BALLOT), "it does not lead, which is told otherwise"

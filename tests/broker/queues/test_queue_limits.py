@@ -8,7 +8,7 @@ from tests.broker.queues.queue_world import GROUP, TOPIC, World
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, Offset
 from corgi.broker.queues import limits
-from corgi.state.settings import check_together, queue_limits
+from corgi.state.settings import check_compatible, queue_limits
 from corgi.wire.messages import AlterTopic, CreateTopic
 from corgi.wire.queue_messages import SettleMessages
 
@@ -128,9 +128,9 @@ def test_a_dead_letter_topic_with_a_small_limit_still_gets_the_expired_message()
 
 def test_only_topics_with_queues_have_them() -> None:
     with pytest.raises(CorgiError, match="need a topic with queues"):
-        check_together({"queue_age_ms": "1"})
-    check_together({"queue_age_ms": "-1"})
-    check_together({"queue_age_ms": "1", "queues": "true"})
+        check_compatible({"queue_age_ms": "1"})
+    check_compatible({"queue_age_ms": "-1"})
+    check_compatible({"queue_age_ms": "1", "queues": "true"})
     assert queue_limits({"queue_messages_max": "7"}) == (7, -1)
 
 

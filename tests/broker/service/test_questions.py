@@ -10,11 +10,11 @@ from corgi.base import errors
 from corgi.base.command import CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GROUPS, GroupId, NodeId
-from corgi.broker.consumers.questions import NAMES, NamesOf
+from corgi.broker.consumers.queries import NAMES, NamesOf
 from corgi.broker.service.answers import PART_BYTES
 from corgi.broker.service.new_producers import LOG_TIME
 from corgi.broker.service.producer_ids import COUNTER_BITS, EPOCH_MS, NODE_BITS
-from corgi.broker.service.questions import ASKED_MAX, QueryResults
+from corgi.broker.service.queries import ASKED_MAX, QueryResults
 from corgi.paxos.messages import Answer, Question
 from corgi.state.consumer_groups import encode_group
 from corgi.wire import messages as m
@@ -66,8 +66,8 @@ class Connection:
 
 def ask(cluster: Cluster, node: NodeId, group: int = 0, timeout_s: float = 5.0, *, current: bool = True) -> Heard:
     told = Heard()
-    questions = cluster.nodes[node].services.questions
-    questions.ask(None, NAMES, {GroupId(group): ALL}, timeout_s, told.all.append, current=current)
+    queries = cluster.nodes[node].services.queries
+    queries.ask(None, NAMES, {GroupId(group): ALL}, timeout_s, told.all.append, current=current)
     return told
 
 
@@ -193,22 +193,22 @@ def test_questions_of_one_turn_share_a_barrier() -> None:
     node = OneNode()
     found: list[QueryResults[Any]] = []
     for _ in range(3):
-        node.services.questions.ask(None, NAMES, {GroupId(1): ALL, GroupId(2): ALL}, 5.0, found.append)
+        node.services.queries.ask(None, NAMES, {GroupId(1): ALL, GroupId(2): ALL}, 5.0, found.append)
     assert [(group, kind) for group, kind, *_ in node.submitted] == [(1, CommandKind.BARRIER), (2, CommandKind.BARRIER)]
     node.turn()
     assert [sorted(told.rows) for told in found] == [[1, 2]] * 3
-    node.services.questions.ask(None, NAMES, {GroupId(1): ALL}, 5.0, found.append)
+    node.services.queries.ask(None, NAMES, {GroupId(1): ALL}, 5.0, found.append)
     assert len(node.submitted) == 1, "that barrier was passed before"
 
 
 def test_a_client_takes_its_questions_along_and_has_so_many_at_most() -> None:
     node = OneNode()
     client, found = node.client(), []
-    questions = node.services.questions
+    queries = node.services.queries
     for _ in range(ASKED_MAX):
-        questions.ask(client, NAMES, {GroupId(1): ALL}, 5.0, found.append)
+        queries.ask(client, NAMES, {GroupId(1): ALL}, 5.0, found.append)
     with pytest.raises(CorgiError, match="pending queries") as refused:
-        questions.ask(client, NAMES, {GroupId(1): ALL}, 5.0, found.append)
+        queries.ask(client, NAMES, {GroupId(1): ALL}, 5.0, found.append)
     assert refused.value.code == "overloaded"
     client.close()
     node.turns()
@@ -272,7 +272,7 @@ def test_an_answer_to_an_earlier_life_of_a_node_is_not_taken_for_another() -> No
     cluster.start(TWO)
     cluster.run(0.05)
     told: list[QueryResults[Any]] = []
-    cluster.nodes[TWO].services.questions.ask(None, LOG_TIME, {GroupId(0): None}, 5.0, told.append)
+    cluster.nodes[TWO].services.queries.ask(None, LOG_TIME, {GroupId(0): None}, 5.0, told.append)
     cluster.settle()
     cluster.wals[ONE].held = cluster.wals[THREE].held = False
     cluster.run(0.5)
@@ -287,7 +287,7 @@ def test_a_question_does_not_wait_as_long_as_a_more_patient_one_of_its_turn() ->
     cluster.run(0.5)
     cluster.kill(2)
     cluster.kill(3)
-    answers, patient, hasty = cluster.nodes[1].services.questions._answers, [], []
+    answers, patient, hasty = cluster.nodes[1].services.queries._answers, [], []
     answers.confirm(0, 5.0, patient.append)
     answers.confirm(0, 0.5, hasty.append)
     cluster.run(0.7)

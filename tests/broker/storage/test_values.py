@@ -155,11 +155,11 @@ def test_a_value_on_its_way_to_the_disk_is_not_missing() -> None:
     story.values.chosen(G, S, CHOSEN)
     story.values.applied(G, S, 1, [])
     assert story.values.tables[G].missing == 1
-    assert story.values.on_its_way(G, S)
-    assert story.values.to_come == 0
+    assert story.values.is_being_written(G, S)
+    assert story.values.missing_count == 0
     story.placed(CHOSEN)
-    assert not story.values.on_its_way(G, S)
-    assert story.values.tables[G].missing == story.values.to_come == 0
+    assert not story.values.is_being_written(G, S)
+    assert story.values.tables[G].missing == story.values.missing_count == 0
 
 
 def dropped(count: int) -> Dropped:
@@ -193,10 +193,10 @@ def test_a_damaged_value_that_a_restart_begins_with_is_wanted() -> None:
     story = damaged_story(covered=Slot(0))
     story.values.damaged(G, S, Position(200))
     assert story.wanted == [S]
-    assert not story.values.let_go(G, S)
+    assert not story.values.forget_unneeded(G, S)
     assert story.values.readable(G) == 0
     story.values.covered[G] = S
-    assert story.values.let_go(G, S), "a snapshot made it needless"
+    assert story.values.forget_unneeded(G, S), "a snapshot made it needless"
 
 
 def test_nothing_is_let_go_before_all_that_lives_is_counted() -> None:
@@ -206,10 +206,10 @@ def test_nothing_is_let_go_before_all_that_lives_is_counted() -> None:
     story.values.damaged(G, S, Position(200))
     assert story.wanted == [S]
     story.values.recount(2)
-    assert not story.values.let_go(G, S)
+    assert not story.values.forget_unneeded(G, S)
     story.values.recount(1)
     assert not story.values.counting
-    assert not story.values.let_go(G, S), "an index names it"
+    assert not story.values.forget_unneeded(G, S), "an index names it"
     assert story.values.tables[G].missing == 1
 
 
@@ -294,7 +294,7 @@ def test_a_vote_that_reaches_the_disk_after_a_snapshot_overtook_it_is_kept() -> 
     story.placed(CHOSEN)
     assert story.values.faulty[G] == {S: Faulty(Position(300), len(CHOSEN), Ballot(1), proven=False)}
     story.values.tables[G].release(S, 1)
-    assert story.values.let_go(G, S)
+    assert story.values.forget_unneeded(G, S)
 
 
 @pytest.mark.parametrize("again", [True, False])
@@ -306,6 +306,6 @@ def test_a_vote_that_was_written_again_is_read_where_it_is_whole(again: bool) ->
     copy.position, copy.length = Position(900), len(CHOSEN)
     story.values.placed(copy)
     story.chosen(CHOSEN)
-    assert story.values.on_its_way(G, S) == (not again)
+    assert story.values.is_being_written(G, S) == (not again)
     if again:
         assert story.read() == CHOSEN

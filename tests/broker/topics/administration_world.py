@@ -80,7 +80,7 @@ class Node:
         done: Callable[[Outcome], None],
         *,
         timeout_s: float,
-        makes_room: bool = False,
+        frees_space: bool = False,
     ) -> None:
         self.counter += 1
         deadline = self.clock.now() + timeout_s

@@ -22,7 +22,7 @@ from corgi.state.index import PartitionLog
 from corgi.state.machine import Machine
 from corgi.state.outcomes import Outcome
 from corgi.state.reclaim import Rewrite, encode_reclaim
-from corgi.state.settings import check_level, check_settings, check_together, cleanup_groups
+from corgi.state.settings import check_compatible, check_level, check_settings, cleanup_groups
 from corgi.state.settled import PIECE, SettledKey, Settlement, encode_settlement, ranges_of
 from corgi.state.snapshot import Capture, Restorer
 from corgi.state.transaction_rules import encode_marker, encode_transaction_open
@@ -275,7 +275,7 @@ def test_a_full_disk_still_drops_whole_batches(monkeypatch: pytest.MonkeyPatch) 
     submit = node.submit
 
     def submit_if_it_frees(group: GroupId, kind: CommandKind, body: bytes, done: Any, **options: Any) -> None:
-        if kind == CommandKind.RECLAIM and not options["makes_room"]:
+        if kind == CommandKind.RECLAIM and not options["frees_space"]:
             node.later(lambda: done(Outcome(node.origin, 0, errors.DISK_FULL, (), -1)))
         else:
             submit(group, kind, body, done, **options)
@@ -335,7 +335,7 @@ def test_random_settlements_with_restarts_lose_nothing_and_leave_nothing(seed: i
 def test_invalid_settings_are_refused(config: dict[str, str], complaint: str) -> None:
     def check() -> None:
         check_settings(config)
-        check_together(config)
+        check_compatible(config)
 
     with pytest.raises(errors.CorgiError, match=complaint):
         check()

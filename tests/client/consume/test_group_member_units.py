@@ -74,7 +74,7 @@ async def test_a_unit_that_is_given_back_begins_at_its_cursor_and_not_where_it_w
     member._shell = cast(Any, SimpleNamespace(loop=asyncio.get_running_loop()))
     member.streams = cast(Any, SimpleNamespace(attach=begun.set_result))
     key = (TopicId(1), 0, 0)
-    member.given_back(key, Assigned("t", TopicId(1), 0, 0, 1, 3, 45, (), ""))
+    member.regained(key, Assigned("t", TopicId(1), 0, 0, 1, 3, 45, (), ""))
     assert member.units[key].state is UnitState.STARTING
     assert (await begun).progress.position == 50
 
@@ -86,7 +86,7 @@ def test_nothing_is_stored_for_a_unit_that_is_gone_though_a_handler_of_it_ends_o
     committer = Committer(shell, "g", lambda: "me", 0.0, cast(Any, None))
     unit = AssignedUnit(SETTLER, "t", (TopicId(1), 0, 0), 1, 0, "")
     unit.begin(0)
-    unit.progress.hand_out([0, 1], 2)
+    unit.progress.register_received([0, 1], 2)
     unit.end()
     committer.touch(unit)
     committer.touch(unit, now=True)

@@ -55,7 +55,7 @@ class Member:
     def gained(self, unit: Unit, assigned: Assigned) -> None:
         self.told.append(("gained", unit[1]))
 
-    def given_back(self, unit: Unit, assigned: Assigned) -> None:
+    def regained(self, unit: Unit, assigned: Assigned) -> None:
         self.told.append(("given back", unit[1]))
 
     def revoked(self, unit: Unit) -> None:

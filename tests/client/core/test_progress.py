@@ -51,7 +51,7 @@ def test_a_checkpoint_covers_what_is_done_and_nothing_else_also_across_restarts(
         while offset not in looked_at and left:
             batch = left.pop(0)
             expected = [at for at in batch if at not in done]
-            assert list(progress.hand_out(batch, batch[-1] + 1)) == expected
+            assert list(progress.register_received(batch, batch[-1] + 1)) == expected
             looked_at += batch
         assert progress.done(offset) == (offset not in done)
         done.add(offset)
@@ -84,7 +84,7 @@ def test_what_is_taken_back_is_to_be_done_and_nothing_else(position: int, first:
 
 def test_when_all_is_done_the_checkpoint_is_the_position_behind_holes() -> None:
     progress = Progress(5)
-    progress.hand_out([7, 9], 20)
+    progress.register_received([7, 9], 20)
     assert progress.checkpoint() == (7, ())
     assert progress.done(9)
     assert progress.checkpoint() == (7, ((8, 20),))
@@ -94,7 +94,7 @@ def test_when_all_is_done_the_checkpoint_is_the_position_behind_holes() -> None:
 
 def test_what_was_never_handed_out_is_not_done() -> None:
     progress = Progress(0)
-    progress.hand_out([0, 1], 2)
+    progress.register_received([0, 1], 2)
     assert not progress.done(2)
     assert not progress.done(-1)
     assert progress.checkpoint() == (0, ())
@@ -102,7 +102,7 @@ def test_what_was_never_handed_out_is_not_done() -> None:
 
 def test_a_position_inside_a_restored_range_is_carried_to_its_end() -> None:
     progress = Progress(0, [(2, 10)])
-    assert list(progress.hand_out([0, 1, 2, 3], 4)) == [0, 1]
+    assert list(progress.register_received([0, 1, 2, 3], 4)) == [0, 1]
     assert progress.checkpoint() == (0, ((2, 10),))
     assert progress.done(0)
     assert progress.done(1)
@@ -111,7 +111,7 @@ def test_a_position_inside_a_restored_range_is_carried_to_its_end() -> None:
 
 def test_ranges_are_bounded_and_the_lowest_are_told() -> None:
     progress = Progress(0)
-    progress.hand_out(range(4 * RANGES_MAX), 4 * RANGES_MAX)
+    progress.register_received(range(4 * RANGES_MAX), 4 * RANGES_MAX)
     for offset in range(1, 4 * RANGES_MAX, 2):
         progress.done(offset)
     offset, ranges = progress.checkpoint()
@@ -123,7 +123,7 @@ def test_a_key_that_is_blocked_for_long_costs_one_range_and_not_one_for_each_rec
     progress = Progress(0)
     for at in range(0, 100_000, 1_000):
         offsets = range(at, at + 1_000)
-        progress.hand_out(offsets, at + 1_000)
+        progress.register_received(offsets, at + 1_000)
         for offset in offsets:
             if offset != 17:
                 progress.done(offset)
@@ -174,8 +174,8 @@ def test_slices_spread_the_keys_of_one_partition() -> None:
 
 def test_a_commit_reports_each_handled_offset_once_and_no_others() -> None:
     progress = Progress(5, [(7, 8)])
-    progress.hand_out([5, 6, 7, 8], 9)
-    progress.hand_out([20, 21], 22)  # retention has deleted 9 to 19
+    progress.register_received([5, 6, 7, 8], 9)
+    progress.register_received([20, 21], 22)  # retention has deleted 9 to 19
     for offset in (6, 8, 20):
         progress.done(offset)
     assert progress.take_handled(progress.checkpoint()) == ((6, 7), (8, 9), (20, 21))

@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 
 import corgi
-from corgi.client.trace.context import follow_trace, passed_on, trace_of
+from corgi.client.trace.context import follow_trace, trace_of, with_current_trace
 
 TRACE = {"traceparent": b"00-" + b"1" * 32 + b"-" + b"2" * 16 + b"-01", "tracestate": b"ot=th:8"}
 
@@ -121,7 +121,7 @@ def test_the_synchronous_api_continues_the_trace(servers: str, name: str) -> Non
 async def test_a_message_with_its_own_parent_gets_no_foreign_state() -> None:
     follow_trace(trace_of(TRACE.items()))
     try:
-        assert passed_on([("traceparent", b"other")]) == [("traceparent", b"other")]
+        assert with_current_trace([("traceparent", b"other")]) == [("traceparent", b"other")]
     finally:
         follow_trace(None)
 

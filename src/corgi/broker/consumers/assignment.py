@@ -21,7 +21,7 @@ ASSIGNORS = (UNIFORM, RANGE)
 STEP = 250  # units or members processed in one step
 
 
-class _Takers:
+class _MemberHeap:
     """A heap of members with the same subscriptions, least loaded first. Entries may be stale, and are fixed on use."""
 
     __slots__ = ("_heap", "_load")
@@ -80,12 +80,12 @@ def assigning(
             continue
         held[owner].setdefault(topic, []).append(unit)
         load[owner] += 1
-    alike: dict[tuple[str, ...], _Takers] = {}
-    takers: dict[TopicId, _Takers] = {}
+    alike: dict[tuple[str, ...], _MemberHeap] = {}
+    takers: dict[TopicId, _MemberHeap] = {}
     for topic, members in subscribers.items():
         names = tuple(members)
         if names not in alike:
-            alike[names] = _Takers(names, load)
+            alike[names] = _MemberHeap(names, load)
         takers[topic] = alike[names]
     for work, unit in enumerate(free, start=1):
         if not work % STEP:
@@ -138,7 +138,7 @@ def _subscribers(subscriptions: Subscriptions) -> Generator[None, None, dict[Top
 
 
 def _even_out(
-    takers: Mapping[TopicId, _Takers], held: dict[str, dict[TopicId, list[Unit]]], load: dict[str, int]
+    takers: Mapping[TopicId, _MemberHeap], held: dict[str, dict[TopicId, list[Unit]]], load: dict[str, int]
 ) -> Generator[None, None, bool]:
     """Move units one at a time away from the most loaded member. Return whether any moved."""
     givers = [(-count, member) for member, count in load.items()]

@@ -16,7 +16,7 @@ from corgi.base.ids import CHECKPOINTS, GroupId, Offset, TopicId
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.coordinator import Coordinator
-from corgi.broker.consumers.questions import GroupProgress
+from corgi.broker.consumers.queries import GroupProgress
 from corgi.broker.consumers.terms import Term, Terms
 from corgi.broker.service.all_of import AllOf, Done
 from corgi.broker.service.host import ServiceHost
@@ -34,10 +34,10 @@ COMMANDS_COST = 3  # step cost of the two commands per unit
 def _retriable(done: Done) -> Done:
     """Make fencing errors retryable, since they may come from a late claim of an earlier coordinator."""
 
-    def told(error: int, text: str) -> None:
+    def on_result(error: int, text: str) -> None:
         done(errors.UNSETTLED if error == errors.CONSUMER_FENCED else error, text)
 
-    return told
+    return on_result
 
 
 class GroupChanges:

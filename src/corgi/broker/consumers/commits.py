@@ -72,16 +72,18 @@ class Commits(Service):
         answer = _Answer(client, correlation, message)
         patience_s = timeout_s(message.timeout_ms)
         if message.results:
-            self._together(answer, message, payload, patience_s)
+            self._commit_with_results(answer, message, payload, patience_s)
             answer.done()
         else:
-            self._host.steps.run_in_line(client, self._in_parts(answer, message, patience_s))
+            self._host.steps.run_serially(client, self._in_parts(answer, message, patience_s))
 
     def _in_parts(self, answer: _Answer, message: Commit, patience_s: float) -> Iterator[None]:
-        yield from in_parts(message.entries, lambda first, some: self._apart(answer, message, first, some, patience_s))
+        yield from in_parts(
+            message.entries, lambda first, some: self._commit_without_results(answer, message, first, some, patience_s)
+        )
         answer.done()
 
-    def _apart(
+    def _commit_without_results(
         self, answer: _Answer, message: Commit, first: int, entries: Sequence[CommitEntry], patience_s: float
     ) -> None:
         """Submit checkpoints without results. ``first`` is the index of ``entries[0]`` in the message."""
@@ -102,13 +104,13 @@ class Commits(Service):
         for group, (places, appends) in plain.items():
             self._submit(answer, group, places, encode_data(appends), patience_s)
 
-    def _together(self, answer: _Answer, message: Commit, payload: memoryview, patience_s: float) -> None:
+    def _commit_with_results(self, answer: _Answer, message: Commit, payload: memoryview, patience_s: float) -> None:
         group, appends = self._results(message, payload)
         for entry in message.entries:
             if entry.version == ANY_VERSION:
                 raise CorgiError("invalid-argument", "a checkpoint with results must name the version that it replaces")
             if self._router.to_write(entry.topic, entry.partition).group != group:
-                raise _scattered(entry.topic, entry.partition, group)
+                raise _wrong_group_error(entry.topic, entry.partition, group)
             appends.append((CHECKPOINTS, int(group), self._batch(message, entry, group)))
         guards = [_guard(message, entry) for entry in message.entries]
         body = encode_data(appends, guards)
@@ -145,7 +147,7 @@ class Commits(Service):
             place = self._router.to_write(topic, partition)
             check_writable(place, batch)
             if place.group != group:
-                raise _scattered(topic, partition, group)
+                raise _wrong_group_error(topic, partition, group)
             appends.append((topic, partition, batch))
         return group, appends
 
@@ -179,7 +181,7 @@ def _guard(message: Commit, entry: CommitEntry) -> tuple[int, bytes]:
     )  # fmt: skip
 
 
-def _scattered(topic: TopicId, partition: int, group: GroupId) -> CorgiError:
+def _wrong_group_error(topic: TopicId, partition: int, group: GroupId) -> CorgiError:
     return CorgiError(
         "invalid-argument",
         f"partition {partition} of topic {topic} is not in the input's Paxos group {group}",

@@ -20,7 +20,7 @@ from corgi.base.ports import ClientSession
 from corgi.broker.consumers.assignment import Unit
 from corgi.broker.consumers.group import INTERVAL_MS_MAX, PATROL_S, Claim, ConsumerGroup
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
-from corgi.broker.consumers.questions import (
+from corgi.broker.consumers.queries import (
     CURSORS,
     OPEN,
     SETTLED,
@@ -34,7 +34,7 @@ from corgi.broker.consumers.questions import (
 from corgi.broker.consumers.records import StoredGroup, decode_record, encode_members
 from corgi.broker.consumers.terms import Records, Term, Terms
 from corgi.broker.service.host import ServiceHost, log_in
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.service import Service
 from corgi.state.commands import Owner
 from corgi.state.cursors import NEW
@@ -55,9 +55,9 @@ QUERY_S = 5.0  # timeout for queries about a group's progress
 class Coordinator(Service):
     """Coordinates the consumer groups stored in the Paxos groups that this node leads."""
 
-    def __init__(self, host: ServiceHost, questions: Questions, terms: Terms) -> None:
+    def __init__(self, host: ServiceHost, queries: Queries, terms: Terms) -> None:
         self._host = host
-        self._questions = questions
+        self._queries = queries
         self._terms = terms
         self._check_at = 0.0
         self._unchecked: list[tuple[Term, ConsumerGroup]] = []  # groups not yet checked in this round
@@ -108,14 +108,14 @@ class Coordinator(Service):
         for topic, partition, _ in () if group is None else group.units:
             if topic in topics.by_id:
                 shared.setdefault(topics.group_of(topic, partition), {})[topic, partition] = None
-        questions = self._questions
-        everywhere = questions.everywhere()
+        queries = self._queries
+        everywhere = queries.everywhere()
 
         def with_cursors(cursors: QueryResults[PartitionCursors]) -> None:
-            done = partial(told, cursors)
-            questions.ask(client, SETTLED, dict.fromkeys(everywhere, name), QUERY_S, done, current=False)
+            done = partial(on_result, cursors)
+            queries.ask(client, SETTLED, dict.fromkeys(everywhere, name), QUERY_S, done, current=False)
 
-        def told(cursors: QueryResults[PartitionCursors], settled: QueryResults[SettledIn]) -> None:
+        def on_result(cursors: QueryResults[PartitionCursors], settled: QueryResults[SettledIn]) -> None:
             try:
                 cursors.check()
                 settled.check()
@@ -124,7 +124,7 @@ class Coordinator(Service):
                 refuse(error)
 
         asked = {number: CursorsOf(name, tuple(shared.get(number, ())), elsewhere=True) for number in everywhere}
-        questions.ask(client, CURSORS, asked, QUERY_S, with_cursors, current=False)
+        queries.ask(client, CURSORS, asked, QUERY_S, with_cursors, current=False)
 
     def touch(self, name: str) -> None:
         """Schedule the group to be driven, after a change made elsewhere."""
@@ -308,13 +308,13 @@ class Coordinator(Service):
             client.reply(correlation, reply)
             return
 
-        def told(assignment: tuple[Assigned, ...], error: int) -> None:
+        def on_result(assignment: tuple[Assigned, ...], error: int) -> None:
             if term.ended or error:
                 _refuse(client, correlation, error_from_number(error or NOT_LEADER))
             elif not client.closed:
                 client.reply(correlation, replace(reply, assignment=assignment))
 
-        self._assignment(term, group.name, dict(member.shown), told)
+        self._assignment(term, group.name, dict(member.shown), on_result)
 
     def _assignment(
         self,
@@ -335,7 +335,7 @@ class Coordinator(Service):
             if topic in topics.by_id:
                 asked.setdefault(topics.group_of(topic, partition), {})[topic, partition] = None
 
-        def told(found: QueryResults[PartitionCursors]) -> None:
+        def on_result(found: QueryResults[PartitionCursors]) -> None:
             if found.errors:
                 self._terms.probe(term, found.errors)
                 then((), found.error)
@@ -357,8 +357,8 @@ class Coordinator(Service):
                 )  # fmt: skip
             then(tuple(assigned), OK)
 
-        questions = {number: CursorsOf(name, tuple(some)) for number, some in asked.items()}
-        self._questions.ask(None, CURSORS, questions, QUERY_S, told, current=current)
+        queries = {number: CursorsOf(name, tuple(some)) for number, some in asked.items()}
+        self._queries.ask(None, CURSORS, queries, QUERY_S, on_result, current=current)
 
     # -- driving --------------------------------------------------------------------------------------------------
 
@@ -406,7 +406,7 @@ class Coordinator(Service):
         wanted: set[TopicId] = set().union(*subscriptions.values()) if subscriptions else set()
         key = (frozenset(wanted), group.slices)
         if group.units_of != key and group.units_asked != key:
-            self._ask_units(term, group, key)
+            self._query_units(term, group, key)
         if group.units_of == key:
             group.planned_at = self._host.clock.now()
             group.plan(subscriptions)
@@ -418,7 +418,7 @@ class Coordinator(Service):
             for name, member in group.members.items()
         }
 
-    def _ask_units(self, term: Term, group: ConsumerGroup, key: tuple[frozenset[TopicId], int]) -> None:
+    def _query_units(self, term: Term, group: ConsumerGroup, key: tuple[frozenset[TopicId], int]) -> None:
         """Find the units of the open partitions of these topics: locally if possible, otherwise from their leaders."""
         topics, slices = self._topics, range(max(group.slices, 1))
         known: list[Partition] = []
@@ -431,7 +431,7 @@ class Coordinator(Service):
                 here = log_in(self._host.groups[number], *place) is not None
                 (known if here else asked.setdefault(number, [])).append(place)
 
-        def told(found: QueryResults[Partitions]) -> None:
+        def on_result(found: QueryResults[Partitions]) -> None:
             if group.units_asked is not key:
                 return  # the topics have changed in the meantime
             group.units_asked = None
@@ -446,8 +446,8 @@ class Coordinator(Service):
             term.dirty[group.name] = None
 
         group.units_asked = key
-        questions = {number: Partitions(tuple(some)) for number, some in asked.items()}
-        self._questions.ask(None, OPEN, questions, QUERY_S, told, current=False)
+        queries = {number: Partitions(tuple(some)) for number, some in asked.items()}
+        self._queries.ask(None, OPEN, queries, QUERY_S, on_result, current=False)
 
     def _claim(self, term: Term, group: ConsumerGroup, claim: Claim) -> None:
         def ended(error: int) -> None:

@@ -81,7 +81,7 @@ class Member:
         self.epochs: MemberEpochs | None = None
         self.replaced: frozenset[str] = frozenset()  # earlier members of the same instance, whose units it inherits
 
-    def dies_at(self) -> float:
+    def expires_at(self) -> float:
         silent = self.heard_at + self.stored.session_ms / 1000
         if self.closed_at is None or self.stored.instance:
             return silent
@@ -183,7 +183,7 @@ class ConsumerGroup:
         member.seen = message.epoch
         if message.owned is not None:
             member.held = frozenset((topic, partition, number) for topic, partition, number, _ in message.owned)
-        self._death_at = min(self._death_at, member.dies_at())
+        self._death_at = min(self._death_at, member.expires_at())
         if name in self._leaving:
             units = self._leaving[name]
             if member.seen == member.serial:  # it now knows of the revocation, so its deadline starts
@@ -226,15 +226,15 @@ class ConsumerGroup:
             member = self.members[name]
             member.session = None
             member.closed_at = now
-            self._death_at = min(self._death_at, member.dies_at())
+            self._death_at = min(self._death_at, member.expires_at())
 
     def remove_expired(self, now: float) -> None:
         """Remove the members whose sessions have expired."""
         if now < self._death_at:
             return
-        for name in [name for name, member in self.members.items() if member.dies_at() < now]:
+        for name in [name for name, member in self.members.items() if member.expires_at() < now]:
             self.remove(name)
-        self._death_at = min((member.dies_at() for member in self.members.values()), default=float("inf"))
+        self._death_at = min((member.expires_at() for member in self.members.values()), default=float("inf"))
 
     @property
     def unsaved(self) -> bool:
@@ -511,8 +511,8 @@ class ConsumerGroup:
 
     def _has_released(self, holder: Member, unit: Unit) -> bool:
         """Return whether the holder has seen the revocation and reported that it released the unit."""
-        told = holder.held is not None and holder.seen == holder.serial
-        return told and unit not in holder.shown and unit not in (holder.held or ())
+        has_reported = holder.held is not None and holder.seen == holder.serial
+        return has_reported and unit not in holder.shown and unit not in (holder.held or ())
 
     def _misassigned(self, limit: int) -> list[Unit]:
         """Check the next units of the patrol, and return those with an unexpected owner."""

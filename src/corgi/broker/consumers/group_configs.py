@@ -18,7 +18,7 @@ from corgi.base.ids import GROUPS, GroupId, TopicId
 from corgi.base.levels import Level
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S
-from corgi.broker.consumers.questions import SHARES, ShareRecord
+from corgi.broker.consumers.queries import SHARES, ShareRecord
 from corgi.broker.consumers.records import StoredShare, check_group_name, encode_record, kept_in, settings_key
 from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.group_settings import (
@@ -32,7 +32,7 @@ from corgi.broker.service.group_settings import (
     timing_of,
 )
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.service import Service
 from corgi.state.commands import guard_group_at
 from corgi.state.consumer_groups import ABSENT, encode_group
@@ -53,9 +53,9 @@ class GroupConfigs(Service):
     ``target_level`` returns the feature level that the cluster has, or is being raised to.
     """
 
-    def __init__(self, host: ServiceHost, questions: Questions, target_level: Callable[[], Level]) -> None:
+    def __init__(self, host: ServiceHost, queries: Queries, target_level: Callable[[], Level]) -> None:
         self._host = host
-        self._questions = questions
+        self._queries = queries
         self._target_level = target_level
         self._cached: ExpiringCache[str, tuple[int, ShareSettings]] = ExpiringCache(
             host.clock, inf
@@ -93,7 +93,7 @@ class GroupConfigs(Service):
             then(error)
 
         self._requested.put(name, True)
-        self._questions.ask_one(SHARES, self._home(name), [name], SUBMIT_TIMEOUT_S, answered, current=False)
+        self._queries.ask_one(SHARES, self._home(name), [name], SUBMIT_TIMEOUT_S, answered, current=False)
 
     def describe(
         self, client: ClientSession | None, names: Iterable[str], then: Callable[[int, StoredSettings], None]
@@ -109,7 +109,7 @@ class GroupConfigs(Service):
             merged = {name: rows.get(name, {}) | rows.get(settings_key(name), {}) for name in groups}
             then(found.error, {name: settings for name, settings in merged.items() if settings})
 
-        self._questions.ask(client, SHARES, keys, SUBMIT_TIMEOUT_S, answered)
+        self._queries.ask(client, SHARES, keys, SUBMIT_TIMEOUT_S, answered)
 
     def configure(
         self, name: str, changes: Changes, done: Callable[[int, str], None], *, validate_only: bool = False
@@ -158,7 +158,7 @@ class GroupConfigs(Service):
 
         try:
             check_group_name(name)
-            self._questions.ask(None, SHARES, {home: [name, settings_key(name)]}, SUBMIT_TIMEOUT_S, answered)
+            self._queries.ask(None, SHARES, {home: [name, settings_key(name)]}, SUBMIT_TIMEOUT_S, answered)
         except CorgiError as error:
             done(error.kind.number, error.message)
 

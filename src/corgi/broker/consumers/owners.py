@@ -15,9 +15,9 @@ from corgi.base.command import CommandKind
 from corgi.base.errors import CONSUMER_FENCED, TIMEOUT
 from corgi.base.ids import GroupId, TopicId
 from corgi.broker.consumers.assignment import Unit
-from corgi.broker.consumers.questions import CURSORS, HELD, CursorsOf, Held, NamesOf, Partition, PartitionCursors
+from corgi.broker.consumers.queries import CURSORS, HELD, CursorsOf, Held, NamesOf, Partition, PartitionCursors
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.steps import in_steps
 from corgi.state.commands import Owner, encode_owner
 from corgi.state.cursors import NEW, Cursor
@@ -33,12 +33,12 @@ CURSOR_S = 0.000_2  # ... plus this much per cursor reported, which keeps pollin
 class Owners:
     """The owner epoch and owner of each unit: cursors without their checkpoints."""
 
-    __slots__ = ("_by_group", "_changed", "_changes", "_host", "_next", "_next_at", "_question", "_questions")
+    __slots__ = ("_by_group", "_changed", "_changes", "_host", "_next", "_next_at", "_queries", "_question")
 
-    def __init__(self, host: ServiceHost, questions: Questions, home: GroupId) -> None:
+    def __init__(self, host: ServiceHost, queries: Queries, home: GroupId) -> None:
         """Track the consumer groups that are stored in ``home``."""
         self._host = host
-        self._questions = questions
+        self._queries = queries
         self._question = NamesOf(host.options.groups, (home,))
         self._by_group: dict[str, dict[Unit, Cursor]] = {}
         self._changes = 0  # counts this coordinator's own updates
@@ -67,7 +67,7 @@ class Owners:
 
     # -- updating ------------------------------------------------------------------------------------------------------
 
-    def load(self, told: QueryResults[Held]) -> Iterator[None]:
+    def load(self, results: QueryResults[Held]) -> Iterator[None]:
         """Load the leaders' answers at the start of the term, in steps."""
 
         def take(held: Held) -> int:
@@ -76,7 +76,7 @@ class Owners:
                 known[topic, partition, slice_] = Cursor(epoch, member)
             return len(held.units)
 
-        return in_steps(told.all(), take)
+        return in_steps(results.all(), take)
 
     def ended(self, name: str, units: Collection[Unit] | None = None) -> None:
         """Forget these cursors of a group, or all of them with None."""
@@ -122,7 +122,7 @@ class Owners:
             if topic in topics.by_id:
                 asked.setdefault(topics.group_of(topic, partition), {})[topic, partition] = None
 
-        def told(found: QueryResults[PartitionCursors]) -> None:
+        def on_result(found: QueryResults[PartitionCursors]) -> None:
             partitions = {(one.topic, one.partition): one.cursors for one in found.all()}
             for unit in units:
                 cursors = partitions.get(unit[:2])
@@ -131,14 +131,14 @@ class Owners:
                     self._put(name, unit, None if cursor is None else Cursor(cursor.owner_epoch, cursor.member))
             then(not found.errors)
 
-        questions = {number: CursorsOf(name, tuple(some)) for number, some in asked.items()}
-        self._questions.ask(None, CURSORS, questions, QUERY_S, told)
+        queries = {number: CursorsOf(name, tuple(some)) for number, some in asked.items()}
+        self._queries.ask(None, CURSORS, queries, QUERY_S, on_result)
 
     def poll_leaders(self, now: float) -> None:
         """Poll the leaders that are due, to compare their owners with this view."""
         if now < self._next_at:
             return
-        everywhere = self._questions.everywhere()
+        everywhere = self._queries.everywhere()
         apart_s = ROUND_S / len(everywhere)
         late = min(int((now - self._next_at) / apart_s), len(everywhere) - 1)
         self._next_at = now + apart_s
@@ -149,7 +149,7 @@ class Owners:
     def _compare(self, number: GroupId) -> None:
         begun = self._changes
 
-        def told(found: QueryResults[Held]) -> None:
+        def on_result(found: QueryResults[Held]) -> None:
             rows = list(found.all())
             self._next_at += sum(len(held.units) for held in rows) * CURSOR_S
             self._host.steps.run(in_steps(rows, compare))
@@ -162,7 +162,7 @@ class Owners:
                     self._put(held.group, unit, Cursor(epoch, member))
             return len(held.units)
 
-        self._questions.ask(None, HELD, {number: self._question}, QUERY_S, told, current=False)
+        self._queries.ask(None, HELD, {number: self._question}, QUERY_S, on_result, current=False)
 
     @property
     def _topics(self) -> Topics:

@@ -20,7 +20,7 @@ from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.coordinator import Coordinator
 from corgi.broker.consumers.group import KafkaHeartbeat
 from corgi.broker.consumers.protocol import topics_wanted
-from corgi.broker.consumers.questions import (
+from corgi.broker.consumers.queries import (
     CURSORS,
     NAMES,
     CursorsOf,
@@ -36,7 +36,7 @@ from corgi.broker.consumers.share_groups import ShareGroup, ShareGroups
 from corgi.broker.consumers.terms import CoordinatedGroup, Terms
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.service.steps import for_client
@@ -53,7 +53,7 @@ class GroupRequests(Service):
         self,
         host: ServiceHost,
         router: PartitionRouter,
-        questions: Questions,
+        queries: Queries,
         pushes: Pushes,
         terms: Terms,
         coordinator: Coordinator,
@@ -63,7 +63,7 @@ class GroupRequests(Service):
         self._shares = shares
         self._host = host
         self._router = router
-        self._questions = questions
+        self._queries = queries
         self._pushes = pushes
         self._terms = terms
         self._coordinator = coordinator
@@ -92,7 +92,7 @@ class GroupRequests(Service):
         """Raises CorgiError "overloaded"."""
         patience_s = timeout_s(message.timeout_ms)
 
-        def told(found: QueryResults[PartitionCursors]) -> None:
+        def on_result(found: QueryResults[PartitionCursors]) -> None:
             if found.error:
                 client.reply(correlation, g.CursorsReply(found.error, BY_NUMBER[found.error].meaning))
                 return
@@ -100,15 +100,15 @@ class GroupRequests(Service):
             self._infos(client, found, units, lambda infos: client.reply(correlation, g.CursorsReply(OK, "", infos)))
 
         if message.units is None:
-            self._questions.ask_all(client, CURSORS, CursorsOf(message.group, elsewhere=True), patience_s, told)
+            self._queries.ask_all(client, CURSORS, CursorsOf(message.group, elsewhere=True), patience_s, on_result)
             return
         try:
             asked = self._by_group(message.units)
         except CorgiError as error:
             client.reply(correlation, g.CursorsReply(error.kind.number, error.message))
             return
-        questions = {number: CursorsOf(message.group, tuple(some)) for number, some in asked.items()}
-        self._questions.ask(client, CURSORS, questions, patience_s, told)
+        queries = {number: CursorsOf(message.group, tuple(some)) for number, some in asked.items()}
+        self._queries.ask(client, CURSORS, queries, patience_s, on_result)
 
     def _by_group(self, units: Iterable[g.Unit]) -> dict[GroupId, dict[Partition, None]]:
         """Group the units' partitions by Paxos group. Raises CorgiError if one does not exist."""
@@ -120,14 +120,14 @@ class GroupRequests(Service):
     def list_groups(self, client: ClientSession, correlation: int, message: g.ListGroups) -> None:
         """Raises CorgiError "overloaded"."""
 
-        def told(found: QueryResults[Named]) -> None:
+        def on_result(found: QueryResults[Named]) -> None:
             if found.error:
                 client.reply(correlation, g.ListGroupsReply(found.error, BY_NUMBER[found.error].meaning))
                 return
             self._summaries(client, found, lambda them: client.reply(correlation, g.ListGroupsReply(OK, "", them)))
 
         names = NamesOf(self._host.options.groups)
-        self._questions.ask_all(client, NAMES, names, timeout_s(message.timeout_ms), told)
+        self._queries.ask_all(client, NAMES, names, timeout_s(message.timeout_ms), on_result)
 
     def describe(self, client: ClientSession, correlation: int, message: g.DescribeGroup) -> None:
         """Describe a group from the leaders' applied state, without waiting for stalled Paxos groups."""
@@ -136,7 +136,7 @@ class GroupRequests(Service):
         def refuse(error: CorgiError) -> None:
             client.reply(correlation, g.DescribeGroupReply(error.kind.number, error.message))
 
-        def told(places: GroupProgress) -> None:
+        def on_result(places: GroupProgress) -> None:
             described, units = self._describe(name, places)
             cursors = places.partitions
             self._infos(
@@ -144,7 +144,7 @@ class GroupRequests(Service):
             )
 
         try:
-            self._coordinator.query_progress(client, name, told, refuse)
+            self._coordinator.query_progress(client, name, on_result, refuse)
         except CorgiError as error:
             refuse(error)
 
@@ -243,13 +243,13 @@ class GroupRequests(Service):
     def _infos(
         self,
         client: ClientSession,
-        told: QueryResults[PartitionCursors],
+        results: QueryResults[PartitionCursors],
         units: Collection[g.Unit],
         then: Callable[[tuple[g.CursorInfo, ...]], None],
     ) -> None:
         """Pass ``then`` the cursors of these units, leaving out deleted partitions."""
         infos: list[g.CursorInfo] = []
-        partitions = {(one.topic, one.partition): one for one in told.all()}
+        partitions = {(one.topic, one.partition): one for one in results.all()}
 
         def add(unit: g.Unit) -> None:
             found = partitions.get(unit[:2])
@@ -266,14 +266,14 @@ class GroupRequests(Service):
         self._host.steps.run(for_client(client, sorted(units), add, lambda: then(tuple(infos))))
 
     def _summaries(
-        self, client: ClientSession, told: QueryResults[Named], then: Callable[[tuple[g.GroupSummary, ...]], None]
+        self, client: ClientSession, results: QueryResults[Named], then: Callable[[tuple[g.GroupSummary, ...]], None]
     ) -> None:
         """Summarise all groups, including those that have only cursors or settled sets."""
         found: dict[str, g.GroupSummary] = {}
         settling: dict[str, set[str]] = {}  # by group: the topics whose messages it settles individually
         workers: dict[str, set[str]] = {}  # by group: the workers that may have messages in flight
         by_id = self._router.topics.by_id
-        for one in told.all():
+        for one in results.all():
             if one.settles is not None:
                 names = [by_id[topic].name for topic in one.settles.topics if topic in by_id]
                 settling.setdefault(one.name, set()).update(names)
@@ -295,15 +295,15 @@ class GroupRequests(Service):
             topics = tuple(sorted(settling.get(name, ())))
             found.setdefault(name, g.GroupSummary(name, members, topics, 1, leader, kind))
 
-        by_record = sorted(told.all(), key=lambda one: one.recorded is None)
+        by_record = sorted(results.all(), key=lambda one: one.recorded is None)
         self._host.steps.run(
             for_client(client, by_record, add, lambda: then(tuple([found[name] for name in sorted(found)])))
         )
 
 
-def _units(told: QueryResults[PartitionCursors]) -> list[g.Unit]:
+def _units(results: QueryResults[PartitionCursors]) -> list[g.Unit]:
     """Return the units that have a cursor."""
-    return [(one.topic, one.partition, slice_) for one in told.all() for slice_ in one.cursors]
+    return [(one.topic, one.partition, slice_) for one in results.all() for slice_ in one.cursors]
 
 
 def _settled_info(one: SettledIn) -> g.SettledInfo:

@@ -14,11 +14,11 @@ from corgi.base.errors import OK, CorgiError
 from corgi.base.ids import CHECKPOINTS, GroupId, LeaderEpoch, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.consumers.group_configs import GroupConfigs, StoredSettings
-from corgi.broker.consumers.questions import SETTLED, SettledIn
+from corgi.broker.consumers.queries import SETTLED, SettledIn
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.service.group_settings import CONSUMER
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.state.outcomes import Outcome
 from corgi.state.settled import SettledKey, Settlement, encode_settlement
@@ -45,13 +45,13 @@ class ShareOffsets:
         self,
         host: ServiceHost,
         router: PartitionRouter,
-        questions: Questions,
+        queries: Queries,
         groups: ShareGroups,
         configs: GroupConfigs,
     ) -> None:
         self._host = host
         self._router = router
-        self._questions = questions
+        self._queries = queries
         self._groups = groups
         self._configs = configs
 
@@ -64,7 +64,7 @@ class ShareOffsets:
     ) -> None:
         """Report the positions in the ``asked`` partitions, or with None in all that the group has settled in."""
 
-        def told(found: QueryResults[SettledIn]) -> None:
+        def on_result(found: QueryResults[SettledIn]) -> None:
             if found.errors:
                 done(found.error, ())
                 return
@@ -75,9 +75,9 @@ class ShareOffsets:
             places = sorted(reached if asked is None else asked)
             done(OK, [reached.get(place) or SharePosition(*place, Offset(-1), LeaderEpoch(-1), -1) for place in places])
 
-        self._questions.ask_all(client, SETTLED, name, CONFIRM_S, told)
+        self._queries.ask_all(client, SETTLED, name, CONFIRM_S, on_result)
 
-    def ask_known(self, name: str, then: Callable[[bool], None]) -> None:
+    def query_exists(self, name: str, then: Callable[[bool], None]) -> None:
         """Report whether the share group exists, with or without members. Only for its coordinator."""
         if self._groups.find(name) is not None:
             then(True)
@@ -86,14 +86,14 @@ class ShareOffsets:
         def described(_error: int, stored: StoredSettings) -> None:
             then(any(not key.startswith(CONSUMER) for key in stored.get(name, ())))
 
-        def told(found: QueryResults[SettledIn]) -> None:
+        def on_result(found: QueryResults[SettledIn]) -> None:
             if any(True for _ in found.all()):
                 then(True)
             else:
                 self._configs.describe(None, (name,), described)
 
-        everywhere = dict.fromkeys(self._questions.everywhere(), name)
-        self._questions.ask(None, SETTLED, everywhere, CONFIRM_S, told, current=False)
+        everywhere = dict.fromkeys(self._queries.everywhere(), name)
+        self._queries.ask(None, SETTLED, everywhere, CONFIRM_S, on_result, current=False)
 
     def reset(self, name: str, topic: TopicId, partition: int, start: Offset | None, done: Done) -> None:
         """Set the start offset, or delete it with None. Raises "group-not-empty", or if the partition is unknown."""
@@ -106,13 +106,13 @@ class ShareOffsets:
             if outcome.error or start is None:
                 done(outcome.error, outcome.detail)
                 return
-            self._write(number, key, Settlement(start=start), lambda told: done(told.error, told.detail))
+            self._write(number, key, Settlement(start=start), lambda outcome: done(outcome.error, outcome.detail))
 
         self._write(number, key, None, forgotten)
 
     def _write(
-        self, number: GroupId, key: SettledKey, told: Settlement | None, then: Callable[[Outcome], None]
+        self, number: GroupId, key: SettledKey, settlement: Settlement | None, then: Callable[[Outcome], None]
     ) -> None:
-        batch = encode_settlement(key, told, self._host.wall_ms())
+        batch = encode_settlement(key, settlement, self._host.wall_ms())
         body = encode_data([(CHECKPOINTS, int(number), batch)])
         self._host.submit(number, CommandKind.DATA, body, then, timeout_s=CONFIRM_S)

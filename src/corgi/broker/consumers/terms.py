@@ -24,11 +24,11 @@ from corgi.broker.consumers.classic.group import ClassicGroup
 from corgi.broker.consumers.classic.member import NEVER
 from corgi.broker.consumers.group import ConsumerGroup
 from corgi.broker.consumers.owners import SUBMIT_TIMEOUT_S, Owners
-from corgi.broker.consumers.questions import HELD, Held, NamesOf
+from corgi.broker.consumers.queries import HELD, Held, NamesOf
 from corgi.broker.consumers.records import Stored, check_group_name, decode_record, kept_in
 from corgi.broker.service.barriers import memory_in_use
 from corgi.broker.service.host import PaxosGroup, ServiceHost, awaits_topics
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
 from corgi.state.commands import guard_group_at
@@ -131,9 +131,9 @@ class Terms(Service):
     one.
     """
 
-    def __init__(self, host: ServiceHost, questions: Questions) -> None:
+    def __init__(self, host: ServiceHost, queries: Queries) -> None:
         self._host = host
-        self._questions = questions
+        self._queries = queries
         self.current: dict[GroupId, Term] = {}
         self._last_serials: dict[GroupId, int] = {}  # the last serials of ended terms
         self.when_begun: list[Callable[[Term, Records], None]] = []
@@ -151,7 +151,7 @@ class Terms(Service):
         number = kept_in(name, self._host.options.groups)
         group = self._host.groups[number]
         term = self.current.get(number)
-        if term is not None and self._lasts(term):
+        if term is not None and self._is_current(term):
             return term
         if term is not None:
             self._end(term)
@@ -161,7 +161,7 @@ class Terms(Service):
             if not group.replica.route():
                 self._host.submit(number, CommandKind.BARRIER, b"", lambda _: None, timeout_s=1.0)
             raise CorgiError("not-leader", f"consumer group {name!r} is coordinated by node {group.replica.route()}")
-        owners = Owners(self._host, self._questions, number)
+        owners = Owners(self._host, self._queries, number)
         term = self.current[number] = Term(number, int(group.replica.ballot), owners, self._last_serials.get(number, 0))
         self._begin(term)
         return term
@@ -203,14 +203,14 @@ class Terms(Service):
         If so, end the term; the next one skips them.
         """
 
-        def told(found: QueryResults[Held]) -> None:
+        def on_result(found: QueryResults[Held]) -> None:
             term.probing = False
             if found.errors:
                 self._end(term)
 
         if not term.probing:
             term.probing = True
-            self._ask(term, {*groups} - term.unseen, SUBMIT_TIMEOUT_S, told)
+            self._ask(term, {*groups} - term.unseen, SUBMIT_TIMEOUT_S, on_result)
 
     # -- records --------------------------------------------------------------------------------------------------
 
@@ -236,13 +236,13 @@ class Terms(Service):
 
     def leader_changed(self, group: PaxosGroup) -> None:
         term = self.current.get(group.id)
-        if term is not None and not self._lasts(term):
+        if term is not None and not self._is_current(term):
             self._end(term)
 
     def advance(self, now: float) -> None:
         """End terms whose ballot is over, and terms whose skipped Paxos groups have recovered."""
         for term in self.all():
-            if not self._lasts(term):
+            if not self._is_current(term):
                 self._end(term)
             elif term.unseen and self._host.clock.now() >= term.recheck_at:
                 term.recheck_at = self._host.clock.now() + UNSEEN_RETRY_S
@@ -256,12 +256,12 @@ class Terms(Service):
 
     # -- life cycle ----------------------------------------------------------------------------------------------------
 
-    def _lasts(self, term: Term) -> bool:
+    def _is_current(self, term: Term) -> bool:
         replica = self._host.groups[term.group].replica
         return replica.leading and int(replica.ballot) == term.ballot
 
     def _begin(self, term: Term) -> None:
-        def told(found: QueryResults[Held]) -> None:
+        def on_result(found: QueryResults[Held]) -> None:
             if term.group in found.errors or (found.errors and awaits_topics(self._host)):
                 self._end(term)
             elif len(self._host.options.durable) > len(durable):  # this node has just learned of more Paxos groups
@@ -270,23 +270,23 @@ class Terms(Service):
                 self._begin_in_memory(term, found)
 
         durable = list(self._host.options.durable)
-        self._ask(term, durable, SUBMIT_TIMEOUT_S, told, topics=True)
+        self._ask(term, durable, SUBMIT_TIMEOUT_S, on_result, topics=True)
 
     def _begin_in_memory(self, term: Term, durable: QueryResults[Held]) -> None:
         """Query the memory groups, now that it is known whether they hold topics."""
 
-        def told(found: QueryResults[Held]) -> None:
+        def on_result(found: QueryResults[Held]) -> None:
             term.unseen.update(durable.errors, found.errors)
             self._host.steps.run(self._begun(term, durable, found))
 
-        self._ask(term, memory_in_use(self._host), MEMORY_PATIENCE_S, told)
+        self._ask(term, memory_in_use(self._host), MEMORY_PATIENCE_S, on_result)
 
-    def _begun(self, term: Term, *told: QueryResults[Held]) -> Iterator[None]:
+    def _begun(self, term: Term, *results: QueryResults[Held]) -> Iterator[None]:
         """Load the owners and records, then resume the waiting requests.
 
         There may be thousands, so it runs in steps.
         """
-        for found in told:
+        for found in results:
             yield from term.owners.load(found)
         kept = self._host.groups[term.group].machine.consumer_groups.by_name
         for _ in range(len(kept) * GROUP_COST // STEP):
@@ -318,12 +318,12 @@ class Terms(Service):
     ) -> None:
         """Query the owners in these Paxos groups, and call ``then`` unless the term has ended."""
 
-        def told(found: QueryResults[Held]) -> None:
+        def on_result(found: QueryResults[Held]) -> None:
             if not term.ended:
                 then(found)
 
         question = NamesOf(self._host.options.groups, (term.group,))
-        self._questions.ask(None, HELD, dict.fromkeys(groups, question), patience_s, told, topics=topics)
+        self._queries.ask(None, HELD, dict.fromkeys(groups, question), patience_s, on_result, topics=topics)
 
     def _end(self, term: Term) -> None:
         del self.current[term.group]
@@ -332,5 +332,5 @@ class Terms(Service):
         error = CorgiError("not-leader", "the coordinator has changed")
         for waiting in term.waiting:
             waiting.refuse(error)
-        for told in self.when_ended:
-            told(term)
+        for callback in self.when_ended:
+            callback(term)

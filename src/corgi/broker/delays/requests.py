@@ -21,7 +21,7 @@ from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import GATHERED_BYTES_MAX, timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.service.validation import check_writable
@@ -48,13 +48,13 @@ class DelayRequests(Service):
     """Sets, cancels and lists timers."""
 
     def __init__(
-        self, host: ServiceHost, router: PartitionRouter, questions: Questions, rising_to: Callable[[], Level]
+        self, host: ServiceHost, router: PartitionRouter, queries: Queries, rising_to: Callable[[], Level]
     ) -> None:
         """``rising_to`` returns the feature level to which the cluster is being raised."""
         self._host = host
         self._rising_to = rising_to
         self._router = router
-        self._questions = questions
+        self._queries = queries
 
     def handlers(self) -> Mapping[type, Handler]:
         return {
@@ -87,7 +87,7 @@ class DelayRequests(Service):
 
         def applied(error: int, detail: str) -> None:
             if error == UNSETTLED:  # an earlier attempt was stored, and may have been published since
-                self._questions.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), answered)
+                self._queries.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), answered)
             else:
                 _reply(client, correlation, d.PublishLaterReply(error, detail or _meaning(error), due_ms))
 
@@ -104,7 +104,7 @@ class DelayRequests(Service):
 
         def applied(error: int, _detail: str) -> None:
             if error == UNSETTLED:
-                self._questions.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), answered)
+                self._queries.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), answered)
             else:
                 answer(error)
 
@@ -139,7 +139,7 @@ class DelayRequests(Service):
             _reply(client, correlation, d.ListTimersReply(OK, "", total, tuple(first)))
 
         question = TimerQuery(message.most, message.topics)
-        self._questions.ask_all(client, TIMERS, question, timeout_s(message.timeout_ms), answered)
+        self._queries.ask_all(client, TIMERS, question, timeout_s(message.timeout_ms), answered)
 
 
 class TimerQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):

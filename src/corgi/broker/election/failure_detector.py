@@ -132,16 +132,16 @@ class FailureDetector:
         for peer, view in self.neighbours.items():
             self._temporary.pop(peer, None)
             self._gossiped.pop(peer, None)
-            self._begin_to_watch(view)
+            self._start_watching(view)
 
     def watch(self, peer: NodeId) -> None:
         """Request heartbeats from a peer for WATCH_S, even if it is distant."""
         if peer in self.distant:
             view = self._temporary[peer] = self.peers[peer]
             view.watched_until = self.clock.now() + WATCH_S
-            self._begin_to_watch(view)
+            self._start_watching(view)
 
-    def _begin_to_watch(self, view: PeerView) -> None:
+    def _start_watching(self, view: PeerView) -> None:
         """Start watching a peer. Its earlier silence means nothing, and its first heartbeat needs a round trip."""
         if not view.watched:
             view.watched = True
@@ -369,7 +369,7 @@ class FailureDetector:
         """Return whether a leader whose last majority is this old counts as alive. -1 means no leader."""
         return 0 <= age_ms < 2000 * self.suspicion_s
 
-    def out_of_touch(self, leader: NodeId, group: GroupId, ballot: Ballot) -> bool:
+    def reports_stale_quorum(self, leader: NodeId, group: GroupId, ballot: Ballot) -> bool:
         """Return whether the leader of ``ballot`` itself reports that its last majority is too old."""
         view = self.peers.get(leader)
         lead = view.leads.get(group) if view is not None and view.has_heartbeat else None
@@ -390,7 +390,7 @@ class FailureDetector:
             if self._disk_stuck(view.disk_age_ms):
                 return "disk", f"whose disk has been writing for {view.disk_age_ms} ms"
             return "silence", f"silent for {silent_ms} ms"
-        if self.out_of_touch(leader, group, ballot):
+        if self.reports_stale_quorum(leader, group, ballot):
             return "majority", f"without a majority for {view.leads[group].quorum_age_ms} ms"
         return "word", "which reports that it no longer leads"
 

@@ -61,5 +61,5 @@ class LogTimeCorrector:
             encode_log_time(was_ms, now_ms),
             lambda _outcome: None,
             timeout_s=SUBMIT_TIMEOUT_S,
-            makes_room=True,
+            frees_space=True,
         )

@@ -92,7 +92,7 @@ class Announcements:
             ReplicaSet(group.machine.replica_set.slot, replica.replicas),
             learners,
             lives=self._detector.fresh(self._detector.leader_age_of(group.replica)),
-            whole=self._replica_sets.is_whole(group),
+            whole=self._replica_sets.is_self_sufficient(group),
             restricted=group.id in self._disk_space.restricted,
             level=group.machine.level,
         )

@@ -72,18 +72,18 @@ class FeatureLevels:
             return
         self._check_at = now + CHECK_S
         if (self._wanted, self._wanted_gone) != (self.noted, self.gone):
-            self._rise()
+            self._record_level()
         elif self.noted < levels.NEWEST:
             if self.awaited(()):
                 self._complete_since = now
             elif now - self._complete_since >= self._ctx.options.rise_after_s:
                 self._want(levels.NEWEST, ())
-        if self._all_have_noted():
+        if self._all_reported_level():
             self._propose()
         if now >= self._resend_at and any(group.level < self.noted for group in self._ctx.groups):
             self._broadcast()  # a peer may have missed it
 
-    def _all_have_noted(self) -> bool:
+    def _all_reported_level(self) -> bool:
         """Return whether all members have reported the level, or group 0 already has it. Later joiners adopt it."""
         reported = (self._noted.get(peer, levels.FIRST) for peer in self._peers(self.gone))
         return self._ctx.meta.level >= self.noted or all(level >= self.noted for level in reported)
@@ -133,9 +133,9 @@ class FeatureLevels:
             self._wanted, self._wanted_gone = level, frozenset(gone)
         elif level == self._wanted:
             self._wanted_gone |= frozenset(gone)
-        self._rise()
+        self._record_level()
 
-    def _rise(self) -> None:
+    def _record_level(self) -> None:
         if (self._wanted, self._wanted_gone) == (self.noted, self.gone):
             return
         try:
@@ -168,5 +168,5 @@ class FeatureLevels:
                     encode_feature_level(self.noted),
                     lambda _, number=group.id: self._proposed.discard(number),  # type: ignore[misc]
                     timeout_s=SUBMIT_TIMEOUT_S,
-                    makes_room=True,
+                    frees_space=True,
                 )

@@ -56,7 +56,7 @@ class MetaSync:
         if replica.tenure is not None and others:
             self._send(others, before)
 
-    def heard_of(self, peer: NodeId, end: Offset) -> None:
+    def on_peer_meta_end(self, peer: NodeId, end: Offset) -> None:
         """Request an update from a peer that knows `__meta/0` up to ``end``, if this node cannot get it from
         the log."""
         ctx, group = self._ctx, self._ctx.groups[META_GROUP]
@@ -79,7 +79,7 @@ class MetaSync:
             self._changed()
             self._applier.meta_changed()
         else:
-            self.heard_of(sender, update.end)
+            self.on_peer_meta_end(sender, update.end)
 
     def _send(self, peers: list[NodeId], since: Offset) -> None:
         if self._ctx.meta.whole:
@@ -90,12 +90,12 @@ class MetaSync:
     def _changed(self) -> None:
         view = self._ctx.meta.nodes.view
         if view is not self._written and view.nodes:
-            self.write_down()
+            self.persist_nodes()
             self._roster.add_recorded_groups()
 
     # -- the local log -------------------------------------------------------------------------------------------------
 
-    def write_down(self, done: Callable[[Position], None] | None = None) -> None:
+    def persist_nodes(self, done: Callable[[Position], None] | None = None) -> None:
         """Append the nodes to the log. ``done`` receives the position once this and all earlier records are durable."""
         self._written = self._ctx.meta.nodes.view
         self._writing.append(done)

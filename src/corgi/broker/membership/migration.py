@@ -73,7 +73,7 @@ class Migration:
         """Process a peer's announcements. Raises CorgiError "malformed-frame"."""
         ctx = self._ctx
         ctx.spread = True
-        self._meta_sync.heard_of(sender, message.meta_end)
+        self._meta_sync.on_peer_meta_end(sender, message.meta_end)
         for announcement in message.groups:
             if (
                 ballot_node(announcement.ballot) != sender
@@ -157,7 +157,7 @@ class Migration:
         self._identity.left(group.id)
         self._applier.state_replaced(group)
         self.follow(group)
-        self._meta_sync.write_down(partial(self._marked, group.id))
+        self._meta_sync.persist_nodes(partial(self._marked, group.id))
 
     def _marked(self, number: GroupId, position: Position) -> None:
         self._snapshots.unmarked.discard(number)

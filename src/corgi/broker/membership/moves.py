@@ -27,7 +27,7 @@ from corgi.state.nodes import (
     View,
     encode_changes,
     node_change,
-    place_change,
+    placement_change,
     unchanged_since,
 )
 
@@ -92,7 +92,7 @@ class ReplicaMover(Service):
     ) -> None:
         """Compute a plan from this node's view of the nodes, treating those in ``drain`` as leaving."""
         now, options = self._host.clock.now(), self._host.options
-        absent_s = {node: now - self._seen_at.get(node, now) for node in records if not self.is_there(node)}
+        absent_s = {node: now - self._seen_at.get(node, now) for node in records if not self.is_reachable(node)}
         facts = Facts(
             {group.id: self._facts_of(group) for group in self._host.groups},
             {node: record.label for node, record in records.items()},
@@ -112,13 +112,13 @@ class ReplicaMover(Service):
         else:
             self._host.steps.run(making(Plan(facts)))
 
-    def is_there(self, node: NodeId) -> bool:
+    def is_reachable(self, node: NodeId) -> bool:
         return node == self._host.options.node or self._linked(node)
 
     def misses_replicas(self, group: PaxosGroup) -> bool:
         """Return whether fewer replicas are reachable than the group should and could have."""
         staying = len(self._host.options.members) - sum(record.leaving for record in self._view.nodes.values())
-        return sum(map(self.is_there, group.replica.replicas)) < min(self.replicas_of(group.id), staying)
+        return sum(map(self.is_reachable, group.replica.replicas)) < min(self.replicas_of(group.id), staying)
 
     def holds(self, node: NodeId) -> int:
         """Return the number of groups that a node hosts or is about to host."""
@@ -159,11 +159,11 @@ class ReplicaMover(Service):
         for group in self._host.groups:
             if self._is_led(group):
                 self._led_at[group.id] = now
-        if now < self._watching_since or self._stands_still(META_GROUP, now):
+        if now < self._watching_since or self._is_stalled(META_GROUP, now):
             self._watching_since = now
             self._seen_at.clear()
         for node in self._view.nodes:
-            if self.is_there(node) or node not in self._seen_at:
+            if self.is_reachable(node) or node not in self._seen_at:
                 if now - self._seen_at.get(node, -math.inf) > AWAY_S:
                     self._came_at = now
                 self._seen_at[node] = now
@@ -172,12 +172,12 @@ class ReplicaMover(Service):
         replica = group.replica
         return replica.leading or (replica.leader != 0 and self._linked(replica.leader))
 
-    def _stands_still(self, group: GroupId, now: float) -> bool:
+    def _is_stalled(self, group: GroupId, now: float) -> bool:
         return now - self._led_at.get(group, -math.inf) > STILL_S
 
     def _decide(self, now: float) -> None:
         view = self._view
-        ready = set(filter(self.is_there, view.nodes))
+        ready = set(filter(self.is_reachable, view.nodes))
         if view.places and len(ready) < len(view.nodes) and now - self._watching_since <= AWAY_S:
             return  # too early to tell whether the others are down or only briefly unreachable
         self._deciding = True
@@ -189,7 +189,7 @@ class ReplicaMover(Service):
             return
         now, still, slow = self._host.clock.now(), set(), set()
         for number, group in plan.facts.groups.items():
-            if self._stands_still(number, now) or 2 * len(plan.facts.away & {*group.present}) > len(group.present):
+            if self._is_stalled(number, now) or 2 * len(plan.facts.away & {*group.present}) > len(group.present):
                 still.add(number)
             if not (group.memory and group.newcomers):
                 self._copied_since.pop(number, None)
@@ -197,7 +197,7 @@ class ReplicaMover(Service):
                 slow.add(number)
         reasons = () if view.policy.paused else URGENT if now - self._came_at < QUIET_S else REASONS
         steps = plan.steps(ready, still, reasons, slow)
-        changes = [place_change(group, step) for group, step in steps.items() if step != view.places.get(group)]
+        changes = [placement_change(group, step) for group, step in steps.items() if step != view.places.get(group)]
         # a live node removes itself once its spool is empty
         replaced = filter(self._is_replaced, sorted(plan.facts.away))
         self._record(changes or [node_change(node, None) for node in replaced])
@@ -212,7 +212,7 @@ class ReplicaMover(Service):
             return
         self._deciding = True
         body = encode_data([(META, 0, encode_changes([unchanged_since(self._view), *changes], self._host.wall_ms()))])
-        self._host.submit(META_GROUP, CommandKind.DATA, body, self._decided, timeout_s=SUBMIT_S, makes_room=True)
+        self._host.submit(META_GROUP, CommandKind.DATA, body, self._decided, timeout_s=SUBMIT_S, frees_space=True)
 
     def _decided(self, _: object) -> None:
         self._deciding = False
@@ -236,6 +236,6 @@ class ReplicaMover(Service):
     def _may_go(self, present: Sequence[NodeId], target: Sequence[NodeId]) -> list[NodeId]:
         """Return the nodes to remove: unreachable ones first, and this node last because it must hand over."""
         extra = [node for node in present if node not in target]
-        if not all(map(self.is_there, present)):
-            return [node for node in extra if not self.is_there(node)]
+        if not all(map(self.is_reachable, present)):
+            return [node for node in extra if not self.is_reachable(node)]
         return sorted(extra, key=lambda node: (node == self._host.options.node, node))

@@ -201,12 +201,12 @@ def _choose_leaders(
     while leads:
         lowest = min(map(len, leads.values()))
         busiest = sorted((-len(groups), node) for node, groups in leads.items() if len(groups) >= lowest + 2)
-        if not any(_pass_on(node, leads, places) for _, node in busiest):
+        if not any(_shift_leaderships(node, leads, places) for _, node in busiest):
             return
         yield
 
 
-def _pass_on(first: NodeId, leads: Mapping[NodeId, list[GroupId]], places: Placement) -> bool:
+def _shift_leaderships(first: NodeId, leads: Mapping[NodeId, list[GroupId]], places: Placement) -> bool:
     """Shift leaderships along the shortest chain from ``first`` to a node with two fewer. Return whether one exists."""
     chains: dict[NodeId, list[_Move]] = {first: []}
     reached = [first]

@@ -64,13 +64,13 @@ class ReplicaSets:
             raise CorgiError("invalid-argument", f"not all of {sorted(nodes)} are members of this cluster")
         for node in set(nodes) - present:
             self._check_newcomer(group, node)
-        linked = list(filter(self._is_there, nodes))
+        linked = list(filter(self._is_reachable, nodes))
         if 2 * len(linked) <= len(nodes):
             raise CorgiError("no-quorum", f"only {sorted(linked)} of {sorted(nodes)} are reachable")
         whole = [node for node in linked if not self._lacks(group, node)]
-        if 2 * len(whole) <= len(nodes) and any(map(self._is_there, present.difference(nodes))):
+        if 2 * len(whole) <= len(nodes) and any(map(self._is_reachable, present.difference(nodes))):
             raise CorgiError("overloaded", f"only {sorted(whole)} of {sorted(nodes)} have all data of group {group.id}")
-        sound = [node for node in present.difference(nodes) if self._is_there(node) and not self._abstains(node)]
+        sound = [node for node in present.difference(nodes) if self._is_reachable(node) and not self._abstains(node)]
         if sound and any(map(self._abstains, linked)):
             raise CorgiError("overloaded", f"node {sound[0]} is needed until all of {sorted(nodes)} vote")
 
@@ -79,19 +79,21 @@ class ReplicaSets:
         view = self._detector.peers.get(node)
         return view is not None and (not view.has_heartbeat or (view.barred and not view.full))
 
-    def is_whole(self, group: Group) -> bool:
+    def is_self_sufficient(self, group: Group) -> bool:
         """Return whether a majority of the members knows the current set and has all values, so no other node is
         needed.
         """
         members = group.replica.members
-        whole = [n for n in members.nodes if self._is_there(n) and not self._lacks(group, n) and self._knows(group, n)]
+        whole = [
+            n for n in members.nodes if self._is_reachable(n) and not self._lacks(group, n) and self._knows(group, n)
+        ]
         return len(whole) >= members.majority
 
     def _knows(self, group: Group, node: NodeId) -> bool:
         view = self._detector.peers.get(node)
         return view is None or view.leads[group.id].prefix >= group.machine.replica_set.slot
 
-    def _is_there(self, node: NodeId) -> bool:
+    def _is_reachable(self, node: NodeId) -> bool:
         return node == self._ctx.options.node or self._detector.linked(node)
 
     def _lacks(self, group: Group, node: NodeId) -> bool:

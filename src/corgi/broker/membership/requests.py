@@ -152,7 +152,7 @@ class MembershipRequests(Service):
                 return []  # a repeated request
             invite = view.invites.get(digest)
             if invite is None or invite.until_ms < self._host.wall_ms():
-                raise _uninvited()
+                raise _invalid_token_error()
             known = self._recorded(view)
             for other, one in known.items():
                 if (one.host, one.port) == message.place and other != invite.replaces:
@@ -238,7 +238,7 @@ class MembershipRequests(Service):
             raise CorgiError(
                 "invalid-argument", f"this replica count would exceed the limit of {GROUPS_MAX} Paxos groups"
             )
-        there = {node: label for node, label in staying.items() if self._movers.is_there(node)}
+        there = {node: label for node, label in staying.items() if self._movers.is_reachable(node)}
         if replicas > len(there):
             raise CorgiError("no-quorum", f"{replicas} replicas need {replicas} nodes, but {len(there)} are reachable")
         sets = place({GroupId(first + i): Requirement((), replicas) for i in range(options.groups)}, there)
@@ -250,9 +250,9 @@ class MembershipRequests(Service):
     def _change(self, client: ClientSession, timeout_ms: int, make: Make, then: Then) -> None:
         """Record the changes that ``make`` computes from the current view, and retry if the view changes meanwhile."""
         until = self._host.clock.now() + timeout_s(timeout_ms)
-        if not self._has_risen:
+        if not self._has_required_level:
             if self._rising_to() < levels.REPLICA_SETS:
-                raise _too_early()
+                raise _level_too_low_error()
             if not self._rising:
                 self._check_at = self._host.clock.now() + RISING_CHECK_S
             self._rising.append((until, partial(self._decide, client, until, make, then)))
@@ -260,7 +260,7 @@ class MembershipRequests(Service):
         self._decide(client, until, make, then)
 
     @property
-    def _has_risen(self) -> bool:
+    def _has_required_level(self) -> bool:
         return self._host.meta.level >= levels.REPLICA_SETS
 
     def advance(self, now: float) -> None:
@@ -275,7 +275,7 @@ class MembershipRequests(Service):
         self._check_at = now + RISING_CHECK_S
         rising, self._rising = self._rising, []
         for until, decide in rising:
-            if self._has_risen or now >= until:
+            if self._has_required_level or now >= until:
                 decide()  # also after the deadline, to report the error
             else:
                 self._rising.append((until, decide))
@@ -299,7 +299,7 @@ class MembershipRequests(Service):
 
     def _submit(self, changes: list[Change], patience_s: float, decided: Callable[[Outcome], None]) -> None:
         body = encode_data([(META, 0, encode_changes([unchanged_since(self._view), *changes], self._host.wall_ms()))])
-        self._host.submit(META_GROUP, CommandKind.DATA, body, decided, timeout_s=patience_s, makes_room=True)
+        self._host.submit(META_GROUP, CommandKind.DATA, body, decided, timeout_s=patience_s, frees_space=True)
 
     def _decide(self, client: ClientSession, until: float, make: Make, then: Then) -> None:
         rounds = 0
@@ -364,7 +364,9 @@ class MembershipRequests(Service):
     def _listed(self, view: View, plan: Plan) -> ListNodesReply:
         known, movers = self._recorded(view), self._movers
         nodes = [
-            ClusterNode(node, *record.advertised, record.label, movers.is_there(node), record.leaving, bool(view.nodes))
+            ClusterNode(
+                node, *record.advertised, record.label, movers.is_reachable(node), record.leaving, bool(view.nodes)
+            )
             for node, record in known.items()
         ]
         groups = [
@@ -390,14 +392,14 @@ def _too_few(node: NodeId, staying: int, wanted: int) -> CorgiError:
     )
 
 
-def _too_early() -> CorgiError:
+def _level_too_low_error() -> CorgiError:
     return CorgiError(
         "unsupported-version",
         f"this needs feature level {levels.REPLICA_SETS}, which the cluster has not reached; see: corgi cluster level",
     )
 
 
-def _uninvited() -> CorgiError:
+def _invalid_token_error() -> CorgiError:
     return CorgiError(
         "authentication-failed",
         "the join token is unknown, already used or expired; create a new one with: corgi node invite",

@@ -243,7 +243,7 @@ class Produces(Service):
             size = request.size
             self.bytes_in_flight -= size
             if request.message.acks == ACKS_NONE:
-                self._silence_over(request.client, size)
+                self._release_unacknowledged(request.client, size)
             self._answer(request)
 
     def sums(self) -> dict[str, float]:
@@ -406,7 +406,7 @@ class Produces(Service):
         if request.message.acks != ACKS_NONE and not client.closed:
             client.reply(request.correlation, ProduceReply(tuple(request.results), request.detail))
 
-    def _silence_over(self, client: ClientSession, size: int) -> None:
+    def _release_unacknowledged(self, client: ClientSession, size: int) -> None:
         held = self._silent.get(client)
         if held is None:
             return

@@ -104,4 +104,4 @@ class ProducerExpiry(Service):
         self._host.count("producers_forgotten", len({one for one in silent if one < below}))
         body = encode_producers_expired(below, max(idle_since_ms, 0), max(unfenced_since_ms, 0))
         kind = CommandKind.PRODUCERS_EXPIRED
-        self._host.submit(group.id, kind, body, done, timeout_s=SUBMIT_TIMEOUT_S, makes_room=True)
+        self._host.submit(group.id, kind, body, done, timeout_s=SUBMIT_TIMEOUT_S, frees_space=True)

@@ -105,7 +105,7 @@ class Backfill:
         values = self._values
         for search in (self._searches.pop(group.id, iter(())), group.slots.without_position()):
             for slot in search:
-                if slot not in values.faulty[group.id] and not values.on_its_way(group.id, slot):
+                if slot not in values.faulty[group.id] and not values.is_being_written(group.id, slot):
                     self._searches[group.id] = search
                     return slot
         return None

@@ -54,7 +54,7 @@ CONFIRM_S = 2.0
 REAFFIRM_RETRY_S = 1.0
 
 
-class Standing(StrEnum):
+class VotingStatus(StrEnum):
     """Whether this node's votes may count."""
 
     ASKING = "asking"  # waiting for its peers to check its disk
@@ -63,9 +63,11 @@ class Standing(StrEnum):
 
 
 NEXT = {
-    (Standing.ASKING, Standing.VOTING): "enough peers remember nothing that its disk does not hold",
-    (Standing.ASKING, Standing.RECOVERING): "a peer remembers more, the log has a hole, or a recovery was interrupted",
-    (Standing.RECOVERING, Standing.VOTING): "each group has learned all that it may have forgotten",
+    (VotingStatus.ASKING, VotingStatus.VOTING): "enough peers remember nothing that its disk does not hold",
+    (VotingStatus.ASKING, VotingStatus.RECOVERING): (
+        "a peer remembers more, the log has a hole, or a recovery was interrupted"
+    ),
+    (VotingStatus.RECOVERING, VotingStatus.VOTING): "each group has learned all that it may have forgotten",
 }  # docs/internals/consensus.md has this table
 
 
@@ -90,7 +92,7 @@ class Identity:
         self._known_sets = known_sets
         self._local_groups = local_groups
         options = ctx.options
-        self.state = Standing.ASKING
+        self.state = VotingStatus.ASKING
         self.recovered: Callable[[], None] | None = None  # called once when a recovery is complete and durable
         self.unsynced_votes = MemoryDoubt(self, ctx, values, applier, snapshots, known_sets, local_groups, replay)
         self.peer_disks = peer_disks
@@ -119,9 +121,9 @@ class Identity:
 
     @property
     def voting(self) -> bool:
-        return self.state == Standing.VOTING
+        return self.state == VotingStatus.VOTING
 
-    def _become(self, standing: Standing) -> None:
+    def _become(self, standing: VotingStatus) -> None:
         check((self.state, standing) in NEXT, f"a node may not change from {self.state} to {standing}")
         self.state = standing
 
@@ -178,7 +180,7 @@ class Identity:
     # -- asking ---------------------------------------------------------------------------------------------------
 
     def peer_connected(self, peer: NodeId) -> None:
-        if self.state != Standing.VOTING:
+        if self.state != VotingStatus.VOTING:
             self._recall(peer)
 
     def _recall(self, peer: NodeId) -> None:
@@ -207,9 +209,9 @@ class Identity:
             self._peer_promises.setdefault(sender, message.promised)
         self._holds[sender] = set(range(max(len(message.sets), self._ctx.options.first_groups))) - set(message.absent)
         self._known_sets.learn(message.sets)
-        self._heard_all()
+        self._release_memory_groups()
         self._finish_groups()
-        if self.state != Standing.ASKING:
+        if self.state != VotingStatus.ASKING:
             return
         if not message.trusted and not any(
             sender in self._known_sets.members(group).bit for group in self._own_groups()
@@ -234,12 +236,12 @@ class Identity:
         elif self._patience_until == float("inf"):
             self._patience_until = self._ctx.clock.now() + RECALL_PATIENCE_S
 
-    def _heard_all(self) -> None:
+    def _release_memory_groups(self) -> None:
         """Let memory groups proceed once all their members have reported their promises."""
         options = self._ctx.options
         members = [self._known_sets.members(group) for group in options.memory if group in self._nonces]
         needed = {peer for one in members if options.node in one.bit for peer in one.others(options.node)}
-        if self.state != Standing.ASKING and needed <= self._peer_promises.keys():
+        if self.state != VotingStatus.ASKING and needed <= self._peer_promises.keys():
             self.unsynced_votes.asked(self._nonces, self._peer_promises.values())
 
     def _own_groups(self) -> list[int]:
@@ -252,7 +254,7 @@ class Identity:
         ]
         return [*(group.id for group in self._local_groups.here), *unknown]
 
-    def _are_enough(self, peers: set[NodeId]) -> bool:
+    def _form_majorities(self, peers: set[NodeId]) -> bool:
         """Return whether these peers and this node are a majority in each of its groups, counting only hosts of the
         group.
         """
@@ -264,7 +266,7 @@ class Identity:
         return True
 
     def _trust(self) -> None:
-        self._become(Standing.VOTING)
+        self._become(VotingStatus.VOTING)
         self._set_voting(True)
         self.unsynced_votes.asked(self._nonces)
 
@@ -276,7 +278,7 @@ class Identity:
 
     def _doubt(self, reason: str, *, another: bool = False) -> None:
         """Start a recovery. ``another`` means that a peer remembers a different disk of this node."""
-        self._become(Standing.RECOVERING)
+        self._become(VotingStatus.RECOVERING)
         self._set_voting(False)
         self._doubted = reason
         self._ctx.note("recovering", GroupId(0), reason)
@@ -286,7 +288,7 @@ class Identity:
             self.unsynced_votes.replaced()
         self.unsynced_votes.doubt(reason)
         self.begin(self._ctx.options.durable, NodeRecord(0, self._ctx.options.incarnation, recovering=True))
-        self._heard_all()
+        self._release_memory_groups()
 
     def begin(self, groups: Iterable[int], record: NodeRecord) -> None:
         """Start recovering these groups. The record is durable before any peer is asked, since asked peers forget."""
@@ -297,13 +299,13 @@ class Identity:
 
     def added(self, number: GroupId) -> None:
         """Handle a newly known group, in which a disk in doubt may have voted."""
-        if self.state == Standing.RECOVERING:
+        if self.state == VotingStatus.RECOVERING:
             self._nonces[number] = self._nonce()
         self._ctx.groups[number].replica.acceptor.voting = self.voting
 
     def arrive(self, number: GroupId) -> None:
         """Start recovering a group that is moving here, because this node has forgotten any earlier votes in it."""
-        if number not in self._nonces and self.state != Standing.ASKING:
+        if number not in self._nonces and self.state != VotingStatus.ASKING:
             self._nonces[number] = self._nonce()
             self._rejoin_at = 0.0
 
@@ -333,7 +335,7 @@ class Identity:
         again, and a restart that cannot find it must be in doubt.
         """
         self._reaffirm_at = float("inf")
-        if self.state != Standing.VOTING:
+        if self.state != VotingStatus.VOTING:
             return  # the running recovery, or the peers, will settle it
         every = [group.replica.acceptor for group in self._ctx.groups]
         acceptors = [acceptor for acceptor in every if acceptor.voting]  # the others are recovering anyway
@@ -341,9 +343,9 @@ class Identity:
             self._reaffirm_at = self._ctx.clock.now() + REAFFIRM_RETRY_S
             self._ctx.wake_at(self._reaffirm_at)
             return
-        self._write_again()
+        self._rewrite_votes()
 
-    def _write_again(self) -> None:
+    def _rewrite_votes(self) -> None:
         """Log the promises and open votes, enclosed in the start and end records of a recovery."""
         self._ctx.count("reaffirmed")
         incarnation = self._ctx.options.incarnation
@@ -374,7 +376,7 @@ class Identity:
         self.remember_accepted(loss)
         self.persist(NodeRecord(0, self._ctx.options.incarnation, accepted=loss))
         self._trust()
-        self._write_again()
+        self._rewrite_votes()
 
     def remember_accepted(self, loss: str) -> None:
         if loss not in self.given_up and len(self.given_up) < ACCEPTED_MAX:
@@ -383,25 +385,25 @@ class Identity:
 
     def tick(self, now: float) -> None:
         """Repeat unanswered requests, and finish the groups that have learned enough."""
-        if self.state == Standing.ASKING and now >= self._patience_until:
-            certain = not self._unsure or (now >= self._standoff_until and self._are_enough(self._latest_by))
-            if certain and self._are_enough(self._trusted_by):
+        if self.state == VotingStatus.ASKING and now >= self._patience_until:
+            certain = not self._unsure or (now >= self._standoff_until and self._form_majorities(self._latest_by))
+            if certain and self._form_majorities(self._trusted_by):
                 self._trust()
-        if self.state == Standing.ASKING and now >= self._ask_at:
+        if self.state == VotingStatus.ASKING and now >= self._ask_at:
             self._ask_at = now + REJOIN_RETRY_S
             for peer in self.peer_disks.of:
                 self._recall(peer)
         self._finish_groups()
-        if self._nonces and self.state != Standing.ASKING and not self._beginnings and now >= self._rejoin_at:
+        if self._nonces and self.state != VotingStatus.ASKING and not self._beginnings and now >= self._rejoin_at:
             self._rejoin_at = now + REJOIN_RETRY_S
-            self._ask_rejoins()
+            self._request_rejoins()
         if now >= self._reaffirm_at:
             self.reaffirm()
 
     def _nonce(self) -> int:
         return self._ctx.random.getrandbits(48) or 1
 
-    def _ask_rejoins(self) -> None:
+    def _request_rejoins(self) -> None:
         for peer in self.peer_disks.of:
             if peer not in self._peer_promises:
                 self._recall(peer)
@@ -419,7 +421,7 @@ class Identity:
         )
 
     def on_rejoined(self, sender: NodeId, message: Rejoined) -> None:
-        if self.state == Standing.ASKING or message.nonce != self._nonces.get(message.group):
+        if self.state == VotingStatus.ASKING or message.nonce != self._nonces.get(message.group):
             return
         absent = self._ctx.groups[message.group].absent
         if not absent:
@@ -461,7 +463,7 @@ class Identity:
         return True
 
     def _finish_groups(self) -> None:
-        if (not self._nonces and self.state == Standing.VOTING) or self.state == Standing.ASKING:
+        if (not self._nonces and self.state == VotingStatus.VOTING) or self.state == VotingStatus.ASKING:
             return
         self._check_own_ballots()
         for group_id, (ballot, slot) in list(self._targets.items()):
@@ -485,8 +487,8 @@ class Identity:
         """End the node's doubt once no affected group is left."""
         options, own = self._ctx.options, self._ctx.options.incarnation
         awaited = list(filter(self._is_awaited, list(self._nonces)))
-        if self.state == Standing.RECOVERING and all(map(options.is_memory, awaited)) and self._knows_all_groups():
-            self._become(Standing.VOTING)
+        if self.state == VotingStatus.RECOVERING and all(map(options.is_memory, awaited)) and self._knows_all_groups():
+            self._become(VotingStatus.VOTING)
             self._ctx.note("recovered", GroupId(0), "")
             self.persist(NodeRecord(0, own, recovering=False))
         if not any(map(options.is_memory, awaited)):
@@ -516,7 +518,7 @@ class Identity:
         if not self._confirming:
             self._confirming = True
             self._submitter.submit(
-                META_GROUP, CommandKind.BARRIER, b"", self._confirm, timeout_s=CONFIRM_S, makes_room=True
+                META_GROUP, CommandKind.BARRIER, b"", self._confirm, timeout_s=CONFIRM_S, frees_space=True
             )
         return False
 

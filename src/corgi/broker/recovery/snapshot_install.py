@@ -47,7 +47,7 @@ PART_BYTES = 256 * KIB
 PARTS_MAX = 4  # in flight at once
 ASK_AGAIN_S = 1.0  # timeout since the last part; grows with each retry, and when a retry causes a duplicate
 PATIENCE_MAX_S = 8.0
-ASKS_MAX = 5  # unanswered requests before waiting for another offer
+UNANSWERED_MAX = 5  # unanswered requests before waiting for another offer
 READS_MAX = 8  # concurrent reads for peers
 SLOT_WORTH_BYTES = KIB  # reading, sending, learning and applying one slot costs about this many snapshot bytes
 NO_SNAPSHOT_S = 10.0  # after a failed download, values are requested instead for this long
@@ -59,8 +59,22 @@ class _Fetch:
     """A snapshot download."""
 
     __slots__ = (
-        "ahead", "asked_at", "asked_to", "asks", "group", "offset", "patience_s", "peer", "reader", "repeats", "rest",
-        "restorer", "runs", "size", "slot", "whole",
+        "ahead",
+        "asked_at",
+        "asked_to",
+        "group",
+        "offset",
+        "patience_s",
+        "peer",
+        "reader",
+        "repeats",
+        "rest",
+        "restorer",
+        "runs",
+        "size",
+        "slot",
+        "unanswered",
+        "whole",
     )  # fmt: skip
 
     def __init__(self, peer: NodeId, group: Group, groups: int, slot: Slot, size: int) -> None:
@@ -72,7 +86,7 @@ class _Fetch:
         self.asked_at = 0.0  # time of the last request or part
         self.asked_to = 0  # the offset up to which parts were requested
         self.ahead: dict[int, bytes] = {}  # parts that arrived before one that may be lost
-        self.asks = 0  # requests since the last part arrived
+        self.unanswered = 0  # requests since the last part arrived
         self.patience_s = ASK_AGAIN_S
         self.repeats = 0  # repeated requests, minus those known to have been unnecessary
         self.rest = b""  # the start of an incomplete section
@@ -164,7 +178,7 @@ class SnapshotInstaller:
         values = self._values
         if name is None or slot > name.slot or (values.is_local(group, slot) and not lean):
             return False
-        if values.counting or group in self._backfill.unasked or self._repairs.may_get_from(peer, group, name.slot):
+        if values.counting or group in self._backfill.unasked or self._repairs.may_fetch_from(peer, group, name.slot):
             return False
         self._ctx.network.send(peer, SnapshotOffer(group, name.slot, self._snapshots.sizes[group]))
         return True
@@ -214,7 +228,7 @@ class SnapshotInstaller:
     def on_offer(self, sender: NodeId, message: SnapshotOffer, group: Group) -> None:
         """Start a download, unless the snapshot is of no use or another download is running."""
         fetch = self._fetch
-        if self._port is None or not self._is_of_use(group, message.slot) or message.size < 0:
+        if self._port is None or not self._is_useful(group, message.slot) or message.size < 0:
             return
         if fetch is not None and not (fetch.group is group and fetch.peer == sender and message.slot > fetch.slot):
             if fetch.group is not group:
@@ -226,7 +240,7 @@ class SnapshotInstaller:
         self._ctx.note("snapshot-wanted", group.id, f"slot {message.slot} of node {sender}, {message.size} bytes")
         self._ask(self._fetch)
 
-    def _is_of_use(self, group: Group, slot: Slot) -> bool:
+    def _is_useful(self, group: Group, slot: Slot) -> bool:
         if not group.absent:
             return slot > group.machine.applied
         fresh = self._identity.fresh_ballot(group.id)
@@ -271,19 +285,19 @@ class SnapshotInstaller:
                 self._keep(fetch)
                 return
             part = fetch.ahead.pop(fetch.offset, None)
-        fetch.asks = 0
+        fetch.unanswered = 0
         fetch.asked_at = self._ctx.clock.now()
-        self._ask_on(fetch)
+        self._request_parts(fetch)
 
     def tick(self, now: float) -> None:
         """Retry timed-out requests, and write a completed download."""
         fetch = self._fetch
         if fetch is not None and (fetch.whole or fetch.slot <= fetch.group.machine.applied):
             self._keep(fetch)
-        elif fetch is not None and now >= fetch.asked_at + fetch.patience_s * (1 + fetch.asks):
+        elif fetch is not None and now >= fetch.asked_at + fetch.patience_s * (1 + fetch.unanswered):
             if not self._detector.linked(fetch.peer):
                 self._fetch = None
-            elif fetch.asks >= ASKS_MAX:
+            elif fetch.unanswered >= UNANSWERED_MAX:
                 self._give_up(fetch)
             else:
                 self._ask(fetch)
@@ -310,15 +324,15 @@ class SnapshotInstaller:
         Later parts are not repeated. On a slow link they are all still in flight, and duplicates would only add to the
         queue.
         """
-        fetch.asks += 1
+        fetch.unanswered += 1
         fetch.asked_at = self._ctx.clock.now()
         if fetch.offset < fetch.asked_to:
             fetch.repeats += 1
             self._ctx.network.send(fetch.peer, AskSnapshot(fetch.group.id, fetch.slot, fetch.offset))
         else:
-            self._ask_on(fetch)
+            self._request_parts(fetch)
 
-    def _ask_on(self, fetch: _Fetch) -> None:
+    def _request_parts(self, fetch: _Fetch) -> None:
         """Request parts in order until the window is full; at least one, even at the expected end."""
         until = min(fetch.size, fetch.offset + PARTS_MAX * PART_BYTES)
         while fetch.asked_to < until or fetch.asked_to == fetch.offset:
@@ -328,7 +342,7 @@ class SnapshotInstaller:
     def _keep(self, fetch: _Fetch) -> None:
         """Write the downloaded state as soon as no other snapshot is being written."""
         group = fetch.group
-        if not self._is_of_use(group, fetch.slot):
+        if not self._is_useful(group, fetch.slot):
             self._fetch = None  # the log caught up first
         elif not self._snapshots.busy:
             machine = Machine(group.id, self._ctx.options.first_groups)
@@ -349,7 +363,7 @@ class SnapshotInstaller:
             for i in range(min(len(mine.positions), group.machine.applied + 1 - run.first)):
                 slot = Slot(run.first + i)
                 position = table.position(slot)
-                if values.space.holds(position) and not values.on_its_way(group.id, slot):
+                if values.space.holds(position) and not values.is_being_written(group.id, slot):
                     mine.positions[i] = position
             yield mine
 

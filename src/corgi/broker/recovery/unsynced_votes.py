@@ -94,7 +94,7 @@ class MemoryDoubt:
             for group in dict.fromkeys(group for group, _ in record.emptied):
                 self.suspects.discard(group)
                 if position >= void_before[group]:
-                    self._empty_again(group, [slot for other, slot in record.emptied if other == group])
+                    self._discard_earlier_records(group, [slot for other, slot in record.emptied if other == group])
         elif record.recovering:
             self.reason = self.reason or "a recovery was interrupted"
             self._hole_behind &= record.repeated
@@ -279,7 +279,7 @@ class MemoryDoubt:
         if group.machine.applied > slot:
             self._snapshots.restore_again(number)
 
-    def _empty_again(self, number: GroupId, void: Sequence[Slot]) -> None:
+    def _discard_earlier_records(self, number: GroupId, void: Sequence[Slot]) -> None:
         """During the scan, discard the group's earlier records. A snapshot taken after the reset stays valid."""
         name = self._snapshots.durable[number]
         if name is None or name.slot in void:

@@ -10,7 +10,7 @@ from __future__ import annotations
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.broker.context import NodeContext
 from corgi.broker.membership.local_groups import LocalGroups
-from corgi.broker.recovery.identity import Identity, Standing
+from corgi.broker.recovery.identity import Identity, VotingStatus
 from corgi.paxos.leader import Tenure
 from corgi.paxos.messages import Recall, Rejoin, Rejoined, Remembered
 
@@ -33,8 +33,8 @@ class Witness:
         if not reason and not disk.incarnation:
             self._identity.peer_disks.remember(sender, message.incarnation)
         promised = tuple([group.replica.acceptor.promised for group in self._ctx.groups])
-        reported = "" if another and self._identity.state == Standing.RECOVERING else reason
-        sure = not another or self._identity.state != Standing.ASKING
+        reported = "" if another and self._identity.state == VotingStatus.RECOVERING else reason
+        sure = not another or self._identity.state != VotingStatus.ASKING
         latest = not reason and self._identity.voting and self._knows_no_later_vote(sender, message)
         sets = tuple([group.newest_set for group in self._ctx.groups])
         absent = tuple(sorted(self._local_groups.absent))

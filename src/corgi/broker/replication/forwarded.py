@@ -26,7 +26,7 @@ class ForwardedCommands:
         self._ballot = Ballot(0)
         self._bytes = 0
         self._held: set[tuple[Origin, int]] = set()
-        self.queue: CommandQueue[Buffer] = CommandQueue(_itself, large_bytes)
+        self.queue: CommandQueue[Buffer] = CommandQueue(_identity_function, large_bytes)
 
     def __bool__(self) -> bool:
         """Return whether any accepted command is not yet applied."""
@@ -69,7 +69,7 @@ class ForwardedCommands:
             return
         self._held.clear()
         self._bytes = 0
-        self.queue = CommandQueue(_itself, self.queue.large_bytes)
+        self.queue = CommandQueue(_identity_function, self.queue.large_bytes)
 
     def refuse(self, which: Callable[[Buffer], bool]) -> None:
         """Drop the queued commands for which ``which`` returns True."""
@@ -82,8 +82,8 @@ class ForwardedCommands:
                 self._bytes -= len(command)
             else:
                 kept.append(command)
-        self.queue = CommandQueue(_itself, self.queue.large_bytes, kept)
+        self.queue = CommandQueue(_identity_function, self.queue.large_bytes, kept)
 
 
-def _itself(command: Buffer) -> Buffer:
+def _identity_function(command: Buffer) -> Buffer:
     return command

@@ -90,7 +90,7 @@ class Outgoing:
         proposals, bytes_max = group.proposals, ctx.options.value_bytes_max
         while proposals.queued and proposals.bytes_given < 2 * ctx.options.flight_bytes_max:
             taken = proposals.take(bytes_max, VALUE_COMMANDS_MAX, replica.ballot, now, large=False)
-            if not taken and self._large_may_leave(group, self._forwarded_bytes()):
+            if not taken and self._may_send_large(group, self._forwarded_bytes()):
                 taken = proposals.take(bytes_max, VALUE_COMMANDS_MAX, replica.ballot, now, large=True)
             if not taken:
                 return
@@ -105,7 +105,7 @@ class Outgoing:
         while (group.forwarded.waiting or group.proposals.queued) and self._may_open(group, tenure):
             commands, own = self._merge(group, tenure, large=False)
             waiting = not commands and (group.forwarded.waiting or group.proposals.queued)
-            if waiting and self._large_may_leave(group, self._in_flight()):
+            if waiting and self._may_send_large(group, self._in_flight()):
                 commands, own = self._merge(group, tenure, large=True)
             if not commands:
                 return
@@ -148,7 +148,7 @@ class Outgoing:
         first, self._first = self._first, -1
         return (*groups[first:], *groups[:first]) if first > 0 else groups
 
-    def _large_may_leave(self, group: Group, under_way: int) -> bool:
+    def _may_send_large(self, group: Group, under_way: int) -> bool:
         """Return whether a large command may be sent while ``under_way`` bytes of large commands are in flight."""
         if under_way < self._ctx.options.flight_bytes_max:
             return True

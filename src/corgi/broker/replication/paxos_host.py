@@ -90,7 +90,7 @@ class PaxosHost:
         return self._values.in_memory(group, slot)
 
     def serves(self, leader: NodeId, group: GroupId, ballot: Ballot) -> bool:
-        return self._detector.linked(leader) and not self._detector.out_of_touch(leader, group, ballot)
+        return self._detector.linked(leader) and not self._detector.reports_stale_quorum(leader, group, ballot)
 
     def prepares(self, group: GroupId, leader: NodeId, ballot: Ballot, *, forced: bool) -> None:
         self._ctx.count("prepares")

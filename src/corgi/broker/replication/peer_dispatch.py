@@ -25,7 +25,7 @@ from corgi.broker.replication.group import Group
 from corgi.broker.replication.remote_outcomes import outcomes_of
 from corgi.broker.replication.submitter import Submitter
 from corgi.broker.service.answers import Answers
-from corgi.broker.service.questions import Questions
+from corgi.broker.service.queries import Queries
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.repair import Repairs
 from corgi.paxos.messages import (
@@ -93,7 +93,7 @@ class PeerDispatch:
         levels: FeatureLevels,
         gossip: GossipDriver,
         answers: Answers,
-        questions: Questions,
+        queries: Queries,
     ) -> None:
         self._ctx = ctx
         self._detector = detector
@@ -111,7 +111,7 @@ class PeerDispatch:
         self._levels = levels
         self._gossip = gossip
         self._answers = answers
-        self._questions = questions
+        self._queries = queries
         self._early: deque[tuple[NodeId, Outcomes]] = deque(maxlen=EARLY_MAX)
         self._handlers: dict[type[PeerMessage], Callable[[NodeId, Any, memoryview], None]] = {
             Accept: self._accept,
@@ -247,7 +247,7 @@ class PeerDispatch:
         self._answers.on_question(sender, message, payload)
 
     def _answer(self, sender: NodeId, message: Answer, payload: memoryview) -> None:
-        self._questions.on_answer(sender, message, payload)
+        self._queries.on_answer(sender, message, payload)
 
     def _outcomes(self, sender: NodeId, message: Outcomes, _: memoryview) -> None:
         ctx, group = self._ctx, self._group(message.group)
@@ -257,7 +257,7 @@ class PeerDispatch:
         if group.held or message.origin != ctx.origin:
             return  # the group has moved here and is applied locally, or the outcomes are for an earlier process
         if message.meta_end > ctx.meta.end:
-            self._meta_sync.heard_of(sender, message.meta_end)
+            self._meta_sync.on_peer_meta_end(sender, message.meta_end)
             self._early.append((sender, message))
             return
         for outcome in outcomes_of(ctx.origin, message.outcomes):

@@ -34,18 +34,18 @@ class Submitter:
         *,
         timeout_s: float,
         leader_ack: Callable[[], None] | None = None,
-        makes_room: bool = False,
+        frees_space: bool = False,
     ) -> None:
         """Queue a command to be chosen and applied. ``done`` is called exactly once, and never before this returns.
 
         The outcome's error is 0, the error from applying the command, TIMEOUT (outcome unknown), NO_QUORUM, OVERLOADED
         or DISK_FULL. ``leader_ack`` is called if this node leads, once the command is on its own disk. A command that
-        ``makes_room`` is accepted even when the disks are full.
+        ``frees_space`` is accepted even when the disks are full.
         """
         proposals = self._ctx.groups[group].proposals
         self._ctx.flush_again = True
         error = errors.OK
-        if group in self._disk_space.restricted and not (makes_room and self._disk_space.any):
+        if group in self._disk_space.restricted and not (frees_space and self._disk_space.any):
             error = errors.DISK_FULL
         elif proposals.full:
             error = errors.OVERLOADED

@@ -123,7 +123,7 @@ class ServiceHost(Protocol):
         *,
         timeout_s: float,
         leader_ack: Callable[[], None] | None = None,
-        makes_room: bool = False,
+        frees_space: bool = False,
     ) -> None: ...
 
     def append(

@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.producer_ids import ProducerIds
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 
 LEARN_S = 5.0
 
@@ -26,11 +26,11 @@ LOG_TIME = QueryKind(6, type(None), int, _log_time)
 class NewProducers:
     """Issues producer ids once the log times are known."""
 
-    __slots__ = ("_host", "_ids", "_log_time_ms", "_questions", "_waiting")
+    __slots__ = ("_host", "_ids", "_log_time_ms", "_queries", "_waiting")
 
-    def __init__(self, host: ServiceHost, questions: Questions) -> None:
+    def __init__(self, host: ServiceHost, queries: Queries) -> None:
         self._host = host
-        self._questions = questions
+        self._queries = queries
         self._ids = ProducerIds(host.options.node, host.options.boot)
         self._log_time_ms: int | None = None  # the highest of all groups, read after startup
         self._waiting: list[Callable[[], None]] = []
@@ -52,8 +52,8 @@ class NewProducers:
         self._waiting.append(then)
         if len(self._waiting) > 1:
             return
-        everywhere = dict.fromkeys(self._questions.everywhere())
-        self._questions.ask(None, LOG_TIME, everywhere, LEARN_S, on_results, current=False)
+        everywhere = dict.fromkeys(self._queries.everywhere())
+        self._queries.ask(None, LOG_TIME, everywhere, LEARN_S, on_results, current=False)
 
     def next(self) -> int | None:
         """Return an id, or None if this millisecond's ids are used up; retry in the next."""

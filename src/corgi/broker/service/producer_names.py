@@ -11,7 +11,7 @@ from corgi.base import levels
 from corgi.base.ids import EVENTS, GroupId
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.questions import Questions
+from corgi.broker.service.queries import Queries
 from corgi.state.outcomes import Outcome
 from corgi.state.producer_names import encode_name
 
@@ -30,10 +30,10 @@ PRODUCER_NAME = QueryKind(13, tuple[int, int], str, _name)  # by id and epoch
 class ProducerNameLog:
     """Records and looks up producer names."""
 
-    __slots__ = ("_host", "_questions")
+    __slots__ = ("_host", "_queries")
 
-    def __init__(self, host: ServiceHost, questions: Questions) -> None:
-        self._questions = questions
+    def __init__(self, host: ServiceHost, queries: Queries) -> None:
+        self._queries = queries
         self._host = host
 
     def note(self, producer_id: int, epoch: int, name: str) -> None:
@@ -44,7 +44,7 @@ class ProducerNameLog:
 
     def find(self, producer_id: int, epoch: int, then: Callable[[str], None]) -> None:
         """Call ``then`` with the name, or with "" if it is unknown."""
-        self._questions.ask_one(
+        self._queries.ask_one(
             PRODUCER_NAME, GROUP, (producer_id, epoch), FIND_S, lambda _, name: then(name or ""), current=False
         )
 

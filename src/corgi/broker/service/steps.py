@@ -25,14 +25,14 @@ _END = object()
 class Steps:
     """The queue of a node's long-running jobs. ``later`` schedules a call for the end of the iteration."""
 
-    __slots__ = ("_called", "_later", "_left", "_lines", "_waiting")
+    __slots__ = ("_called", "_later", "_left", "_serial_jobs", "_waiting")
 
     def __init__(self, later: Callable[[Callable[[], None]], None]) -> None:
         self._later = later
         self._waiting: deque[Iterator[object]] = deque()
         self._left = STEPS_PER_TURN
         self._called = False  # a continuation is scheduled
-        self._lines: dict[object, deque[Iterator[object]]] = {}
+        self._serial_jobs: dict[object, deque[Iterator[object]]] = {}
 
     def run(self, work: Iterator[object]) -> None:
         """Start a job. It is finished on return if the iteration's budget allows."""
@@ -45,21 +45,21 @@ class Steps:
                 break
         self._waiting.append(work)
 
-    def run_in_line(self, who: object, work: Iterator[object]) -> None:
-        """Like ``run``, but after the earlier jobs with the same ``who``."""
-        line = self._lines.get(who)
-        if line is not None:
-            line.append(work)
+    def run_serially(self, owner: object, work: Iterator[object]) -> None:
+        """Like ``run``, but after the earlier jobs with the same ``owner``."""
+        jobs = self._serial_jobs.get(owner)
+        if jobs is not None:
+            jobs.append(work)
             return
-        line = self._lines[who] = deque([work])
-        self.run(self._go_through(who, line))
+        jobs = self._serial_jobs[owner] = deque([work])
+        self.run(self._run_queued(owner, jobs))
 
-    def _go_through(self, who: object, line: deque[Iterator[object]]) -> Iterator[object]:
+    def _run_queued(self, owner: object, jobs: deque[Iterator[object]]) -> Iterator[object]:
         try:
-            while line:
-                yield from line.popleft()
+            while jobs:
+                yield from jobs.popleft()
         finally:
-            del self._lines[who]
+            del self._serial_jobs[owner]
 
     def _call(self) -> None:
         if not self._called:

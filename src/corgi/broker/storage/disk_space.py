@@ -96,7 +96,7 @@ def holds_messages(value: Buffer) -> bool:
         command.kind in _WITH_MESSAGES
         or (
             command.kind == CommandKind.DATA
-            and any(_is_users(append.topic) for append in decode_data(command.body, command.body_at).appends)
+            and any(_is_user_topic(append.topic) for append in decode_data(command.body, command.body_at).appends)
         )
         for command in iter_commands(value)
     )
@@ -107,9 +107,9 @@ def is_message(command: Buffer) -> bool:
     kind = peek_command(command)[0]
     if kind != CommandKind.DATA:
         return kind in _WITH_MESSAGES
-    return any(_is_users(topic) for topic, _, _ in iter_data(command))
+    return any(_is_user_topic(topic) for topic, _, _ in iter_data(command))
 
 
-def _is_users(topic: TopicId) -> bool:
+def _is_user_topic(topic: TopicId) -> bool:
     """Return whether a topic holds user messages. Delayed messages count."""
     return topic >= FIRST_USER_TOPIC or topic == DELAY

@@ -61,7 +61,7 @@ class Maintenance:
         more = self._values.recount(COUNTED_PER_TURN)
         if not self._counted and not self._values.counting:
             self._counted = True
-            self._want_lost()
+            self._mark_lost_missing()
             self._backfill.counted()
         if self._snapshots.due or self._snapshots.taking is not None:
             self._snapshots.flush()
@@ -81,7 +81,7 @@ class Maintenance:
         self._free(now)
         self._snapshots.schedule(now)
 
-    def _want_lost(self) -> None:
+    def _mark_lost_missing(self) -> None:
         """Mark the values in lost segments as missing, even if the startup scan did not need those segments."""
         space = self._values.space
         for lost in space.lost():

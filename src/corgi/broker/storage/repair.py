@@ -127,7 +127,7 @@ class Repairs:
         """The groups with missing values that a member may still have."""
         return {key[0] for key, want in self._wants.items() if not want.lost}
 
-    def may_get_from(self, peer: NodeId, group: GroupId, last: Slot) -> bool:
+    def may_fetch_from(self, peer: NodeId, group: GroupId, last: Slot) -> bool:
         """Return whether a value up to slot ``last`` is missing here that this peer may still supply."""
         return any(
             key[0] == group and key[1] <= last and not want.lost and peer not in want.denied
@@ -338,7 +338,7 @@ class Repairs:
             if want is None:
                 continue
             values = self._values
-            if values.let_go(*key):
+            if values.forget_unneeded(*key):
                 self._settle(key, want)
                 continue
             peer = self._next_peer(key[0], want)

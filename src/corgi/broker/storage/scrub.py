@@ -129,8 +129,8 @@ class Scrubber:
             value = group.values.in_memory(group.id, record.slot)
         if value is not None:
             self._ctx.count("scrub_damaged")
-            self._ctx.wal.repair(record.position, bytes(value), self._mended)
+            self._ctx.wal.repair(record.position, bytes(value), self._on_repaired)
 
-    def _mended(self, error: CorgiError | None) -> None:
+    def _on_repaired(self, error: CorgiError | None) -> None:
         if error is None:
             self._ctx.count("repaired_in_place")

@@ -291,7 +291,7 @@ class Snapshotter:
             "log_live_bytes": self._values.space.live_bytes,
             "snapshot_bytes_held": sum(self.sizes),
             "snapshot_age_max_s": round(max(ages, default=0.0), 3),
-            "values_to_come": self._values.to_come,
+            "values_to_come": self._values.missing_count,
         }
 
     def held_in_doubt(self, recovers: Callable[[GroupId], bool]) -> int:

@@ -252,14 +252,14 @@ class Values:
                 else:
                     table.release(slot, count)
                     if slot in faulty:
-                        self.let_go(group, slot)
+                        self.forget_unneeded(group, slot)
         return bool(self._uncounted)
 
     def unplaced(self, group: GroupId, last: Slot) -> bool:
         """Return whether a chosen value up to slot ``last`` is not on disk yet."""
         return any(key[0] == group and key[1] <= last for key in self._unplaced)
 
-    def on_its_way(self, group: GroupId, slot: Slot) -> bool:
+    def is_being_written(self, group: GroupId, slot: Slot) -> bool:
         """Return whether a chosen value is held in memory until it reaches the disk."""
         return (group, slot) in self._unplaced
 
@@ -269,7 +269,7 @@ class Values:
         return self._unplaced.bytes
 
     @property
-    def to_come(self) -> int:
+    def missing_count(self) -> int:
         """The number of live values that are neither on disk nor being written."""
         return max(0, sum(table.missing for table in self.tables) - len(self._unplaced))
 
@@ -370,10 +370,10 @@ class Values:
         if table.position(slot) != position:
             return
         self._lose(group, slot, Faulty(position, table.length(slot), Ballot(0)))
-        if not self.let_go(group, slot):
+        if not self.forget_unneeded(group, slot):
             self._mend(group, slot, None)
 
-    def let_go(self, group: GroupId, slot: Slot) -> bool:
+    def forget_unneeded(self, group: GroupId, slot: Slot) -> bool:
         """Forget a faulty value that can no longer be requested. Return whether the slot is now not faulty.
 
         That applies if no index refers to it and a restart begins after it, as if its segment had been deleted. Peers
@@ -405,7 +405,7 @@ class Values:
             return
         if vote.length == table.length(slot) and (known is None or known.position < 0 or not known.proven):
             self._lose(group, slot, vote)
-            self.let_go(group, slot)
+            self.forget_unneeded(group, slot)
 
     def _lose(self, group: GroupId, slot: Slot, faulty: Faulty) -> None:
         self.faulty[group][slot] = faulty

@@ -22,17 +22,17 @@ from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, GroupId, TopicId
 from corgi.base.levels import Level
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.service import Service
 from corgi.broker.topics.reconciler import PartitionReconciler
 from corgi.state.commands import guard_topic_absent, guard_topic_at
 from corgi.state.outcomes import Outcome
 from corgi.state.settings import (
+    check_compatible,
     check_letter_limit,
     check_level,
     check_partition_count,
     check_settings,
-    check_together,
     check_topic_name,
     has_queues,
     in_memory,
@@ -130,7 +130,7 @@ class Administration(Service):
     def __init__(
         self,
         host: ServiceHost,
-        questions: Questions,
+        queries: Queries,
         memory_groups: int = 0,
         rising_to: Callable[[], Level] = lambda: levels.FIRST,
     ) -> None:
@@ -148,7 +148,7 @@ class Administration(Service):
         self._waiting: dict[TopicId, list[_Waiting]] = {}
         self._infos: dict[TopicId, tuple[Topic, TopicInfo]] = {}  # cache of fully open topics
         self._rising: list[tuple[float, CreateTopic, Done]] = []  # waiting for the feature level, since a time
-        self._questions = questions
+        self._queries = queries
         self._asking: list[_Waiting] = []  # waiting for Paxos groups hosted elsewhere
         self._ask_at = 0.0  # when to query those groups again
 
@@ -164,7 +164,7 @@ class Administration(Service):
             check_topic_name(message.name, self._host.meta.level)
             check_partition_count(message.partitions)
             check_settings(message.config)
-            check_together(message.config)
+            check_compatible(message.config)
             check_letter_limit(message.name, message.config)
             self._check_level(message.config)
             if not -1 <= message.anchor <= ANCHOR_MAX:
@@ -286,7 +286,7 @@ class Administration(Service):
                 request.done(errors.INVALID_ARGUMENT, f"{what}; {hint}", None)
                 return
         elif own_replicas(config) and self._topics.get(message.name) is None:
-            found = self._groups_of_its_own(request, own_replicas(config))
+            found = self._first_group_with_replicas(request, own_replicas(config))
             if found is None:
                 return
             first = found
@@ -311,7 +311,7 @@ class Administration(Service):
         else:
             self._submit(request, message.name, record, guards, None)
 
-    def _groups_of_its_own(self, request: _Request, replicas: int) -> int | None:
+    def _first_group_with_replicas(self, request: _Request, replicas: int) -> int | None:
         """Return the first Paxos group with this replica count.
 
         Return None if the request was refused, or will be attempted again after such groups are created.
@@ -378,7 +378,7 @@ class Administration(Service):
                 raise CorgiError(
                     "invalid-argument", f"the queues setting of {topic.name!r} cannot be changed after its creation"
                 )
-            check_together(config)
+            check_compatible(config)
             check_letter_limit(topic.name, config)
             if has_queues(config) and partitions != topic.partitions:
                 what = f"{topic.name!r} must keep its {topic.partitions} partitions, because its queues would move"
@@ -417,7 +417,7 @@ class Administration(Service):
                 self._again(request)
 
         left_s = self._left_s(request)
-        self._host.submit(_META_GROUP, CommandKind.BARRIER, b"", caught_up, timeout_s=left_s, makes_room=True)
+        self._host.submit(_META_GROUP, CommandKind.BARRIER, b"", caught_up, timeout_s=left_s, frees_space=True)
         return None
 
     def _submit(
@@ -443,8 +443,8 @@ class Administration(Service):
         batch = encode_topic_record(name, record, self._host.wall_ms())
         body = encode_data([(META, 0, batch)], guards)
         left_s = self._left_s(request)
-        makes_room = deleted is not None or bool(record and record.topic)  # only creation is refused on a full disk
-        self._host.submit(_META_GROUP, CommandKind.DATA, body, decided, timeout_s=left_s, makes_room=makes_room)
+        frees_space = deleted is not None or bool(record and record.topic)  # only creation is refused on a full disk
+        self._host.submit(_META_GROUP, CommandKind.DATA, body, decided, timeout_s=left_s, frees_space=frees_space)
 
     def _again(self, request: _Request) -> None:
         request.rounds += 1
@@ -493,7 +493,7 @@ class Administration(Service):
             self._asking.append(waiting)
 
         left_s = min(self._left_s(waiting.request), ASKED_S)
-        self._questions.ask(None, OPENED, dict.fromkeys(asked, topic), left_s, answered, current=False)
+        self._queries.ask(None, OPENED, dict.fromkeys(asked, topic), left_s, answered, current=False)
 
     def _check_group(self, topic: TopicId, group: PaxosGroup) -> None:
         for waiting in list(self._waiting.get(topic, ())):

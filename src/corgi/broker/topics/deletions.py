@@ -106,7 +106,7 @@ class _Deletion:
 
         self._waiting += 1
         body = encode_log_start(starts)
-        self._host.submit(group, CommandKind.LOG_START, body, applied, timeout_s=self._left_s(), makes_room=True)
+        self._host.submit(group, CommandKind.LOG_START, body, applied, timeout_s=self._left_s(), frees_space=True)
 
     def _ended(self) -> None:
         self._waiting -= 1

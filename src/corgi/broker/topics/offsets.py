@@ -17,7 +17,7 @@ from corgi.base.ports import ClientSession
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import INT64_MAX, REQUEST_PARTITIONS_MAX, check_count, check_range, timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.topics.compaction import dirty_ratio
@@ -77,12 +77,12 @@ PLACES = QueryKind(4, OffsetQuery, OffsetResult, _find_offsets)
 class OffsetQueries(Service):
     """Handles ListOffsets, and offset lookups for other services."""
 
-    __slots__ = ("_host", "_questions", "_router")
+    __slots__ = ("_host", "_queries", "_router")
 
-    def __init__(self, host: ServiceHost, router: PartitionRouter, questions: Questions) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, queries: Queries) -> None:
         self._host = host
         self._router = router
-        self._questions = questions
+        self._queries = queries
 
     def handlers(self) -> Mapping[type, Handler]:
         return {ListOffsets: plain(self.received)}
@@ -127,13 +127,13 @@ class OffsetQueries(Service):
         def with_moving(results: QueryResults[OffsetResult]) -> None:
             collect(moving, results)
             left_s = max(until - self._host.clock.now(), 0.001)
-            self._questions.ask(client, PLACES, _asked(certain), left_s, with_all)
+            self._queries.ask(client, PLACES, _asked(certain), left_s, with_all)
 
         def with_all(results: QueryResults[OffsetResult]) -> None:
             collect(certain, results)
             then(found)
 
-        self._questions.ask(client, PLACES, _asked(moving), wait_s, with_moving, current=False)
+        self._queries.ask(client, PLACES, _asked(moving), wait_s, with_moving, current=False)
 
     def _known(self, result: OffsetResult) -> Answer:
         """Return a lookup's answer, or an error if the topic has been deleted since."""

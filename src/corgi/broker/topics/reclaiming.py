@@ -155,7 +155,7 @@ class Reclaiming(Service):
         body = encode_log_start(starts[:PARTITIONS_PER_COMMAND])
         self._host.count("reclaim_commands")
         self._host.submit(
-            term.group.id, CommandKind.TRIM_SETTLED, body, applied, timeout_s=SUBMIT_TIMEOUT_S, makes_room=True
+            term.group.id, CommandKind.TRIM_SETTLED, body, applied, timeout_s=SUBMIT_TIMEOUT_S, frees_space=True
         )
 
     # -- passes -------------------------------------------------------------------------------------------------------
@@ -241,7 +241,7 @@ class Reclaiming(Service):
             request.body,
             partial(self._proposed, running),
             timeout_s=SUBMIT_TIMEOUT_S,
-            makes_room=not request.copied_bytes,
+            frees_space=not request.copied_bytes,
         )
 
     def _proposed(self, running: _Running, outcome: Outcome) -> None:

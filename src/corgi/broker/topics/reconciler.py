@@ -131,7 +131,7 @@ class PartitionReconciler:
                 work.not_before = self._host.clock.now() + RETRY_S
 
         work.busy.add(topic)
-        self._host.submit(group.id, kind, body, done, timeout_s=SUBMIT_TIMEOUT_S, makes_room=True)
+        self._host.submit(group.id, kind, body, done, timeout_s=SUBMIT_TIMEOUT_S, frees_space=True)
 
     def _of(self, group: PaxosGroup) -> _Work:
         work = self._work.get(group.id)

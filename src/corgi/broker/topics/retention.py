@@ -85,7 +85,7 @@ class Retention:
                 encode_log_start(starts),
                 lambda outcome: self._done(group.id, outcome),
                 timeout_s=SUBMIT_TIMEOUT_S,
-                makes_room=True,
+                frees_space=True,
             )
         return allowance
 

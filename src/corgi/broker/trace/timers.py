@@ -54,7 +54,7 @@ class _TimerSearch:
             for batch in (yield from scan.read(scan.earlier())):
                 if request.timer is not None and not may_hold(batch.data, request.timer):
                     continue
-                for offset, record in (yield from scan.select(batch, self._matters, batch.entry.records)):
+                for offset, record in (yield from scan.select(batch, self._is_relevant, batch.entry.records)):
                     if record.value is None:
                         self._ends[record.key or b""] = _end_event(record)
                     elif found := _traces(request, record):
@@ -65,7 +65,7 @@ class _TimerSearch:
                         return FindMessagesReply(OK, timers=tuple(traces[: request.limit]))
         return FindMessagesReply(OK, timers=tuple(traces), resume=scan.resume)
 
-    def _matters(self, record: DecodedRecord) -> bool:
+    def _is_relevant(self, record: DecodedRecord) -> bool:
         if record.value is not None:
             return _is_wanted(self._request, record)
         return is_cancellation(record) if self._request.timer is None else record.key == self._request.timer

@@ -27,9 +27,9 @@ from corgi.base.limits import TRANSACTION_IDLE_S
 from corgi.base.ports import ClientSession
 from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.transactions.in_doubt import InDoubt
-from corgi.broker.transactions.questions import DECIDED, NamedState, Names
+from corgi.broker.transactions.queries import DECIDED, NamedState, Names
 from corgi.broker.transactions.record_format import NEXT, Phase, TransactionState, decode, done, encode, key_of
 from corgi.broker.transactions.records import Records, Then
 from corgi.state.transaction_records import TRANSACTION, StoredRecord
@@ -49,11 +49,11 @@ _replace = msgspec.structs.replace
 class Decisions:
     """``live`` has the records that are not done, by name, for each Paxos group on this node."""
 
-    def __init__(self, host: ServiceHost, questions: Questions) -> None:
+    def __init__(self, host: ServiceHost, queries: Queries) -> None:
         self._host = host
         self.live: dict[GroupId, dict[bytes, TransactionState]] = defaultdict(dict)
-        self.records = Records(host, questions)
-        self._questions = questions
+        self.records = Records(host, queries)
+        self._queries = queries
         self._marking: dict[bytes, list[Then]] = {}
         self._marked: dict[bytes, tuple[TransactionState, float]] = {}  # markers that this node applied, and when
         self._finishing: dict[bytes, list[Then]] = {}
@@ -61,7 +61,7 @@ class Decisions:
         self._phase_since: dict[bytes, tuple[tuple[int, int, int], float]] = {}  # the last phase seen, and since when
         self._scan_at = host.clock.now()
         self._idle: dict[GroupId, Iterator[tuple[bytes, StoredRecord]]] = {}
-        self._in_doubt = InDoubt(host, questions, self)
+        self._in_doubt = InDoubt(host, queries, self)
         self._running: set[GroupId] = set()  # groups in which transactions may be open
 
     def home(self, name: str) -> GroupId:
@@ -89,7 +89,7 @@ class Decisions:
                 ]
             then(found)
 
-        self._questions.ask(client, DECIDED, asked, remaining_s, on_reply)
+        self._queries.ask(client, DECIDED, asked, remaining_s, on_reply)
 
     def write(
         self, name: str, before: TransactionState | None, after: TransactionState, remaining_s: float, then: Then
@@ -177,7 +177,7 @@ class Decisions:
         now_ms = self._host.wall_ms()
         body = encode_marker(found.producer_id, found.epoch, found.number, now_ms, commit=commit)
         for group in groups:
-            self._host.submit(group, CommandKind.MARKER, body, marks.ended, timeout_s=remaining_s, makes_room=True)
+            self._host.submit(group, CommandKind.MARKER, body, marks.ended, timeout_s=remaining_s, frees_space=True)
 
     # -- background work of the leader of a record's group ------------------------------------------------------------
 

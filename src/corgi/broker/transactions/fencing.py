@@ -25,9 +25,9 @@ from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.barriers import META_GROUP
 from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.transactions.decisions import Decisions
-from corgi.broker.transactions.questions import NAMES, NamedState
+from corgi.broker.transactions.queries import NAMES, NamedState
 from corgi.broker.transactions.record_format import TransactionState
 from corgi.broker.transactions.records import Then
 from corgi.state.outcomes import Outcome
@@ -38,9 +38,9 @@ Producer = tuple[int, int]  # id and epoch
 class Fencing:
     """Both sides of the race: fencing predecessors, and admitting producers to new groups."""
 
-    def __init__(self, host: ServiceHost, questions: Questions, decisions: Decisions) -> None:
+    def __init__(self, host: ServiceHost, queries: Queries, decisions: Decisions) -> None:
         self._host = host
-        self._questions = questions
+        self._queries = queries
         self._decisions = decisions
         self._highest: ExpiringCache[Producer, int] = ExpiringCache(
             host.clock, inf
@@ -62,7 +62,7 @@ class Fencing:
 
         self._decisions.mark(known, written, False, remaining_s, marks.add_result)
         if may_grow:
-            self._host.submit(META_GROUP, CommandKind.BARRIER, b"", passed, timeout_s=remaining_s, makes_room=True)
+            self._host.submit(META_GROUP, CommandKind.BARRIER, b"", passed, timeout_s=remaining_s, frees_space=True)
 
     def covers(self, producer: Producer, groups: Iterable[GroupId]) -> bool:
         """Return whether a successor of the producer would fence it in all of ``groups``."""
@@ -89,4 +89,4 @@ class Fencing:
                 then(OK, "")
 
         homes = map(GroupId, range(self._host.options.groups))
-        self._questions.ask(None, NAMES, dict.fromkeys(homes, producer[0]), remaining_s, on_reply)
+        self._queries.ask(None, NAMES, dict.fromkeys(homes, producer[0]), remaining_s, on_reply)

@@ -28,8 +28,8 @@ from corgi.base.errors import OK, TRANSACTION_ENDED, UNSETTLED
 from corgi.base.ids import GroupId
 from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.questions import QueryResults, Questions
-from corgi.broker.transactions.questions import FENCE, NAMES, FenceInfo, NamedState
+from corgi.broker.service.queries import Queries, QueryResults
+from corgi.broker.transactions.queries import FENCE, NAMES, FenceInfo, NamedState
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.broker.transactions.records import CACHE_S, Records, Then
 from corgi.state.outcomes import Outcome
@@ -64,9 +64,9 @@ class DecisionLog(Protocol):
 class InDoubt:
     """Resolves staged transactions, and cleans up parts whose record was never written."""
 
-    def __init__(self, host: ServiceHost, questions: Questions, decisions: DecisionLog) -> None:
+    def __init__(self, host: ServiceHost, queries: Queries, decisions: DecisionLog) -> None:
         self._host = host
-        self._questions = questions
+        self._queries = queries
         self._decisions = decisions
         self._reported: ExpiringCache[int, dict[GroupId, FenceInfo]] = ExpiringCache(host.clock, CACHE_S)  # by producer
         self._names: ExpiringCache[int, str] = ExpiringCache(
@@ -127,7 +127,7 @@ class InDoubt:
             self._reported.put(producer_id, known)
             then()
 
-        self._questions.ask(None, FENCE, dict.fromkeys(groups, producer_id), remaining_s, on_reply, current=False)
+        self._queries.ask(None, FENCE, dict.fromkeys(groups, producer_id), remaining_s, on_reply, current=False)
 
     def settle(self, name: str, found: TransactionState, remaining_s: float, then: Then) -> None:
         """Resolve a staged transaction, and record an abort.
@@ -187,7 +187,7 @@ class InDoubt:
             found.producer_id, epoch, found.number, self._host.wall_ms(), commit=False, unless_whole=True
         )
         for group in found.groups:
-            self._host.submit(group, CommandKind.MARKER, body, on_reply, timeout_s=remaining_s, makes_room=True)
+            self._host.submit(group, CommandKind.MARKER, body, on_reply, timeout_s=remaining_s, frees_space=True)
 
     # -- parts without a record ---------------------------------------------------------------------------------------
 
@@ -233,7 +233,7 @@ class InDoubt:
             return
 
         homes = [home.id for home in self._host.groups[: self._host.options.groups]]
-        self._questions.ask(None, NAMES, dict.fromkeys(homes, producer_id), SUBMIT_TIMEOUT_S, on_reply, current=False)
+        self._queries.ask(None, NAMES, dict.fromkeys(homes, producer_id), SUBMIT_TIMEOUT_S, on_reply, current=False)
 
     def _end_stray(self, group: PaxosGroup, name: str, producer_id: int, at: _At) -> None:
         """Abort parts without a record. The record first moves past the transaction, so it cannot be staged."""

@@ -25,10 +25,10 @@ from corgi.base.ports import ClientSession, Message
 from corgi.base.records import encode_batch
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
-from corgi.broker.transactions.questions import RECORD, WAITING, PreparedMessage, Unfinished
+from corgi.broker.transactions.queries import RECORD, WAITING, PreparedMessage, Unfinished
 from corgi.state.commands import guard_record_at
 from corgi.state.outcomes import Outcome
 from corgi.state.transaction_records import ABSENT, BODY_BYTES_MAX, PREPARED, StoredRecord, encode_record
@@ -65,8 +65,8 @@ _decode = msgspec.msgpack.Decoder(PreparedRecord).decode
 class Prepared:
     """The prepared messages of all Paxos groups, as applied on this node or reported by their leaders."""
 
-    def __init__(self, host: ServiceHost, router: PartitionRouter, questions: Questions) -> None:
-        self._questions = questions
+    def __init__(self, host: ServiceHost, router: PartitionRouter, queries: Queries) -> None:
+        self._queries = queries
         self._remote: dict[GroupId, dict[bytes, PreparedRecord]] = {}  # pending on other nodes, without the batches
         self._query_at: dict[GroupId, float] = {}
         self._host = host
@@ -100,7 +100,7 @@ class Prepared:
 
         def applied(outcome: Outcome) -> None:
             if outcome.error == UNSETTLED:  # the ID exists: a retry, or a different message
-                self._questions.ask_one(RECORD, place.group, key, timeout_s(message.timeout_ms), on_reply)
+                self._queries.ask_one(RECORD, place.group, key, timeout_s(message.timeout_ms), on_reply)
             else:
                 answer(outcome.error, outcome.detail)
 
@@ -130,7 +130,7 @@ class Prepared:
             return max(deadline - self._host.clock.now(), 0.001)
 
         def read(*, current: bool) -> None:
-            self._questions.ask_one(RECORD, place.group, key, left_s(), partial(step, current), current=current)
+            self._queries.ask_one(RECORD, place.group, key, left_s(), partial(step, current), current=current)
 
         def step(current: bool, error: int, stored: StoredRecord | None) -> None:
             kept = None if stored is None else _decode(stored.body)
@@ -237,7 +237,7 @@ class Prepared:
                 self._set_remote(group, {PREPARED + one.id.encode(): _as_record(one) for one in found.all()})
 
         self._query_at[group] = now + SUBMIT_TIMEOUT_S
-        self._questions.ask(None, WAITING, {group: list(self._watchers)}, SUBMIT_TIMEOUT_S, on_reply, current=False)
+        self._queries.ask(None, WAITING, {group: list(self._watchers)}, SUBMIT_TIMEOUT_S, on_reply, current=False)
 
     def _set_remote(self, group: GroupId, waiting: dict[bytes, PreparedRecord]) -> None:
         for key in self._remote.pop(group, ()):
@@ -293,7 +293,9 @@ class Prepared:
             return
         batch = encode_batch([(key, None, (), now_ms) for key in old])
         body = encode_data([(TRANSACTIONS, int(group.id), batch)])
-        self._host.submit(group.id, CommandKind.DATA, body, lambda _: None, timeout_s=SUBMIT_TIMEOUT_S, makes_room=True)
+        self._host.submit(
+            group.id, CommandKind.DATA, body, lambda _: None, timeout_s=SUBMIT_TIMEOUT_S, frees_space=True
+        )
 
 
 NO_OFFSET = Offset(-1)

@@ -15,8 +15,8 @@ from corgi.base.errors import UNSETTLED
 from corgi.base.ids import TRANSACTIONS, GroupId, Offset
 from corgi.broker.service.expiring_cache import ExpiringCache
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.questions import Questions
-from corgi.broker.transactions.questions import RECORD
+from corgi.broker.service.queries import Queries
+from corgi.broker.transactions.queries import RECORD
 from corgi.broker.transactions.record_format import key_of
 from corgi.state.commands import guard_record_at
 from corgi.state.outcomes import Outcome
@@ -31,9 +31,9 @@ Then = Callable[[int, str], None]  # the error number (0 for success) and its te
 class Records:
     """Reads and replaces transaction records, on any node."""
 
-    def __init__(self, host: ServiceHost, questions: Questions) -> None:
+    def __init__(self, host: ServiceHost, queries: Queries) -> None:
         self._host = host
-        self._questions = questions
+        self._queries = queries
         self._reported: ExpiringCache[str, StoredRecord] = ExpiringCache(host.clock, CACHE_S)
 
     def home(self, name: str) -> GroupId:
@@ -79,7 +79,7 @@ class Records:
         if self.held(name):
             self._host.submit(self.home(name), CommandKind.BARRIER, b"", passed, timeout_s=remaining_s)
         else:
-            self._questions.ask_one(RECORD, self.home(name), key_of(name), remaining_s, on_reply)
+            self._queries.ask_one(RECORD, self.home(name), key_of(name), remaining_s, on_reply)
 
     def replace(self, name: str, version: int, body: bytes | None, remaining_s: float, then: Then) -> None:
         """Replace ``version`` with ``body`` (None deletes it). "unsettled" means another write came first."""
@@ -96,7 +96,7 @@ class Records:
         home, key = self.home(name), key_of(name)
         batch = encode_record(key, body, self._host.wall_ms())
         command = encode_data([(TRANSACTIONS, int(home), batch)], [guard_record_at(key, version)])
-        self._host.submit(home, CommandKind.DATA, command, written, timeout_s=remaining_s, makes_room=True)
+        self._host.submit(home, CommandKind.DATA, command, written, timeout_s=remaining_s, frees_space=True)
 
     def _cache(self, name: str, found: StoredRecord) -> None:
         self._reported.put(name, max(found, self._reported.get(name) or NO_RECORD))

@@ -11,13 +11,13 @@ from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.new_producers import NewProducers
 from corgi.broker.service.producer_names import ProducerNameLog
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.fencing import Fencing
 from corgi.broker.transactions.prepared import Prepared
-from corgi.broker.transactions.questions import UNFINISHED, Unfinished
+from corgi.broker.transactions.queries import UNFINISHED, Unfinished
 from corgi.broker.transactions.staged import StagedTransactions
 from corgi.broker.transactions.transactions import Transactions
 from corgi.wire import transaction_messages as t
@@ -32,17 +32,17 @@ class TransactionRequests(Service):
         self,
         host: ServiceHost,
         router: PartitionRouter,
-        questions: Questions,
+        queries: Queries,
         producers: NewProducers,
         names: ProducerNameLog,
     ) -> None:
         self._host = host
-        self._questions = questions
-        self.decisions = Decisions(host, questions)
-        fencing = Fencing(host, questions, self.decisions)
+        self._queries = queries
+        self.decisions = Decisions(host, queries)
+        fencing = Fencing(host, queries, self.decisions)
         self.transactions = Transactions(host, router, self.decisions, fencing, producers, names)
-        self.staged = StagedTransactions(host, router, questions, self.decisions, self.transactions)
-        self.prepared = Prepared(host, router, questions)
+        self.staged = StagedTransactions(host, router, queries, self.decisions, self.transactions)
+        self.prepared = Prepared(host, router, queries)
 
     def handlers(self) -> Mapping[type, Handler]:
         return {
@@ -92,4 +92,4 @@ class TransactionRequests(Service):
             infos = (*self.transactions.infos(unfinished), *self.prepared.infos(unfinished))[:LISTED_MAX]
             client.reply(correlation, t.ListTransactionsReply(OK, "", infos))
 
-        self._questions.ask_all(client, UNFINISHED, None, timeout_s(message.timeout_ms), on_reply)
+        self._queries.ask_all(client, UNFINISHED, None, timeout_s(message.timeout_ms), on_reply)

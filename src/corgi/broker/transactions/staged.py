@@ -30,11 +30,11 @@ from corgi.base.errors import (
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.ports import ClientSession
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
 from corgi.broker.transactions.decisions import Decisions
-from corgi.broker.transactions.questions import STORED, SentBatch
+from corgi.broker.transactions.queries import STORED, SentBatch
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.broker.transactions.transactions import IN_MEMORY, Call, Transactions
 from corgi.state.outcomes import Outcome
@@ -59,13 +59,13 @@ class StagedTransactions:
         self,
         host: ServiceHost,
         router: PartitionRouter,
-        questions: Questions,
+        queries: Queries,
         decisions: Decisions,
         transactions: Transactions,
     ) -> None:
         self._host = host
         self._router = router
-        self._questions = questions
+        self._queries = queries
         self._decisions = decisions
         self._transactions = transactions
 
@@ -106,7 +106,7 @@ class StagedTransactions:
             if error:
                 reply(error, text)
             else:
-                request.find_offsets(self._questions, call.remaining_s, reply)
+                request.find_offsets(self._queries, call.remaining_s, reply)
 
         call = Call(self._host, self._decisions.records, message.name, message.timeout_ms, request.step, answer)
         call.run()
@@ -167,7 +167,7 @@ class _Request:
             return t.TransactReply(error, text or BY_NUMBER[error].meaning)
         return t.TransactReply(OK, "", tuple(self._stored))
 
-    def find_offsets(self, questions: Questions, remaining_s: float, then: Callable[[], None]) -> None:
+    def find_offsets(self, queries: Queries, remaining_s: float, then: Callable[[], None]) -> None:
         """Look up the offsets of batches that an earlier attempt stored."""
         asked: dict[GroupId, list[SentBatch]] = {}
         for at, one in enumerate(self._batches):
@@ -181,7 +181,7 @@ class _Request:
                 self._stored[at] = offset, -1
             then()
 
-        questions.ask(None, STORED, asked, remaining_s, on_reply, current=False)
+        queries.ask(None, STORED, asked, remaining_s, on_reply, current=False)
 
     # -- sending ------------------------------------------------------------------------------------------------------
 

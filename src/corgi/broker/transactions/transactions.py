@@ -31,7 +31,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
 from corgi.broker.transactions.decisions import Decisions
 from corgi.broker.transactions.fencing import Fencing
-from corgi.broker.transactions.questions import Unfinished
+from corgi.broker.transactions.queries import Unfinished
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.broker.transactions.records import Records
 from corgi.state.commands import CursorGuard, guard_cursor_at, guard_producer_at

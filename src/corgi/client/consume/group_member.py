@@ -162,7 +162,7 @@ class GroupMember:
         unit.has_copies |= failure is not None and bool(results)
         self.committer.touch(unit, now=True)
 
-    def hand_back(self, messages: Iterable[Delivered[Any]]) -> None:
+    def uncommit_unstarted(self, messages: Iterable[Delivered[Any]]) -> None:
         """At most once, take back the commits of unstarted messages, so that the next owner receives them."""
         offsets: dict[AssignedUnit, list[int]] = {}
         for message in messages:
@@ -225,7 +225,7 @@ class GroupMember:
         else:
             self._begin(unit, found)
 
-    def given_back(self, key: Unit, assigned: Assigned) -> None:
+    def regained(self, key: Unit, assigned: Assigned) -> None:
         unit = self._hold(key, assigned)
         self._begin_later(unit, self.start_offsets.read(unit, self.membership.member))
 

@@ -129,7 +129,7 @@ class GroupIteration:
         self._closed = True
         self._changed.set()
         for unit in list(self.member.units.values()):
-            self._hand_back(unit)
+            self._uncommit_undelivered(unit)
         self.waiting.clear()
         for timer in self._retries.values():
             timer.cancel()
@@ -148,21 +148,21 @@ class GroupIteration:
         self._changed.set()
 
     def drained(self, unit: AssignedUnit) -> None:
-        self._hand_back(unit)
+        self._uncommit_undelivered(unit)
 
     def dropped(self, unit: AssignedUnit) -> None:
         if self.member.closing:
             self._warn_unsettled("they will be redelivered", unit.running)
         unit.running = 0
         self._failures.refresh_topics()
-        self._hand_back(unit)
+        self._uncommit_undelivered(unit)
         self._close_if_abandoned()
 
     def stored(self, unit: AssignedUnit, commit: InFlightCommit) -> None:
         self._uncommitted -= len(commit.handed)
         self.waiting.extend(commit.handed)
         if self._closed or not unit.may_begin():
-            self._hand_back(unit)
+            self._uncommit_undelivered(unit)
         self._changed.set()
 
     def copy_refused(self) -> None:
@@ -249,7 +249,7 @@ class GroupIteration:
                 self.member.options.member.group, count, consequence, HOW_TO_ACK,
             )  # fmt: skip
 
-    def _hand_back(self, unit: AssignedUnit) -> None:
+    def _uncommit_undelivered(self, unit: AssignedUnit) -> None:
         """At most once, take back the commits of the unit's messages that were not delivered."""
         if not self.at_most_once:
             return
@@ -259,7 +259,7 @@ class GroupIteration:
         waiting, self.waiting = self.waiting, deque()
         for message in waiting:
             (back if message.held is unit else self.waiting).append(message)
-        self.member.hand_back(back)
+        self.member.uncommit_unstarted(back)
 
     def _resume(self, message: Delivered[Any]) -> None:
         del self._retries[id(message)]

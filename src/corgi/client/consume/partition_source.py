@@ -140,7 +140,7 @@ class PartitionSource:
         if self._at_most_once:
             self._uncommitted -= len(unit.handed)
             unit.handed = []
-            self._member.hand_back(unstarted)
+            self._member.uncommit_unstarted(unstarted)
 
     def dropped(self, unit: AssignedUnit) -> None:
         self.drained(unit)
@@ -151,7 +151,7 @@ class PartitionSource:
         if commit.handed:
             self._uncommitted -= len(commit.handed)
             if self._closing or self.error is not None or not unit.may_begin():
-                self._member.hand_back(commit.handed)
+                self._member.uncommit_unstarted(commit.handed)
             else:
                 self._admit(commit.handed)
         self.notify()

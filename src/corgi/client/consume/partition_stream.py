@@ -131,7 +131,7 @@ class PartitionStream:
                 unit.not_before_ms = -1
         offsets = [record.offset for record in records]
         progress.slices = self._slices
-        wanted = progress.hand_out(offsets, position)
+        wanted = progress.register_received(offsets, position)
         if len(wanted) < len(offsets):
             chosen = set(wanted)
             records = [record for record in records if record.offset in chosen]

@@ -327,9 +327,9 @@ class QueuePartition:
             return
         self._warn(1, error)
         self._refused |= offsets
-        self._shell.loop.call_later(REFUSED_DELAY_S, self._give_back_refused, offsets)
+        self._shell.loop.call_later(REFUSED_DELAY_S, self._release_refused, offsets)
 
-    def _give_back_refused(self, offsets: frozenset[int]) -> None:
+    def _release_refused(self, offsets: frozenset[int]) -> None:
         if self._refused & offsets:
             self._refused -= offsets
             self._forget(offsets)

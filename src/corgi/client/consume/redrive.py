@@ -120,7 +120,7 @@ class Redrive:
                 if chunk and (len(chunk) >= CHUNK_LETTERS or size + letter_size > bytes_max):
                     yield chunk
                     chunk, size = [], 0
-                if progress.hand_out([letter.offset], letter.offset + 1):
+                if progress.register_received([letter.offset], letter.offset + 1):
                     chunk.append(letter)
                     size += letter_size
         if chunk:

@@ -12,7 +12,7 @@ from corgi.client.messages import Message
 from corgi.client.publish.publishing import Key, Value, as_bytes
 from corgi.client.shell import Shell
 from corgi.client.topics import route_of
-from corgi.client.trace.context import passed_on
+from corgi.client.trace.context import with_current_trace
 
 if TYPE_CHECKING:
     from corgi.client.core.routing import TopicRoute
@@ -51,7 +51,7 @@ class Results:
         """
         if self.ended:
             raise CorgiError("closed", "results must be published before the handler returns")
-        traced = passed_on(None if headers is None else header_list(headers))  # the span that is active now
+        traced = with_current_trace(None if headers is None else header_list(headers))  # the span that is active now
         self.items.append((topic_name(topic), as_bytes(key, "key"), as_bytes(value, "value"), traced, partition))
 
     def add(self, returned: object) -> None:
@@ -99,7 +99,7 @@ async def placed(shell: Shell, results: Results, cause: Delivered[Any]) -> tuple
             )
         if route.needs_key and key is None:
             raise route.keyless()
-        fields = (key, value, passed_on([] if headers is None else header_list(headers)) or [], now)
+        fields = (key, value, with_current_trace([] if headers is None else header_list(headers)) or [], now)
         found.append(result_in(route, number, fields))
     return tuple(found)
 

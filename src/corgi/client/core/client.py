@@ -110,7 +110,7 @@ class Client:
         """
         if self._broken or self._peers.disagreement is not None or self._peers.worst_error() is not None:
             return True
-        return not self.options.patient and self._peers.out_of_reach()
+        return not self.options.patient and self._peers.all_unreachable()
 
     @property
     def disagreement(self) -> CorgiError | None:

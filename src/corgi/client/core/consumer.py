@@ -285,14 +285,14 @@ class Consumer:
         node = stream.node
         full = error.code == "too-many-subscriptions"
         again = lags or error.retryable or error.code in ("outcome-unknown", "closed")
-        if again and not (full and self._gives_up(stream)):
+        if again and not (full and self._should_give_up(stream)):
             stream.detach(node)
             stream.retry_at = self._clock.now() + (LIMIT_RETRY_S if full else stream.backoff.next())
             return
         self._end(stream)
         stream.subscription.fail(error)
 
-    def _gives_up(self, stream: Stream) -> bool:
+    def _should_give_up(self, stream: Stream) -> bool:
         """Return whether to stop retrying at the subscription limit: it has lasted too long, or the subscription
         failed.
         """

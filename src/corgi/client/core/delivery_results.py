@@ -99,7 +99,7 @@ class DeliveryResults:
         self._counters.refused += 1
         queue.refused = True
         if number in SEQUENCE_TROUBLE and queue.safe and not queue.spooling:
-            self._sequence_trouble(batch, error)
+            self._on_sequence_gap(batch, error)
         elif BY_NUMBER.get(number, error.kind).retryable:
             queue.stale = True
         elif self._routing.lags(number, queue.topic_name, queue.topic, queue.partition):
@@ -108,7 +108,7 @@ class DeliveryResults:
         else:
             self._reject(batch, error)
 
-    def _sequence_trouble(self, batch: OutgoingBatch, error: CorgiError) -> None:
+    def _on_sequence_gap(self, batch: OutgoingBatch, error: CorgiError) -> None:
         """Handle a sequence gap: usually the previous batch was lost and will be resent, or the producer id expired."""
         queue = batch.queue
         queue.stale = True
@@ -202,16 +202,20 @@ class DeliveryResults:
             self.active.pop(queue, None)
 
     def _timeout_error(self, queue: PartitionQueue, batch: OutgoingBatch) -> CorgiError:
-        told = queue.last_error
-        if told is not None and told.kind.number == OUTCOME_UNKNOWN:
-            told = None
+        last_error = queue.last_error
+        if last_error is not None and last_error.kind.number == OUTCOME_UNKNOWN:
+            last_error = None
         fate = "it may be stored or not" if batch.attempt else "it was never sent"
         alone = self._routing.no_majority(self._routing.group_of(queue.topic_name, queue.partition), fate)
-        if alone is not None and (told is None or told.kind.number in NODE_TROUBLE):
+        if alone is not None and (last_error is None or last_error.kind.number in NODE_TROUBLE):
             return alone
-        if told is None and not self._routing.links:
+        if last_error is None and not self._routing.links:
             return CorgiError("unreachable", f"no node can be reached and the publish timed out: {fate}")
-        if told is None or not told.retryable:  # a permanent error gets here only if it came from a lagging node
-            said = "" if told is None else f"; a lagging node reported: {told.message}"
+        if (
+            last_error is None or not last_error.retryable
+        ):  # a permanent error gets here only if it came from a lagging node
+            said = "" if last_error is None else f"; a lagging node reported: {last_error.message}"
             return CorgiError("timeout", f"the publish timed out; {fate}{said}")
-        return CorgiError(told.code, f"{told.message} (the publish timed out: {fate})", hint=told.hint)
+        return CorgiError(
+            last_error.code, f"{last_error.message} (the publish timed out: {fate})", hint=last_error.hint
+        )

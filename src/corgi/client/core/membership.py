@@ -55,7 +55,7 @@ class Listener(Protocol):
         """The unit was assigned to this member, starting at the cursor in ``assigned``."""
         ...
 
-    def given_back(self, unit: Unit, assigned: Assigned) -> None:
+    def regained(self, unit: Unit, assigned: Assigned) -> None:
         """Like ``gained``, for a unit that was just released.
 
         The cursor omits checkpoints stored since its assignment.
@@ -124,7 +124,7 @@ class Membership:
         assigned = self._assigned.get(unit)
         if assigned is not None:
             self.held[unit] = assigned.owner_epoch
-            self._listener.given_back(unit, assigned)
+            self._listener.regained(unit, assigned)
         self._soon()
 
     def leave(self, done: Callable[[], None]) -> None:
@@ -258,7 +258,7 @@ class Membership:
                 )
                 return
             self._rejoin()
-        elif error.code == FULL and self._gives_up(asked_at):
+        elif error.code == FULL and self._should_give_up(asked_at):
             self.end(error)
         elif error.retryable or error.code == "outcome-unknown":
             self._next_at = self._clock.now() + self._backoff.next()
@@ -266,7 +266,7 @@ class Membership:
         else:
             self.end(error)
 
-    def _gives_up(self, asked_at: float) -> bool:
+    def _should_give_up(self, asked_at: float) -> bool:
         """Return whether the group has been at its member limit for too long."""
         if self._full_at is None:
             self._full_at = asked_at
@@ -301,18 +301,18 @@ class Membership:
     def _assign(self, assigned: dict[Unit, Assigned]) -> None:
         self._assigned = assigned
         for unit, epoch in list(self.held.items()):
-            told = assigned.get(unit)
-            if told is not None and told.owner_epoch != epoch:
+            assignment = assigned.get(unit)
+            if assignment is not None and assignment.owner_epoch != epoch:
                 del self.held[unit]
                 self._leaving.pop(unit, None)
                 self._listener.lost(unit)
-            elif told is None and unit not in self._leaving:
+            elif assignment is None and unit not in self._leaving:
                 self._leaving[unit] = None
                 self._listener.revoked(unit)
-        for unit, told in assigned.items():
+        for unit, assignment in assigned.items():
             if unit not in self.held:
-                self.held[unit] = told.owner_epoch
-                self._listener.gained(unit, told)
+                self.held[unit] = assignment.owner_epoch
+                self._listener.gained(unit, assignment)
 
 
 class Memberships:

@@ -77,10 +77,10 @@ class Peers:
 
     def follow(self) -> None:
         """Update the addresses to dial: the seeds and the cluster's current nodes."""
-        told = self._routing.addresses
-        wanted = set(told.values())
+        advertised = self._routing.addresses
+        wanted = set(advertised.values())
         self._peers = {address: peer for address, peer in self._peers.items() if peer.seed or address in wanted}
-        for node, address in told.items():
+        for node, address in advertised.items():
             self.know((address,), node)
 
     def link_up(self, link: Link, hello: HelloReply, address: Address) -> bool:
@@ -167,7 +167,7 @@ class Peers:
             return None
         return next((error for error in errors if not error.retryable), None)
 
-    def out_of_reach(self) -> bool:
+    def all_unreachable(self) -> bool:
         """Return whether every address was tried and is unreachable."""
         errors = [peer.error for peer in self._peers.values()]
         return all(error is not None and error.code == "unreachable" for error in errors)

@@ -234,7 +234,7 @@ class Producer:
             if name in lanes:
                 lanes[name] = self._make_lane(route, acks)
         for record in self._deferred.pop(name, ()):
-            self._let_go(record)
+            self._release_bytes(record)
             if record.done:
                 continue
             try:
@@ -265,7 +265,7 @@ class Producer:
         for lanes in self._lanes:
             lanes.pop(name, None)
         for record in self._deferred.pop(name, ()):
-            self._let_go(record)
+            self._release_bytes(record)
             if not record.done:
                 record.fail(error)
 
@@ -295,17 +295,17 @@ class Producer:
         if kept:
             self._deferred[name] = kept
         for record in late:
-            self._let_go(record)
-            told = record.lookup_error
-            if told is None:
+            self._release_bytes(record)
+            last_error = record.lookup_error
+            if last_error is None:
                 record.fail(
                     CorgiError(
                         "timeout", f"the metadata of topic {name!r} did not arrive in time; the message was not sent"
                     )
                 )
             else:
-                text = f"{told.message} (the publish timed out: it was never sent)"
-                record.fail(CorgiError(told.code, text, hint=told.hint))
+                text = f"{last_error.message} (the publish timed out: it was never sent)"
+                record.fail(CorgiError(last_error.code, text, hint=last_error.hint))
         if self._space_waiters:
             self._notify_space()
 
@@ -434,7 +434,7 @@ class Producer:
             self._wake()
         return record, 0
 
-    def _let_go(self, record: Deferred) -> None:
+    def _release_bytes(self, record: Deferred) -> None:
         self.buffered -= record.bytes
 
     # Errors

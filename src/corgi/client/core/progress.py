@@ -33,7 +33,7 @@ class Progress:
         # Offsets that no later commit may report as handled: never handed out here, or reported already.
         self._accounted = list(committed(offset, tuple(self._restored)))
 
-    def hand_out(self, offsets: Sequence[int], position: int) -> Sequence[int]:
+    def register_received(self, offsets: Sequence[int], position: int) -> Sequence[int]:
         """Register received records and advance to ``position``. Return the offsets that are not already complete.
 
         ``offsets`` must be ascending and not below the current position.

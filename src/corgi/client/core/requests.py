@@ -179,13 +179,15 @@ class RequestTracker:
         ask.done(ask, answer, payload)
 
     def _timeout_error(self, ask: PendingRequest) -> CorgiError:
-        told = ask.last_error
-        if (told is None or told.code in _NO_LEADER) and (
+        last_error = ask.last_error
+        if (last_error is None or last_error.code in _NO_LEADER) and (
             alone := self._routing.no_majority(ask.group, "the request timed out")
         ):
             return alone
-        if told is not None and told.code != "outcome-unknown":
-            return CorgiError(told.code, f"{told.message} (retried until the timeout)", hint=told.hint)
+        if last_error is not None and last_error.code != "outcome-unknown":
+            return CorgiError(
+                last_error.code, f"{last_error.message} (retried until the timeout)", hint=last_error.hint
+            )
         if ask.node == NO_NODE or not self._routing.links:
             return CorgiError("unreachable")
         return CorgiError("timeout", f"node {ask.node} did not answer in time")

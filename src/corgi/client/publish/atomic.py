@@ -38,7 +38,7 @@ from corgi.client.publish.publishing import Key, Publisher, Value, as_bytes
 from corgi.client.publish.transactions import Identity, OwnProducers, Part, PartitionKey, TwoPhases
 from corgi.client.shell import Shell
 from corgi.client.topics import ask_for
-from corgi.client.trace.context import passed_on
+from corgi.client.trace.context import with_current_trace
 from corgi.wire import transaction_messages as t
 
 ATOMIC_BYTES_MAX = 16 * MIB  # buffered by one block
@@ -125,7 +125,7 @@ class Atomic:
             raise CorgiError("record-too-large", f"one transaction has at limit {ATOMIC_BYTES_MAX} bytes")
         if partition is not None and (type(partition) is not int or partition < 0):
             raise CorgiError("invalid-argument", f"partition must be a non-negative integer, not {partition!r}")
-        fields = passed_on([] if headers is None else header_list(headers)) or []
+        fields = with_current_trace([] if headers is None else header_list(headers)) or []
         record: RecordFields = (raw_key, raw_value, fields, time_ms)
         self._items.append(_Item(topic_name(topic), partition, record))
 

@@ -28,7 +28,7 @@ from corgi.client.publish.receipts import Outcomes, PendingReceipt, receipt_of
 from corgi.client.shell import Shell
 from corgi.client.timers import Timer, Timers
 from corgi.client.topics import route_of
-from corgi.client.trace.context import current_trace, passed_on
+from corgi.client.trace.context import current_trace, with_current_trace
 
 Value = bytes | str | None
 Key = bytes | str | None
@@ -138,7 +138,7 @@ class Publisher:
                 raise CorgiError("invalid-argument", text)
             return await self.timers.start(
                 topic, as_bytes(value, "value"), as_bytes(key, "key"),
-                tuple(passed_on(None if headers is None else header_list(headers)) or ()),
+                tuple(with_current_trace(None if headers is None else header_list(headers)) or ()),
                 timestamp, partition, delay=delay, deliver_at=deliver_at, timeout_s=timeout_s,
             )  # fmt: skip
         if self._producer.full:
@@ -265,7 +265,7 @@ class Publisher:
             value if type(value) is bytes else as_bytes(value, "value"),
             None
             if headers is None and current_trace() is None
-            else passed_on(None if headers is None else header_list(headers)),
+            else with_current_trace(None if headers is None else header_list(headers)),
             int(time() * 1000) if timestamp is None else milliseconds(timestamp),
             partition,
             QUORUM if acks == "quorum" else acks_number(acks),
@@ -281,14 +281,14 @@ class Publisher:
                     topic,
                     as_bytes(item.key, "key"),
                     as_bytes(item.value, "value"),
-                    passed_on(header_list(item.headers) if item.headers else None),
+                    with_current_trace(header_list(item.headers) if item.headers else None),
                     timestamp,
                     None if item.partition == -1 or item.offset != -1 else item.partition,
                     acks,
                 )
             else:
                 key, value = pair_of(item) if isinstance(item, tuple) else (None, item)
-                headers, now_ms = passed_on(None), int(time() * 1000)
+                headers, now_ms = with_current_trace(None), int(time() * 1000)
                 outcome, index = self._producer.publish(
                     topic, as_bytes(key, "key"), as_bytes(value, "value"), headers, now_ms, None, acks
                 )

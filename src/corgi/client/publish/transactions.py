@@ -208,7 +208,7 @@ class TwoPhases:
                 raise refused
             identity.maybe_fenced = None
         if identity.name:
-            initialised = await self._ask_home(
+            initialised = await self._request_from_home(
                 identity.name,
                 t.InitTransactions(identity.name, client=self._shell.core.name),
                 t.InitTransactionsReply,
@@ -244,7 +244,7 @@ class TwoPhases:
             opening = t.OpenTransaction(
                 *transaction, places, tuple(checkpoints), int(life_s * 1000), int(timeout_s * 1000)
             )
-            await self._ask_home(identity.name, opening, t.OpenTransactionReply, timeout_s)
+            await self._request_from_home(identity.name, opening, t.OpenTransactionReply, timeout_s)
             return await self._append(identity, parts, timeout_s)
         except BaseException as error:
             refused = await asyncio.shield(self._abort(transaction))
@@ -255,10 +255,10 @@ class TwoPhases:
     async def commit(self, identity: Identity, *, timeout_s: float) -> None:
         """Commit the open transaction. If this raises, it may have committed, except after "transaction-aborted"."""
         ending = t.EndTransaction(*self._next(identity), True, int(timeout_s * 1000))
-        await self._ask_home(identity.name, ending, t.EndTransactionReply, timeout_s)
+        await self._request_from_home(identity.name, ending, t.EndTransactionReply, timeout_s)
         identity.number += 1
 
-    async def _ask_home(
+    async def _request_from_home(
         self, name: str, message: m.WireMessage, kind: type[R], timeout_s: float = 0.0, beside: Sequence[int] = ()
     ) -> R:
         """Send a request to the leader of the Paxos group that stores the name's record, to avoid forwarding."""
@@ -307,7 +307,7 @@ class TwoPhases:
     async def _abort(self, transaction: _TransactionId) -> CorgiError | None:
         """Try to abort, and return the error if that fails. The cluster eventually aborts what is left open."""
         try:
-            await self._ask_home(transaction[0], t.EndTransaction(*transaction, False), t.EndTransactionReply)
+            await self._request_from_home(transaction[0], t.EndTransaction(*transaction, False), t.EndTransactionReply)
         except CorgiError as error:
             return error
         return None

@@ -51,7 +51,7 @@ def follow_trace(trace: TraceHeaders | None) -> None:
     _current.set(trace)
 
 
-def passed_on(headers: list[Header] | None) -> list[Header] | None:
+def with_current_trace(headers: list[Header] | None) -> list[Header] | None:
     """Return the headers of a new message with the current trace added, unless they have their own `traceparent`."""
     trace = _current.get()
     if trace is None:

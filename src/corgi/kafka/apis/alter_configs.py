@@ -7,7 +7,7 @@ from corgi.broker.service.group_settings import SETTINGS
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8
 from corgi.kafka.config_changes import Response, Settings, change
-from corgi.kafka.topic_config import settings_but
+from corgi.kafka.topic_config import resets_except
 from corgi.state.topics import Topic
 
 __all__ = ["API", "Request", "Response"]
@@ -39,7 +39,7 @@ def handle(call: Call[Request]) -> None:
         wanted = {config.name: config.value for config in resources[i].configs}
         if len(wanted) < len(resources[i].configs):
             raise CorgiError("invalid-argument", "a configuration key appears twice")
-        return settings_but(wanted) | call.context.topic_keys(topic.config).settings(wanted, call.context.level)
+        return resets_except(wanted) | call.context.topic_keys(topic.config).settings(wanted, call.context.level)
 
     def of_group(i: int) -> Settings:
         return {**dict.fromkeys(SETTINGS), **{config.name: config.value for config in resources[i].configs}}

@@ -16,14 +16,14 @@ class RequestPartition(Body, frozen=True):
     start: Int64
 
 
-class AskedTopic(Body, frozen=True):
+class RequestTopic(Body, frozen=True):
     name: str
     partitions: tuple[RequestPartition, ...]
 
 
 class Request(Body, frozen=True):
     group: str
-    topics: tuple[AskedTopic, ...]
+    topics: tuple[RequestTopic, ...]
 
 
 class Partition(Body, frozen=True):
@@ -55,9 +55,9 @@ def handle(call: Call[Request]) -> None:
         call.answer(Response(0, refused or Code.POLICY_VIOLATION, None if excess is None else excess.message))
         return
 
-    def answer(told: tuple[Partition, ...]) -> None:
+    def answer(results: tuple[Partition, ...]) -> None:
         topics: dict[str, list[Partition]] = {}
-        for (name, _), one in zip(places, told, strict=True):
+        for (name, _), one in zip(places, results, strict=True):
             topics.setdefault(name, []).append(one)
         call.answer(Response(topics=tuple([_topic(call, name, some) for name, some in topics.items()])))
 

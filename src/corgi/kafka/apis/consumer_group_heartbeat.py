@@ -64,12 +64,14 @@ def _handle(call: Call[Request]) -> None:
         call.answer(refused)
         return
 
-    def heard(told: ConsumerHeartbeatResult) -> None:
-        code = consumer_group_code_of(told.error)
-        if told.error == BY_CODE["unsupported-version"].number:  # the cluster is below feature level 3
+    def heard(result: ConsumerHeartbeatResult) -> None:
+        code = consumer_group_code_of(result.error)
+        if result.error == BY_CODE["unsupported-version"].number:  # the cluster is below feature level 3
             code = Code.INVALID_REGULAR_EXPRESSION if request.pattern else Code.UNSUPPORTED_ASSIGNOR
-        assignment = None if told.assignment is None else _assignment(call, told)
-        call.answer(Response(0, code, told.text or None, told.member or None, told.epoch, told.interval_ms, assignment))
+        assignment = None if result.assignment is None else _assignment(call, result)
+        call.answer(
+            Response(0, code, result.text or None, result.member or None, result.epoch, result.interval_ms, assignment)
+        )
 
     owned = None
     if request.owned is not None:
@@ -103,9 +105,9 @@ def _refusal(call: Call[Request]) -> Response | None:
     return None
 
 
-def _assignment(call: Call[Request], told: ConsumerHeartbeatResult) -> Assignment:
+def _assignment(call: Call[Request], result: ConsumerHeartbeatResult) -> Assignment:
     by_topic: dict[bytes, list[int]] = {}
-    for topic, partition, _ in told.assignment or ():
+    for topic, partition, _ in result.assignment or ():
         by_topic.setdefault(call.context.uuid_of(topic), []).append(partition)
     return Assignment(tuple([TopicPartitions(topic, tuple(partitions)) for topic, partitions in by_topic.items()]))
 

@@ -36,7 +36,7 @@ class Response(Body, frozen=True):
     results: tuple[Result, ...]
 
 
-def why_not(call: AnyCall) -> tuple[Code, str]:
+def refusal_for_changes(call: AnyCall) -> tuple[Code, str]:
     """Return why rules cannot be changed by a request. Without any rules, the code is SECURITY_DISABLED."""
     if call.context.access is None:
         return Code.SECURITY_DISABLED, NO_RULES
@@ -45,7 +45,7 @@ def why_not(call: AnyCall) -> tuple[Code, str]:
 
 
 def handle(call: Call[Request]) -> None:
-    call.answer(Response(0, (Result(*why_not(call)),) * len(call.request.rules)))
+    call.answer(Response(0, (Result(*refusal_for_changes(call)),) * len(call.request.rules)))
 
 
 API = Api(30, "CreateAcls", (1, 3), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

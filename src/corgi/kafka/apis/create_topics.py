@@ -176,8 +176,8 @@ def _result(call: Call[Request], name: str, uuid: bytes, partitions: int, settin
     if refused:
         return Result(name, uuid, OK, None, refused, configs=None)
     configs = [
-        ResultConfig(told.key, told.value, told.read_only, told.source)
-        for told in call.context.topic_keys(settings).told(settings)
+        ResultConfig(entry.key, entry.value, entry.read_only, entry.source)
+        for entry in call.context.topic_keys(settings).entries_for(settings)
     ]
     return Result(
         name, uuid, OK, None, 0, partitions, own_replicas(settings) or call.context.replication(), tuple(configs)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corgi.kafka.api import Api, Call, bodies
-from corgi.kafka.apis.create_acls import why_not
+from corgi.kafka.apis.create_acls import refusal_for_changes
 from corgi.kafka.codec import Body, Int8, Int16, Int32
 
 _FLEXIBLE = 2
@@ -47,7 +47,7 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    call.answer(Response(0, (Result(*why_not(call)),) * len(call.request.filters)))
+    call.answer(Response(0, (Result(*refusal_for_changes(call)),) * len(call.request.filters)))
 
 
 API = Api(31, "DeleteAcls", (1, 3), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -36,12 +36,12 @@ def handle(call: Call[Request]) -> None:
     if len(names) > GROUPS_MAX:
         call.close(CorgiError("invalid-argument", f"a request names at most {GROUPS_MAX} groups"))
         return
-    told: dict[int, Deleted] = {}
+    results: dict[int, Deleted] = {}
 
     def ended(place: int, code: Code) -> None:
-        told[place] = Deleted(names[place], code)
-        if len(told) == len(names):
-            call.answer(Response(0, tuple([told[i] for i in range(len(names))])))
+        results[place] = Deleted(names[place], code)
+        if len(results) == len(names):
+            call.answer(Response(0, tuple([results[i] for i in range(len(names))])))
 
     if not names:
         call.answer(Response())

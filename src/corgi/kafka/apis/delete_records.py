@@ -85,12 +85,12 @@ def _ask(call: Call[Request], missing: Code) -> None:
 
     def deleted(reply: Message, _payload: object) -> None:
         failure = error_of(reply)
-        told: tuple[tuple[int, Offset], ...] = ()
+        results: tuple[tuple[int, Offset], ...] = ()
         if isinstance(reply, DeleteRecordsReply):
-            told = reply.partitions
+            results = reply.partitions
         elif failure is not None:
-            told = ((failure.kind.number, Offset(_NO_OFFSET)),) * len(places)
-        for (key, (_, partition, _)), (error, start) in zip(places.items(), told, strict=True):
+            results = ((failure.kind.number, Offset(_NO_OFFSET)),) * len(places)
+        for (key, (_, partition, _)), (error, start) in zip(places.items(), results, strict=True):
             found[key] = Result(partition, start, code_of(error))
         _answer(call, found, missing)
 
@@ -100,11 +100,11 @@ def _ask(call: Call[Request], missing: Code) -> None:
 def _answer(call: Call[Request], found: dict[tuple[int, int], Result], otherwise: Code) -> None:
     results = []
     for i, topic in enumerate(call.request.topics):
-        told = [
+        entries = [
             found.get((i, j)) or Result(place.partition, _NO_OFFSET, otherwise)
             for j, place in enumerate(topic.partitions)
         ]
-        results.append(Results(topic.name, tuple(told)))
+        results.append(Results(topic.name, tuple(entries)))
     call.answer(Response(0, tuple(results)))
 
 

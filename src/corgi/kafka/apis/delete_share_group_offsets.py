@@ -11,13 +11,13 @@ from corgi.kafka.errors import Code, share_group_code_of
 from corgi.kafka.results import ResultCollector, too_many
 
 
-class AskedTopic(Body, frozen=True):
+class RequestTopic(Body, frozen=True):
     name: str
 
 
 class Request(Body, frozen=True):
     group: str
-    topics: tuple[AskedTopic, ...]
+    topics: tuple[RequestTopic, ...]
 
 
 class Topic(Body, frozen=True):
@@ -65,13 +65,13 @@ def _delete(call: Call[Request], at: int, name: str, collector: ResultCollector[
     parts: ResultCollector[tuple[int, str]] = ResultCollector(topic.partitions, done)
     for partition in range(topic.partitions):
 
-        def told(error: int, text: str, partition: int = partition) -> None:
+        def on_result(error: int, text: str, partition: int = partition) -> None:
             parts.set(partition, (error, text))
 
         try:
-            call.context.services.share_offsets.reset(call.request.group, number, partition, None, told)
+            call.context.services.share_offsets.reset(call.request.group, number, partition, None, on_result)
         except CorgiError as error:
-            told(error.kind.number, error.message)
+            on_result(error.kind.number, error.message)
     parts.started()
 
 

@@ -70,13 +70,13 @@ def handle(call: Call[Request]) -> None:
     """Respond once the topics and groups are confirmed."""
     names = [one.name for one in call.request.resources[:RESOURCES_MAX] if one.kind == GROUP]
 
-    def told(unconfirmed: int, stored: StoredSettings) -> None:
+    def on_result(unconfirmed: int, stored: StoredSettings) -> None:
         if unconfirmed or not any(resource.kind == TOPIC for resource in call.request.resources):
             _answer(call, unconfirmed, stored)
         else:
             with_topics(call, lambda error: _answer(call, error, stored))
 
-    call.context.services.group_configs.describe(call.session, names, told)
+    call.context.services.group_configs.describe(call.session, names, on_result)
 
 
 def _answer(call: Call[Request], unconfirmed: int, stored: StoredSettings) -> None:
@@ -117,7 +117,9 @@ def _result(call: Call[Request], wanted: Resource, unconfirmed: int, alike: _Ali
         key = (frozenset(topic.config.items()), wanted.keys)
         configs = alike.get(key)
         if configs is None:
-            configs = alike[key] = _configs(call.request, wanted, context.topic_keys(topic.config).told(topic.config))
+            configs = alike[key] = _configs(
+                call.request, wanted, context.topic_keys(topic.config).entries_for(topic.config)
+            )
     elif wanted.kind == BROKER:
         own = str(context.node.options.node)
         if wanted.name not in ("", own):
@@ -156,20 +158,20 @@ def _value_kind(setting: Setting) -> ValueKind:
     return ValueKind.BOOLEAN if setting.choices == BOOLEANS else ValueKind.STRING
 
 
-def _configs(request: Request, wanted: Resource, told: list[ConfigEntry]) -> tuple[Config, ...]:
+def _configs(request: Request, wanted: Resource, entries: list[ConfigEntry]) -> tuple[Config, ...]:
     keys = None if wanted.keys is None else frozenset(wanted.keys)
-    return tuple([_config(request, one) for one in told if keys is None or one.key in keys])
+    return tuple([_config(request, one) for one in entries if keys is None or one.key in keys])
 
 
-def _config(request: Request, told: ConfigEntry) -> Config:
+def _config(request: Request, entry: ConfigEntry) -> Config:
     synonyms = []
     if request.synonyms:
-        if told.source != Source.DEFAULT:
-            synonyms.append(Synonym(told.key, told.value, told.source))
-        if told.broker_key or told.source == Source.DEFAULT:
-            synonyms.append(Synonym(told.broker_key or told.key, told.default or told.value, Source.DEFAULT))
-    what = told.what if request.documentation else None
-    return Config(told.key, told.value, told.read_only, told.source, False, tuple(synonyms), told.kind, what)
+        if entry.source != Source.DEFAULT:
+            synonyms.append(Synonym(entry.key, entry.value, entry.source))
+        if entry.broker_key or entry.source == Source.DEFAULT:
+            synonyms.append(Synonym(entry.broker_key or entry.key, entry.default or entry.value, Source.DEFAULT))
+    what = entry.what if request.documentation else None
+    return Config(entry.key, entry.value, entry.read_only, entry.source, False, tuple(synonyms), entry.kind, what)
 
 
 API = Api(32, "DescribeConfigs", (1, 4), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

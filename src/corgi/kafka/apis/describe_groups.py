@@ -15,7 +15,7 @@ from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.broker.consumers.group import ConsumerGroup
 from corgi.broker.consumers.protocol import TYPE, encode_assignment, encode_subscription
-from corgi.broker.consumers.questions import GroupProgress
+from corgi.broker.consumers.queries import GroupProgress
 from corgi.broker.consumers.terms import CoordinatedGroup, Term
 from corgi.kafka.acls import NOT_ASKED
 from corgi.kafka.api import Api, Call, bodies
@@ -63,14 +63,14 @@ def handle(call: Call[Request]) -> None:
     if len(names) > GROUPS_MAX:
         call.close(CorgiError("invalid-argument", f"a request names at most {GROUPS_MAX} groups"))
         return
-    told: dict[int, Group] = {}
+    results: dict[int, Group] = {}
 
     def known(place: int, group: Group) -> None:
         if call.request.operations and group.error != Code.GROUP_AUTHORIZATION_FAILED:
             group = msgspec.structs.replace(group, operations=call.operations(Kind.GROUP, group.group))
-        told[place] = group
-        if len(told) == len(names):
-            call.answer(Response(0, tuple([told[i] for i in range(len(names))])))
+        results[place] = group
+        if len(results) == len(names):
+            call.answer(Response(0, tuple([results[i] for i in range(len(names))])))
 
     if not names:
         call.answer(Response())
@@ -94,9 +94,9 @@ def _describe(call: Call[Request], name: str, done: Callable[[Group], None]) -> 
         if native is not None:
             done(_native(call, native))
         else:
-            services.coordinator.query_progress(None, name, told, refuse)
+            services.coordinator.query_progress(None, name, on_result, refuse)
 
-    def told(places: GroupProgress) -> None:
+    def on_result(places: GroupProgress) -> None:
         done(_native(call, services.coordinator.group(name, places)))
 
     def refuse(error: CorgiError) -> None:

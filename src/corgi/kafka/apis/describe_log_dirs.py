@@ -70,14 +70,14 @@ def handle(call: Call[Request]) -> None:
             call.answer(Response(0, Code.POLICY_VIOLATION))
             return
         found = [(topic, one.partitions) for one in wanted if (topic := context.topic(one.name)) is not None]
-    told: list[Topic] = []
+    results: list[Topic] = []
 
     def add(one: tuple[TopicState, range | tuple[int, ...]]) -> int:
-        told.append(_describe(call, *one))
+        results.append(_describe(call, *one))
         return len(one[1])
 
     def end() -> None:
-        call.answer(Response(0, Code.NONE, (Folder(Code.NONE, f"corgi-{context.node.options.node}", tuple(told)),)))
+        call.answer(Response(0, Code.NONE, (Folder(Code.NONE, f"corgi-{context.node.options.node}", tuple(results)),)))
 
     call.in_steps(found, add, end)
 

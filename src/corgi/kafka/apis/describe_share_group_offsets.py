@@ -15,18 +15,18 @@ from corgi.kafka.errors import Code, share_group_code_of
 from corgi.kafka.results import ResultCollector, too_many
 
 
-class AskedTopic(Body, frozen=True):
+class RequestTopic(Body, frozen=True):
     name: str
     partitions: tuple[Int32, ...]
 
 
-class AskedGroup(Body, frozen=True):
+class RequestGroup(Body, frozen=True):
     group: str
-    topics: tuple[AskedTopic, ...] | None
+    topics: tuple[RequestTopic, ...] | None
 
 
 class Request(Body, frozen=True):
-    groups: tuple[AskedGroup, ...]
+    groups: tuple[RequestGroup, ...]
 
 
 class Partition(Body, frozen=True):
@@ -59,17 +59,19 @@ class Response(Body, frozen=True):
 def handle(call: Call[Request]) -> None:
     """Respond once the offsets are confirmed through the log."""
     groups = call.request.groups
-    collector: ResultCollector[Group] = ResultCollector(len(groups), lambda told: call.answer(Response(0, tuple(told))))
+    collector: ResultCollector[Group] = ResultCollector(
+        len(groups), lambda results: call.answer(Response(0, tuple(results)))
+    )
     excess = too_many(sum(1 + sum(len(topic.partitions) for topic in group.topics or ()) for group in groups))
     for place, group in enumerate(groups):
         if excess is not None:
             collector.set(place, Group(group.group, (), Code.POLICY_VIOLATION, excess.message))
         else:
-            _describe(call, group, lambda told, place=place: collector.set(place, told))  # type: ignore[misc]
+            _describe(call, group, lambda results, place=place: collector.set(place, results))  # type: ignore[misc]
     collector.started()
 
 
-def _describe(call: Call[Request], asked: AskedGroup, done: Callable[[Group], None]) -> None:
+def _describe(call: Call[Request], asked: RequestGroup, done: Callable[[Group], None]) -> None:
     context = call.context
     refused = call.refusal(Operation.DESCRIBE, Kind.GROUP, asked.group)
     if refused:
@@ -90,7 +92,7 @@ def _describe(call: Call[Request], asked: AskedGroup, done: Callable[[Group], No
             else:
                 places += [(TopicId(found.topic), partition) for partition in topic.partitions]
 
-    def told(error: int, reached: Sequence[SharePosition]) -> None:
+    def on_result(error: int, reached: Sequence[SharePosition]) -> None:
         if error:
             done(Group(asked.group, (), share_group_code_of(error)))
             return
@@ -106,7 +108,7 @@ def _describe(call: Call[Request], asked: AskedGroup, done: Callable[[Group], No
         done(Group(asked.group, (*topics, *missing)))
 
     try:
-        context.services.share_offsets.describe(call.session, asked.group, places, told)
+        context.services.share_offsets.describe(call.session, asked.group, places, on_result)
     except CorgiError as error:
         done(Group(asked.group, (), share_group_code_of(error.kind.number), error.message))
 

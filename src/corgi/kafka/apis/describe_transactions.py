@@ -5,8 +5,8 @@ from __future__ import annotations
 from corgi.auth.access import Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
-from corgi.broker.service.questions import QueryResults
-from corgi.broker.transactions.questions import NamedState, Names
+from corgi.broker.service.queries import QueryResults
+from corgi.broker.transactions.queries import NamedState, Names
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64
@@ -46,7 +46,7 @@ def handle(call: Call[Request]) -> None:
         return
     decisions = call.context.services.transactions.decisions
 
-    def told(records: QueryResults[NamedState]) -> None:
+    def on_result(records: QueryResults[NamedState]) -> None:
         shown = dict(records.all())
         states = []
         for name in names:
@@ -57,7 +57,7 @@ def handle(call: Call[Request]) -> None:
     homes: dict[GroupId, list[str]] = {}
     for name in names:
         homes.setdefault(decisions.home(name), []).append(name)
-    decisions.query_for_display(call.session, {home: Names(some) for home, some in homes.items()}, CONFIRM_S, told)
+    decisions.query_for_display(call.session, {home: Names(some) for home, some in homes.items()}, CONFIRM_S, on_result)
 
 
 def _describe(call: Call[Request], name: str, found: TransactionState | None) -> State:

@@ -55,8 +55,8 @@ def handle(call: Call[Request]) -> None:
         call.answer(Response(0, Code.POLICY_VIOLATION, excess.message))
         return
     twice = repeated(names)
-    told = dict.fromkeys(names) or dict.fromkeys(call.context.options.security.users)
-    call.answer(Response(0, Code.NONE, None, tuple([_describe(call, name, name in twice) for name in told])))
+    results = dict.fromkeys(names) or dict.fromkeys(call.context.options.security.users)
+    call.answer(Response(0, Code.NONE, None, tuple([_describe(call, name, name in twice) for name in results])))
 
 
 def _describe(call: Call[Request], name: str, twice: bool) -> Result:

@@ -48,15 +48,15 @@ def handle(call: Call[Request]) -> None:
     refused = call.refusal(Operation.ALTER, Kind.CLUSTER, CLUSTER_NAME)
     results = []
     for topic in call.request.topics or ():
-        told = []
+        entries = []
         for partition in topic.partitions:
             if refused:
-                told.append(Result(partition, refused, "you may not alter the cluster"))
+                entries.append(Result(partition, refused, "you may not alter the cluster"))
             elif call.context.topic_with(topic.name, partition) is None:
-                told.append(Result(partition, Code.UNKNOWN_TOPIC_OR_PARTITION, "there is no such partition"))
+                entries.append(Result(partition, Code.UNKNOWN_TOPIC_OR_PARTITION, "there is no such partition"))
             else:
-                told.append(Result(partition, Code.ELECTION_NOT_NEEDED, "leaders are elected automatically"))
-        results.append(Results(topic.name, tuple(told)))
+                entries.append(Result(partition, Code.ELECTION_NOT_NEEDED, "leaders are elected automatically"))
+        results.append(Results(topic.name, tuple(entries)))
     call.answer(Response(0, refused, tuple(results)))
 
 

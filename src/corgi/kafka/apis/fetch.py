@@ -186,12 +186,12 @@ def _encode(
             put_text(head, name, compact=compact)
         put_count(head, len(partitions), compact=compact)
         for wanted in partitions:
-            part, told, records = next(each)
+            part, part_answer, records = next(each)
             size = sum(map(len, records))
-            error = _code(part, told, records, version)
+            error = _code(part, part_answer, records, version)
             if error:
                 records, size = [], 0
-            _put_partition(head, call, wanted, part, told, error)
+            _put_partition(head, call, wanted, part, part_answer, error)
             put_count(head, size, compact=compact)
             if records:
                 out.append(bytes(head))
@@ -212,16 +212,16 @@ def _encode(
 
 
 def _put_partition(
-    head: bytearray, call: Call[Request], wanted: Wanted, part: Part, told: PartAnswer, error: int
+    head: bytearray, call: Call[Request], wanted: Wanted, part: Part, part_answer: PartAnswer, error: int
 ) -> None:
     version = call.version
     compact = version >= _FLEXIBLE
-    offsets = _OFFSETS.pack(wanted.partition, error, told.end, told.stable, told.start)
+    offsets = _OFFSETS.pack(wanted.partition, error, part_answer.end, part_answer.stable, part_answer.start)
     head += offsets if version >= 5 else offsets[:-8]
     if not call.request.committed or error:
         put_count(head, -1, compact=compact)
     else:
-        aborted = _aborted(part, told)
+        aborted = _aborted(part, part_answer)
         put_count(head, len(aborted), compact=compact)
         for producer_id, first in aborted:
             head += _ABORTED.pack(producer_id, first)
@@ -231,20 +231,20 @@ def _put_partition(
         head += _INT32.pack(-1)  # no preferred read replica: any serves, and the leader is earliest
 
 
-def _aborted(part: Part, told: PartAnswer) -> list[tuple[int, int]]:
+def _aborted(part: Part, part_answer: PartAnswer) -> list[tuple[int, int]]:
     """Return (producer id, first offset) of the aborted transactions in the served range."""
     log = part.log
-    if not isinstance(log, PartitionLog) or log.transactions is None or told.onward <= part.offset:
+    if not isinstance(log, PartitionLog) or log.transactions is None or part_answer.onward <= part.offset:
         return []
-    return [(one.producer_id, one.first) for one in log.transactions.aborted(part.offset, told.onward)]
+    return [(one.producer_id, one.first) for one in log.transactions.aborted(part.offset, part_answer.onward)]
 
 
-def _code(part: Part, told: PartAnswer, records: Sequence[Buffer], version: int) -> int:
+def _code(part: Part, part_answer: PartAnswer, records: Sequence[Buffer], version: int) -> int:
     if isinstance(part, _Refused):
         return part.code
-    if told.error:
-        return reading_code_of(told.error)
-    if version < 10 and any(codec == _ZSTD for codec in _codecs(b"".join(records), told.lengths)):
+    if part_answer.error:
+        return reading_code_of(part_answer.error)
+    if version < 10 and any(codec == _ZSTD for codec in _codecs(b"".join(records), part_answer.lengths)):
         return Code.UNSUPPORTED_COMPRESSION_TYPE
     return Code.NONE
 
@@ -259,8 +259,8 @@ def _codecs(batches: bytes, lengths: Sequence[int]) -> Iterator[int]:
 def _cut(answers: list[PartAnswer], buffers: list[Buffer]) -> Iterator[list[Buffer]]:
     """Yield the buffers of each partition. No buffer spans two partitions."""
     rest = iter(buffers)
-    for told in answers:
-        left = sum(told.lengths)
+    for part_answer in answers:
+        left = sum(part_answer.lengths)
         mine: list[Buffer] = []
         while left > 0:
             buffer = next(rest)

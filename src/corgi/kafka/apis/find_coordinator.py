@@ -64,11 +64,11 @@ def handle(call: Call[Request]) -> None:
 
 def _respond(call: Call[Request]) -> None:
     if call.version >= 4:
-        told = []
+        results = []
         for key in call.request.keys:
             error, (node, (host, port)) = _find(call, key)
-            told.append(Coordinator(key, node, host, port, error))
-        call.answer(Response(coordinators=tuple(told)))
+            results.append(Coordinator(key, node, host, port, error))
+        call.answer(Response(coordinators=tuple(results)))
         return
     error, (node, (host, port)) = _find(call, call.request.key)
     call.answer(Response(0, error, None, node, host, port))

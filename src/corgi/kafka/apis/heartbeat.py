@@ -32,11 +32,11 @@ def handle(call: Call[Request]) -> None:
         call.answer(Response(0, refused))
         return
 
-    def told(error: int) -> None:
+    def on_result(error: int) -> None:
         call.answer(Response(0, group_code_of(error)))
 
     who = (request.member, request.instance or "")
-    call.context.services.classic.heartbeat(call.session, request.group, who, request.generation, told)
+    call.context.services.classic.heartbeat(call.session, request.group, who, request.generation, on_result)
 
 
 API = Api(12, "Heartbeat", (0, 4), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -61,13 +61,13 @@ def handle(call: Call[Request]) -> None:
         call.answer(Response(0, refused, member=said.member))
         return
 
-    def joined(told: Joined) -> None:
+    def joined(result: Joined) -> None:
         null = None if call.version >= 7 else ""
-        members = tuple([Member(name, instance or None, metadata) for name, instance, metadata in told.members])
+        members = tuple([Member(name, instance or None, metadata) for name, instance, metadata in result.members])
         call.answer(
             Response(
-                0, group_code_of(told.error), told.generation, told.protocol_type or None, told.protocol or null,
-                told.leader, told.skip_assignment, told.member, members,
+                0, group_code_of(result.error), result.generation, result.protocol_type or None,
+                result.protocol or null, result.leader, result.skip_assignment, result.member, members,
             )
         )  # fmt: skip
 

@@ -50,10 +50,10 @@ def handle(call: Call[Request]) -> None:
         if error or call.version < _BATCH_SINCE:
             call.answer(Response(0, group_code_of(error or next(iter(errors), 0))))
             return
-        told = [
+        results = [
             Left(one.member, one.instance, group_code_of(number)) for one, number in zip(leaving, errors, strict=True)
         ]
-        call.answer(Response(0, Code.NONE, tuple(told)))
+        call.answer(Response(0, Code.NONE, tuple(results)))
 
     who = [(one.member, one.instance or "") for one in leaving]
     call.context.services.classic.leave(call.session, request.group, who, left)

@@ -10,9 +10,9 @@ from typing import TYPE_CHECKING, Annotated, Union
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.errors import CorgiError
 from corgi.broker.consumers.protocol import TYPE
-from corgi.broker.consumers.questions import NAMES, Named, NamesOf
+from corgi.broker.consumers.queries import NAMES, Named, NamesOf
 from corgi.broker.consumers.share_groups import ShareGroup
-from corgi.broker.service.questions import QueryResults
+from corgi.broker.service.queries import QueryResults
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Since
 from corgi.kafka.errors import Code, group_code_of
@@ -52,7 +52,7 @@ def handle(call: Call[Request]) -> None:
     """Respond once the leaders of all Paxos groups have reported their group names."""
     node = call.context.node
 
-    def told(names: QueryResults[Named]) -> None:
+    def on_result(names: QueryResults[Named]) -> None:
         if names.error:
             call.answer(Response(0, group_code_of(names.error)))
             return
@@ -62,20 +62,20 @@ def handle(call: Call[Request]) -> None:
         found: dict[str, Group] = {}
 
         def end() -> None:
-            told = [
+            on_result = [
                 found[name]
                 for name in sorted(found)
                 if (everything or call.may(Operation.DESCRIBE, Kind.GROUP, name))
                 and (not states or found[name].state.lower() in states)
                 and (not types or found[name].type in types)
             ]
-            call.answer(Response(0, Code.NONE, tuple(told)))
+            call.answer(Response(0, Code.NONE, tuple(on_result)))
 
         call.in_steps(_coordinated(node, names), lambda one: _add(found, one), end)
 
     led = tuple([group.id for group in node.groups if group.replica.leading])
     try:
-        node.services.questions.ask_all(call.session, NAMES, NamesOf(node.options.groups, led), CONFIRM_S, told)
+        node.services.queries.ask_all(call.session, NAMES, NamesOf(node.options.groups, led), CONFIRM_S, on_result)
     except CorgiError as error:
         call.answer(Response(0, group_code_of(error.kind.number)))
 

@@ -172,10 +172,10 @@ class _Query:
         self._waiting -= 1
         if self._waiting or self.gone:
             return
-        told = []
+        results = []
         for i, topic in enumerate(self._call.request.topics):
-            told.append(Answers(topic.name, tuple([self._answers[i, j] for j in range(len(topic.partitions))])))
-        self._call.answer(Response(0, tuple(told)))
+            results.append(Answers(topic.name, tuple([self._answers[i, j] for j in range(len(topic.partitions))])))
+        self._call.answer(Response(0, tuple(results)))
 
 
 class _TimestampLookup:

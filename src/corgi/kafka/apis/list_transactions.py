@@ -10,8 +10,8 @@ from itertools import islice
 from typing import Annotated
 
 from corgi.auth.access import Kind, Operation
-from corgi.broker.service.questions import QueryResults
-from corgi.broker.transactions.questions import NamedState, Names
+from corgi.broker.service.queries import QueryResults
+from corgi.broker.transactions.queries import NamedState, Names
 from corgi.broker.transactions.record_format import Phase, TransactionState
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int16, Int32, Int64, Since
@@ -47,7 +47,7 @@ def handle(call: Call[Request]) -> None:
     context = call.context
     unknown = tuple([state for state in call.request.states if state not in STATES])
 
-    def told(records: QueryResults[NamedState]) -> None:
+    def on_result(records: QueryResults[NamedState]) -> None:
         if records.errors:
             call.answer(Response(0, transaction_code_of(records.error)))
             return
@@ -58,7 +58,7 @@ def handle(call: Call[Request]) -> None:
     mine = context.node.options.node
     durable = context.node.groups[: context.node.options.groups]  # these store the transaction records
     groups = {group.id: Names(None) for group in durable if context.lead(group.id, alive).leader == mine}
-    context.services.transactions.decisions.query_for_display(call.session, groups, CONFIRM_S, told)
+    context.services.transactions.decisions.query_for_display(call.session, groups, CONFIRM_S, on_result)
 
 
 def _matching(call: Call[Request], records: QueryResults[NamedState]) -> Iterator[State]:

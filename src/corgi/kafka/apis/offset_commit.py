@@ -68,7 +68,7 @@ class Asked(Protocol):
     def partition(self) -> int: ...
 
 
-class AskedTopic(Protocol):
+class RequestTopic(Protocol):
     @property
     def name(self) -> str: ...
 
@@ -76,7 +76,7 @@ class AskedTopic(Protocol):
     def partitions(self) -> Sequence[Asked]: ...
 
 
-def results_in_order(topics: Iterable[AskedTopic], codes: Mapping[tuple[str, int], int]) -> tuple[DoneTopic, ...]:
+def results_in_order(topics: Iterable[RequestTopic], codes: Mapping[tuple[str, int], int]) -> tuple[DoneTopic, ...]:
     """Arrange the codes, keyed by (topic, partition), in request order."""
     return tuple(
         [
@@ -128,7 +128,7 @@ def handle(call: Call[Request]) -> None:
         services.classic_commits.commit(call.session, who, some, PATIENCE_S, partial(done, first))
 
     services = call.context.services
-    call.context.node.steps.run_in_line(call.session, in_parts(entries, commit))
+    call.context.node.steps.run_serially(call.session, in_parts(entries, commit))
 
 
 API = Api(8, "OffsetCommit", (2, 9), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

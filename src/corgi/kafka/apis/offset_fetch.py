@@ -77,12 +77,12 @@ def handle(call: Call[Request]) -> None:
     if sum(len(topic.partitions) for group in groups for topic in group.topics or ()) > PARTITIONS_MAX:
         call.close(CorgiError("invalid-argument", f"a request names at most {PARTITIONS_MAX} partitions"))
         return
-    told: dict[int, GroupOffsets] = {}
+    results: dict[int, GroupOffsets] = {}
 
     def read(place: int, group: GroupOffsets) -> None:
-        told[place] = group
-        if len(told) == len(groups):
-            _answer(call, [told[i] for i in range(len(groups))])
+        results[place] = group
+        if len(results) == len(groups):
+            _answer(call, [results[i] for i in range(len(groups))])
 
     if not groups:
         _answer(call, [])
@@ -90,11 +90,11 @@ def handle(call: Call[Request]) -> None:
         _read(call, group, lambda found, place=place: read(place, found))  # type: ignore[misc]
 
 
-def _answer(call: Call[Request], told: list[GroupOffsets]) -> None:
+def _answer(call: Call[Request], results: list[GroupOffsets]) -> None:
     if call.version >= _GROUPS_SINCE:
-        call.answer(Response(groups=tuple(told)))
+        call.answer(Response(groups=tuple(results)))
     else:
-        call.answer(Response(0, told[0].topics, told[0].error))
+        call.answer(Response(0, results[0].topics, results[0].error))
 
 
 def _read(call: Call[Request], group: Group, done: Callable[[GroupOffsets], None]) -> None:

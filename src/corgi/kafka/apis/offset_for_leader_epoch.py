@@ -74,11 +74,11 @@ def handle(call: Call[Request]) -> None:
                 groups[found.group_of(place.partition)] = None
 
     def confirmed(errors: dict[GroupId, int]) -> None:
-        told = [
+        results = [
             Answers(topic.name, tuple([_result(call, topic.name, place, errors) for place in topic.partitions]))
             for topic in topics
         ]
-        call.answer(Response(0, tuple(told)))
+        call.answer(Response(0, tuple(results)))
 
     call.context.services.barriers.confirm(call.session, groups, CONFIRM_S, confirmed)
 

@@ -263,8 +263,8 @@ def _encode(call: Call[Request], topics: list[tuple[str, list[_Result]]]) -> byt
         put_text(out, name, compact=compact)
         put_count(out, len(results), compact=compact)
         for result in results:
-            told = _RESULT.pack(result.partition, result.error, result.offset, result.time, result.start)
-            out += told if version >= 5 else told[:-8]
+            packed = _RESULT.pack(result.partition, result.error, result.offset, result.time, result.start)
+            out += packed if version >= 5 else packed[:-8]
             if version >= 8:
                 put_count(out, len(result.bad), compact=compact)
                 for number in result.bad:

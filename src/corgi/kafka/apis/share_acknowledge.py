@@ -64,9 +64,9 @@ def handle(call: Call[Request]) -> None:
         return
     parts, missing = requested_partitions(call, said.topics)
 
-    def done(told: Sequence[SharePart]) -> None:
+    def done(results: Sequence[SharePart]) -> None:
         topics: dict[bytes, list[Partition]] = {}
-        for uuid, some in by_topic(call, told).items():
+        for uuid, some in by_topic(call, results).items():
             for part in some:
                 error, ack_error = codes_of(part)
                 code = ack_error or error

@@ -92,9 +92,9 @@ def handle(call: Call[Request]) -> None:
     parts, missing = requested_partitions(call, said.topics)
     acknowledged = {(topic.topic_id, one.partition) for topic in said.topics for one in topic.partitions if one.answers}
 
-    def done(told: Sequence[SharePart]) -> None:
+    def done(results: Sequence[SharePart]) -> None:
         topics: dict[bytes, list[Partition]] = {}
-        for uuid, some in by_topic(call, told).items():
+        for uuid, some in by_topic(call, results).items():
             topics[uuid] = [_partition(call, part) for part in some]
         for (uuid, partition), code in missing.items():
             ack_error = code if (uuid, partition) in acknowledged else Code.NONE

@@ -83,7 +83,7 @@ def _describe(call: Call[Request], name: str, done: Callable[[Group], None]) -> 
             members = tuple([_member(call, one) for _, one in sorted(group.members.items())])
             done(Group(0, None, name, "Stable", group.epoch, group.epoch, ASSIGNOR, members, operations))
         else:
-            services.share_offsets.ask_known(name, without_members)
+            services.share_offsets.query_exists(name, without_members)
 
     def without_members(known: bool) -> None:
         if known:

@@ -45,19 +45,21 @@ def handle(call: Call[Request]) -> None:
         call.answer(Response(error=refused))
         return
 
-    def heard(told: ShareHeartbeatResult) -> None:
+    def heard(result: ShareHeartbeatResult) -> None:
         assignment = None
-        if told.assignment is not None:
+        if result.assignment is not None:
             assignment = Assignment(
                 tuple(
                     [
                         Assigned(call.context.uuid_of(topic), tuple(range(partitions)))
-                        for topic, partitions in told.assignment
+                        for topic, partitions in result.assignment
                     ]
                 )
             )
-        code = share_group_code_of(told.error)
-        call.answer(Response(0, code, told.text or None, request.member, told.epoch, told.interval_ms, assignment))
+        code = share_group_code_of(result.error)
+        call.answer(
+            Response(0, code, result.text or None, request.member, result.epoch, result.interval_ms, assignment)
+        )
 
     beat = ShareHeartbeat(request.member, request.epoch, request.topics, call.client_id, call.host)
     call.context.services.share_groups.heartbeat(call.session, request.group, beat, heard)

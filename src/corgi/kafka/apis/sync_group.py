@@ -44,9 +44,9 @@ def handle(call: Call[Request]) -> None:
         call.answer(Response(0, refused))
         return
 
-    def synced(told: Synced) -> None:
-        error = group_code_of(told.error)
-        call.answer(Response(0, error, told.protocol_type or None, told.protocol or None, told.assignment))
+    def synced(result: Synced) -> None:
+        error = group_code_of(result.error)
+        call.answer(Response(0, error, result.protocol_type or None, result.protocol or None, result.assignment))
 
     assignments = {one.member: one.assignment for one in said.assignments}
     request = Sync(

@@ -103,8 +103,8 @@ def count_half_a_promise() -> tuple[object, str, Callable[..., Any]]:
 
 def adopt_the_lowest() -> tuple[object, str, Callable[..., Any]]:
     def wrong(self: Candidate, slot: Slot) -> bytes | None:
-        told = self.votes.get(slot, {})
-        return next((told[ballot].value for ballot in sorted(told) if told[ballot].value is not None), None)
+        reported = self.votes.get(slot, {})
+        return next((reported[ballot].value for ballot in sorted(reported) if reported[ballot].value is not None), None)
 
     return Candidate, "_value", wrong
 

@@ -48,8 +48,8 @@ def hear_nothing_of_what_workers_have() -> tuple[object, str, Callable[..., Any]
 def change_sets_in_place() -> tuple[object, str, Callable[..., Any]]:
     settle = settled.settle
 
-    def in_place(before: Settled, told: Settlement, *args: Any) -> Settled:
-        after = settle(before, told, *args)
+    def in_place(before: Settled, settlement: Settlement, *args: Any) -> Settled:
+        after = settle(before, settlement, *args)
         if not isinstance(before.pieces, dict) or not isinstance(after.pieces, dict):
             return after
         before.pieces.clear()

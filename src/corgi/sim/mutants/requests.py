@@ -8,7 +8,7 @@ from typing import Any
 
 from corgi.base.ids import GroupId, Offset
 from corgi.broker.service.barriers import Barriers
-from corgi.broker.service.questions import PendingQuery, Questions
+from corgi.broker.service.queries import PendingQuery, Queries
 from corgi.sim.mutants.mutant import PLAIN, Mutant
 from corgi.state.index import PartitionLog
 
@@ -34,14 +34,14 @@ def answer_without_a_barrier() -> tuple[object, str, Callable[..., Any]]:
 
 
 def confirm_the_first_group() -> tuple[object, str, Callable[..., Any]]:
-    begin, asked = Questions._begin, set[int]()
+    begin, asked = Queries._begin, set[int]()
 
-    def partly(self: Questions, one: Any) -> None:
+    def partly(self: Queries, one: Any) -> None:
         one.current = one.current and id(one.asking) not in asked
         asked.add(id(one.asking))
         begin(self, one)
 
-    return Questions, "_begin", partly
+    return Queries, "_begin", partly
 
 
 def wait_for_every_group() -> tuple[object, str, Callable[..., Any]]:

@@ -83,10 +83,10 @@ def take_damage_for_the_end() -> tuple[object, str, Callable[..., Any]]:
 
 
 def hide_faulty_votes() -> tuple[object, str, Callable[..., Any]]:
-    told = Vote.to_report
+    reported = Vote.to_report
 
     def readable(self: Vote) -> Iterator[tuple[Ballot, Buffer | None]]:
-        return ((ballot, value) for ballot, value in told(self) if value is not None)
+        return ((ballot, value) for ballot, value in reported(self) if value is not None)
 
     return Vote, "to_report", readable
 
@@ -95,9 +95,9 @@ def give_way_to_a_lower_vote() -> tuple[object, str, Callable[..., Any]]:
     value_of = Candidate._value
 
     def hasty(self: Candidate, slot: Slot) -> Any:
-        told = self.votes.get(slot, {})
-        readable = [ballot for ballot in told if told[ballot].value is not None]
-        return told[max(readable)].value if readable else value_of(self, slot)
+        reported = self.votes.get(slot, {})
+        readable = [ballot for ballot in reported if reported[ballot].value is not None]
+        return reported[max(readable)].value if readable else value_of(self, slot)
 
     return Candidate, "_value", hasty
 

@@ -21,11 +21,11 @@ from corgi.broker.consumers.classic.claims import claim_epoch, generation_of, ow
 from corgi.broker.consumers.classic.groups import ClassicGroups
 from corgi.broker.consumers.classic.member import Fault
 from corgi.broker.consumers.group import ConsumerGroup
-from corgi.broker.consumers.questions import CURSORS, CursorsOf, Partition, PartitionCursors
+from corgi.broker.consumers.queries import CURSORS, CursorsOf, Partition, PartitionCursors
 from corgi.broker.consumers.terms import CoordinatedGroup, Term
 from corgi.broker.service.all_of import AllOf
 from corgi.broker.service.host import ServiceHost
-from corgi.broker.service.questions import QueryResults, Questions
+from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.steps import for_client
 from corgi.state.commands import Owner
@@ -81,10 +81,10 @@ OnOwnerships = Callable[[Mapping[Unit, CursorOwnership | int]], None]
 class ClassicCommits:
     """Commits and fetches offsets for Kafka's protocol."""
 
-    def __init__(self, host: ServiceHost, router: PartitionRouter, questions: Questions, groups: ClassicGroups) -> None:
+    def __init__(self, host: ServiceHost, router: PartitionRouter, queries: Queries, groups: ClassicGroups) -> None:
         self._host = host
         self._router = router
-        self._questions = questions
+        self._queries = queries
         self._groups = groups
 
     # -- committing ----------------------------------------------------------------------------------------------------
@@ -135,7 +135,7 @@ class ClassicCommits:
     ) -> None:
         """Append a record for each unit (None deletes the cursor), and store failures in ``errors`` at its index."""
 
-        def told(ownerships: Mapping[Unit, CursorOwnership | int]) -> None:
+        def on_result(ownerships: Mapping[Unit, CursorOwnership | int]) -> None:
             appends: dict[GroupId, list[tuple[int, bytes]]] = {}
             ending: list[Unit] = []
             now_ms = self._host.wall_ms()
@@ -172,7 +172,7 @@ class ClassicCommits:
 
             self.refresh_owners(who.group, list(fenced), again)
 
-        self.ownerships(client, who, list(places), patience_s, told)
+        self.ownerships(client, who, list(places), patience_s, on_result)
 
     def refresh_owners(self, name: str, units: Sequence[Unit], then: Callable[[], None]) -> None:
         """Query the owners of cursors that turned out to differ from this node's view, then call ``then``."""
@@ -315,17 +315,17 @@ class ClassicCommits:
             if native is not None:
                 native.check_member(member, epoch)
 
-            def told(found: QueryResults[PartitionCursors]) -> None:
+            def on_result(found: QueryResults[PartitionCursors]) -> None:
                 if found.errors or term.ended:
                     done(found.error or NOT_LEADER, {})
                 else:
                     self._find(client, term, name, found, lambda them: done(OK, them))
 
             if units is None:
-                self._questions.ask_all(client, CURSORS, CursorsOf(name, elsewhere=True), patience_s, told)
+                self._queries.ask_all(client, CURSORS, CursorsOf(name, elsewhere=True), patience_s, on_result)
             else:
                 asked = {group: CursorsOf(name, tuple(some)) for group, some in self._by_group(units).items()}
-                self._questions.ask(client, CURSORS, asked, patience_s, told)
+                self._queries.ask(client, CURSORS, asked, patience_s, on_result)
 
         self._groups.at(client, name, go, refused)
 
@@ -345,7 +345,7 @@ class ClassicCommits:
         client: ClientSession,
         term: Term,
         name: str,
-        told: QueryResults[PartitionCursors],
+        results: QueryResults[PartitionCursors],
         then: Callable[[dict[Partition, Found]], None],
     ) -> None:
         coordinated = self._groups.find(term, name)
@@ -359,7 +359,7 @@ class ClassicCommits:
                 if checkpoint.offset >= 0:
                     found[one.topic, one.partition] = checkpoint
 
-        self._host.steps.run(for_client(client, told.all(), add, lambda: then(found)))
+        self._host.steps.run(for_client(client, results.all(), add, lambda: then(found)))
 
 
 class _Ownerships:

@@ -103,7 +103,7 @@ class ClassicGroup:
             member.joined = True
             if one.instance:
                 self._instances[one.instance] = one.member
-            self._wake(member.dies_at())
+            self._wake(member.expires_at())
         self._settled = self.settling = stored.settled
         self.state = State.STABLE if stored.settled else State.COMPLETING
         if not stored.settled:
@@ -180,7 +180,7 @@ class ClassicGroup:
         if member.join is not None:
             self._responses.refuse_join(member.join, Fault.REBALANCING, member.name)
         member.join = done
-        self._wake(member.dies_at())
+        self._wake(member.expires_at())
         if self.state is not State.PREPARING:
             self._prepare(now)
         self._complete_if_all(now)
@@ -203,7 +203,7 @@ class ClassicGroup:
             else:  # as the leader it would compute an assignment that is never sent, so name another leader
                 joined = self._joined(member)._replace(leader=old_leader, members=())
             self._responses.joined(self._revision, member, done, joined)
-            self._wake(member.dies_at())
+            self._wake(member.expires_at())
         else:
             self._wait(member, request, done, now)
 
@@ -264,8 +264,8 @@ class ClassicGroup:
             self._responses.joined(self._revision, member, done, self._joined(member))
 
     def _joined(self, member: Member) -> Joined:
-        told = self.members.values() if member.name == self.leader else ()
-        everybody = tuple([(one.name, one.instance, one.metadata(self.protocol)) for one in told if one.joined])
+        listed = self.members.values() if member.name == self.leader else ()
+        everybody = tuple([(one.name, one.instance, one.metadata(self.protocol)) for one in listed if one.joined])
         return Joined(
             OK, member.name, self.generation, self.protocol_type, self.protocol, self.leader, everybody
         )  # fmt: skip
@@ -408,7 +408,7 @@ class ClassicGroup:
             return
         for name in [name for name, until in self._named.items() if until <= now]:
             del self._named[name]
-        for member in [one for one in self.members.values() if one.dies_at() <= now]:
+        for member in [one for one in self.members.values() if one.expires_at() <= now]:
             if self.members.get(member.name) is member:
                 self._remove(member, now)
         if now >= self._sync_until:
@@ -430,7 +430,12 @@ class ClassicGroup:
         else:
             self._complete_if_all(now)
         self.due_at = min(
-            [self._join_until, self._sync_until, *self._named.values(), *(m.dies_at() for m in self.members.values())]
+            [
+                self._join_until,
+                self._sync_until,
+                *self._named.values(),
+                *(m.expires_at() for m in self.members.values()),
+            ]
         )
 
     def _wake(self, when: float) -> None:
@@ -467,7 +472,7 @@ class ClassicGroup:
     def release(self, now: float) -> None:
         """Send the responses that are ready."""
         for member in self._responses.release(self._saved, now, settling=self.settling):
-            self._wake(member.dies_at())
+            self._wake(member.expires_at())
 
     def _change(self) -> None:
         """Encode the record now, not when it is written.

@@ -100,13 +100,13 @@ class ClassicGroups(Service):
     def at(self, client: ClientSession, name: str, go: Callable[[Term], None], refuse: Callable[[int], None]) -> None:
         """Call ``go`` once this node's term as the group's coordinator has begun; otherwise call ``refuse``."""
 
-        def told(error: CorgiError) -> None:
+        def on_result(error: CorgiError) -> None:
             refuse(error.kind.number)
 
         try:
-            self._terms.attend(name, client, go, told)
+            self._terms.attend(name, client, go, on_result)
         except CorgiError as error:
-            told(error)
+            on_result(error)
 
     def find(self, term: Term, name: str) -> CoordinatedGroup | None:
         """Return the group if it is a classic one."""

@@ -115,7 +115,7 @@ class Member:
     def metadata(self, protocol: str) -> bytes:
         return next((metadata for name, metadata in self.protocols if name == protocol), b"")
 
-    def dies_at(self) -> float:
+    def expires_at(self) -> float:
         """Return when the session expires. A member that is waiting for a response need not send heartbeats."""
         if self.join is not None and not self.joined:
             return self.heard_at + NEW_MEMBER_S

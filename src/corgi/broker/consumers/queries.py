@@ -21,7 +21,7 @@ from corgi.broker.consumers.records import (
 )
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup
-from corgi.broker.service.questions import QueryResults
+from corgi.broker.service.queries import QueryResults
 from corgi.state.cursors import Cursor, CursorKey
 from corgi.state.settled import SettledKey
 

@@ -159,7 +159,7 @@ class _Sent:
         return [row for part in range(self.wanted) for row in self.parts[part]]
 
 
-class Questions(Service):
+class Queries(Service):
     """All pending queries of this node."""
 
     __slots__ = ("_able", "_answers", "_by_client", "_check_at", "_host", "_number", "_send", "_sent")
