@@ -1,4 +1,4 @@
-"""How late messages come that are published later; and whether any comes early, twice or never."""
+"""Benchmark of delayed messages: their lateness, and whether any is early, duplicated or lost."""
 
 from __future__ import annotations
 
@@ -13,14 +13,16 @@ from corgi.bench.memory import resident_bytes
 from corgi.bench.target import Target, check_count, fresh_topic
 from corgi.client.corgi import Corgi, connect
 
-AT_ONCE = 500  # that are being stored
-LIMIT_S = 60.0  # for what is late
+CONCURRENCY = 500  # concurrent publishes
+LIMIT_S = 60.0  # how long to wait after the last due time
 
 
 @dataclass(frozen=True, slots=True)
 class DelaysOptions:
-    """``timers`` become due at ``rate`` a second, ``ahead_s`` after the first is stored. ``kill``: a leader, in the
-    middle of it."""
+    """``timers`` become due at ``rate`` per second, starting ``ahead_s`` after the first is stored.
+
+    With ``kill``, a leader is killed halfway through.
+    """
 
     timers: int = 10_000
     rate: float = 1_000.0
@@ -37,7 +39,7 @@ class DelaysOptions:
 
 
 async def delays(target: Target, options: DelaysOptions) -> dict[str, Any]:
-    """One run: {"stored_per_s", "late", "early", "lost", "doubled"}, and of nodes of its own "bytes_per_timer"."""
+    """Run once. Return "stored_per_s", "late", "early", "lost", "doubled" and, if local, "bytes_per_timer"."""
     options.check()
     found: dict[str, Any] = {}
     async with connect(target.native) as mq, connect(target.native) as reader:
@@ -79,12 +81,12 @@ async def _store(mq: Corgi, topic: str, due_ms: list[int]) -> None:
             await mq.publish(topic, b"%d" % number, key=b"%d" % number, deliver_at=when_ms)
 
     async with asyncio.TaskGroup() as tasks:
-        for _ in range(AT_ONCE):
+        for _ in range(CONCURRENCY):
             tasks.create_task(some())
 
 
 async def _read(mq: Corgi, topic: str, due_ms: list[int], late: Histogram, seen: Counter[int]) -> None:
-    """Until each has come; ``seen`` counts under -1 those that were early."""
+    """Read until every message has arrived. ``seen[-1]`` counts the early ones."""
     async for message in mq.subscribe(topic, start="earliest"):
         now_ms = time.time() * 1000
         number = int(message.value or b"0")

@@ -294,7 +294,7 @@ def _without_majority(groups: list[dict[str, Any]], reachable: set[int]) -> list
 
 
 def _queue_warnings(reply: StatusReply) -> list[str]:
-    """Report what has gone wrong in queue topics since the node started."""
+    """Report the problems in queue topics since the node started."""
     warnings = []
     if lost := round(reply.counters.get("queue_messages_lost_to_retention", 0)):
         warnings.append(

@@ -74,9 +74,9 @@ class Corgi(ConsumerApi, TransactionApi):
         include_timers: bool = False,
         most: int = 20,
     ) -> list[MessageTrace]:
-        """Return what happened to messages: who published them, and what each consumer group did with them.
+        """Return the traces of messages: their producer, and their outcome in each consumer group.
 
-        A trace states only what the cluster has recorded. If older history was deleted, it has an `unknown` event.
+        A trace contains only recorded events. If older history was deleted, it has an `unknown` event.
 
         Args:
             topic: The topic of the messages.
@@ -111,7 +111,7 @@ class Corgi(ConsumerApi, TransactionApi):
         start: EventStart = "latest",
         follow: bool = True,
     ) -> AsyncIterator[tuple[TracePlace, TraceEvent]]:
-        """Iterate over what consumer groups do with individual messages, as it happens.
+        """Iterate over the events of individual messages in consumer groups, as they happen.
 
         Args:
             topic: Only events of this topic. By default, events of all topics.

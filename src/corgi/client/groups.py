@@ -149,7 +149,11 @@ class Groups:
         self._topics = topics
 
     async def list(self, *, timeout: Duration = "10s") -> list[GroupSummary]:
-        """Return all consumer groups, sorted by name."""
+        """Return all consumer groups, sorted by name.
+
+        Args:
+            timeout: How long to wait for the cluster's answer.
+        """
         timeout_s = seconds(timeout, "timeout")
         message = ListGroups(int(timeout_s * 1000))
         reply = await ask_for(self._shell, message, ListGroupsReply, timeout_s=timeout_s)

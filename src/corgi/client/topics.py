@@ -277,6 +277,9 @@ class Topics:
     async def describe(self, name: str) -> TopicDescription:
         """Return a topic with the start and end offsets of its partitions.
 
+        Args:
+            name: The topic's name.
+
         Raises:
             CorgiError: "unknown-topic".
         """
@@ -353,6 +356,10 @@ class Topics:
 
     async def delete(self, name: str, *, timeout: Duration = "10s") -> None:
         """Delete a topic and all its messages.
+
+        Args:
+            name: The topic's name.
+            timeout: How long to wait for the deletion.
 
         Raises:
             CorgiError: "unknown-topic".

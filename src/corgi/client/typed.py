@@ -169,6 +169,11 @@ class Topic(Generic[V]):
     def result(self, value: V | None, *, key: Key = None, headers: Headers | None = None) -> Message[bytes]:
         """Build a message for this topic that an exactly-once handler can return.
 
+        Args:
+            value: The value, which is encoded with the topic's codec, or None for no value.
+            key: The message's key.
+            headers: The message's headers.
+
         Raises:
             CorgiError: `codec` if the value cannot be encoded.
         """
@@ -177,6 +182,12 @@ class Topic(Generic[V]):
 
     def decoded(self, message: Message[bytes]) -> Message[V]:
         """Decode a message that was read from this topic as bytes.
+
+        Args:
+            message: A message with an encoded value.
+
+        Returns:
+            A copy of the message with the decoded value.
 
         Raises:
             CorgiError: `codec`, with the message's partition and offset.

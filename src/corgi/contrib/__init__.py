@@ -1,1 +1,1 @@
-"""What Corgi does together with other packages, each of which is an extra: ``pip install corgi-mq[sqlalchemy]``."""
+"""Integrations with other packages. Each is an optional extra: ``pip install corgi-mq[sqlalchemy]``."""

@@ -110,7 +110,14 @@ class Database:
                 raise  # otherwise another consumer has just created it
 
     def checkpoints(self, group: str) -> list[StoredCheckpoint]:
-        """Return the offsets that this database stores for a consumer group."""
+        """Return the offsets that this database stores for a consumer group.
+
+        Args:
+            group: The consumer group's name.
+
+        Returns:
+            The stored offsets, sorted by topic and partition.
+        """
         t = self.table.c
         wanted = sa.select(t.cluster, t.topic, t.topic_id, t.partition_number, t.owner_epoch, t.next_offset)
         with self.engine.connect() as connection:
@@ -118,14 +125,31 @@ class Database:
             return [StoredCheckpoint(*row) for row in rows]
 
     def set_offset(self, group: str, topic: str, partition: int, offset: int) -> int:
-        """Set the offset at which a stopped consumer group resumes. Return the number of rows changed."""
+        """Set the offset at which a stopped consumer group resumes.
+
+        Args:
+            group: The consumer group's name.
+            topic: The topic's name.
+            partition: The partition's number.
+            offset: The offset of the next message to handle.
+
+        Returns:
+            The number of rows changed: 0 if no offset is stored for the partition.
+        """
         t = self.table.c
         where = (t.consumer_group == group) & (t.topic == topic) & (t.partition_number == partition)
         with self.engine.begin() as connection:
             return connection.execute(sa.update(self.table).where(where).values(next_offset=offset)).rowcount
 
     def forget(self, group: str) -> int:
-        """Delete the offsets of a consumer group that was deleted in the cluster. Return the number of rows."""
+        """Delete the offsets of a consumer group that was deleted in the cluster.
+
+        Args:
+            group: The consumer group's name.
+
+        Returns:
+            The number of rows deleted.
+        """
         with self.engine.begin() as connection:
             return connection.execute(sa.delete(self.table).where(self.table.c.consumer_group == group)).rowcount
 

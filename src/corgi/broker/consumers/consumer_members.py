@@ -165,7 +165,7 @@ class ConsumerMembers:
             return
         owned = None if request.owned is None else [(topic, partition, 0) for topic, partition in request.owned]
         epochs = member.epochs
-        if epochs is None:  # it joined an earlier coordinator, and holds at most what the cursors say
+        if epochs is None:  # it joined an earlier coordinator, and holds at most the units that its cursors name
             units = list(term.owners.of(group.name)) if owned is None else owned
             unverified = dict.fromkeys(owned or (), NO_OWNER_EPOCH)
             epochs = MemberEpochs(request.epoch, {**unverified, **group.kept_by(request.member, units)}, request.host)

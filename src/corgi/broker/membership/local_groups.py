@@ -16,7 +16,7 @@ class LocalGroups:
     """The groups with a copy on this node.
 
     ``here`` lists them, and ``absent`` has the numbers of the others. ``neighbours`` are the other nodes of the groups
-    that are here or on their way here.
+    that are hosted here or are being moved here.
     """
 
     def __init__(

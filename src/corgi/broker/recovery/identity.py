@@ -438,7 +438,7 @@ class Identity:
 
         The race:
 
-        1. A peer that took no part in the fresh ballot prepares a higher one. The lost disk's promise is on its way to
+        1. A peer that took no part in the fresh ballot prepares a higher one. The lost disk's promise is in flight to
            it.
         2. This node votes in the fresh ballot, and a value is chosen.
         3. The peer counts that promise, and those of other nodes that have seen no vote.

@@ -1,4 +1,4 @@
-"""Where ``delivery`` meets the node: applied batches go to subscriptions and to fetches that wait."""
+"""The service that passes applied batches to ``delivery``, for subscriptions and for fetches that wait."""
 
 from __future__ import annotations
 
@@ -18,10 +18,10 @@ from corgi.wire.messages import Deliver, SubscriptionEnded
 
 
 class DeliveryService(Service):
-    """What waits for messages: ``pushes`` to subscriptions, and ``polls``."""
+    """Owns the readers that wait for messages: ``pushes`` for subscriptions, and ``polls`` for fetches."""
 
     def __init__(self, host: ServiceHost, read: ReadValue) -> None:
-        """``read``: the value of a slot, from wherever it is."""
+        """``read`` returns the value of a slot, from memory or from disk."""
         self._host = host
         self.schedule = Schedule()
         self.values = Values(read, lambda group, slot: host.groups[group].slots.length(slot))

@@ -514,7 +514,7 @@ class Administration(Service):
         present = self._topics.by_id.get(topic)
         waiting.request.done(error, message, None if present is None else self._info(present))
 
-    # -- what is known --------------------------------------------------------------------------------------------
+    # -- lookups --------------------------------------------------------------------------------------------------
 
     @property
     def _topics(self) -> Topics:

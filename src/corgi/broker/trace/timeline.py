@@ -38,7 +38,7 @@ _NO_OUTCOME = Outcome()
 
 @dataclass(slots=True)
 class _Group:
-    """The message's state in one consumer group. ``settled`` is None until a record says."""
+    """The message's state in one consumer group. ``settled`` is None until a record determines it."""
 
     settled: bool | None = None
     last: EventInfo | None = None  # the event that settled it, if there is one

@@ -1,4 +1,4 @@
-"""``mq.topics``, ``mq.queues``, ``mq.timers``, ``mq.nodes`` and ``mq.groups`` of the synchronous face."""
+"""``mq.topics``, ``mq.queues``, ``mq.timers``, ``mq.nodes`` and ``mq.groups`` of the synchronous API."""
 
 from __future__ import annotations
 
@@ -95,7 +95,7 @@ class Queues:
 
 
 class Timer:
-    """A message that is published later; as in the asynchronous client."""
+    """A delayed message. The synchronous form of `corgi.Timer`."""
 
     def __init__(self, thread: LoopThread, timer: AsyncTimer) -> None:
         self._thread = thread

@@ -158,11 +158,19 @@ class GroupSubscription(Generic[V]):
                 self._member.seek(name, number, offsets.get(number, 0))
 
     def pause(self, partitions: Iterable[int] | None = None) -> None:
-        """Stop delivering from these partitions, or from all, until `resume`. They stay assigned."""
+        """Stop delivery until `resume` is called. The partitions stay assigned to this member.
+
+        Args:
+            partitions: The partitions to pause, or None for all.
+        """
         self._member.pause(partitions)
 
     def resume(self, partitions: Iterable[int] | None = None) -> None:
-        """Resume delivery from these partitions, or from all."""
+        """Resume delivery after `pause`.
+
+        Args:
+            partitions: The partitions to resume, or None for all.
+        """
         self._member.resume(partitions)
 
     def statistics(self) -> GroupStatistics:

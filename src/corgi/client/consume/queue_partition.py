@@ -344,7 +344,7 @@ class QueuePartition:
                        self.topic, self.work.spec.partition, count, error)  # fmt: skip
 
     def _acknowledged(self, number: int, term: int) -> None:
-        """Correct a new leader that was told about a message whose acknowledgement another node has processed.
+        """Correct a new leader that was notified of a message whose acknowledgement another node has processed.
 
         ``number`` and ``term`` are those of the attachment when the acknowledgement was sent.
         """

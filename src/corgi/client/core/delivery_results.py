@@ -211,9 +211,7 @@ class DeliveryResults:
             return alone
         if last_error is None and not self._routing.links:
             return CorgiError("unreachable", f"no node can be reached and the publish timed out: {fate}")
-        if (
-            last_error is None or not last_error.retryable
-        ):  # a permanent error gets here only if it came from a lagging node
+        if last_error is None or not last_error.retryable:  # a permanent error here came from a lagging node
             said = "" if last_error is None else f"; a lagging node reported: {last_error.message}"
             return CorgiError("timeout", f"the publish timed out; {fate}{said}")
         return CorgiError(

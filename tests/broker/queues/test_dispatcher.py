@@ -1,4 +1,4 @@
-"""Who gets which message of a partition with queues: against a plain list of what is open."""
+"""The dispatcher assigns messages to workers as a plain list of the unsettled messages would."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What the leader of a partition with queues does with its workers, on a host that has one Paxos group."""
+"""Worker sessions at the leader of a queue partition, on a host with one Paxos group."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What can go wrong for a consumer of a group: each has an error with a code, or an outcome that the document tells."""
+"""Failures of a consumer in a group: each has an error code or a documented outcome."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""What seeds have taught, as small tests: a seed changes its meaning with the simulator, these do not."""
+"""Bugs found by seeds, as small tests. Unlike a seed, they keep their meaning when the simulator changes."""
 
 from dataclasses import replace
 from random import Random

@@ -1,4 +1,4 @@
-"""A node tells of a stored message who published it, and which node took it."""
+"""A node reports who published a stored message, and which node accepted it."""
 
 from __future__ import annotations
 

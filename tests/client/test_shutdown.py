@@ -1,4 +1,4 @@
-"""How clients end, in order or not: what was on its way is stored, or its loss is told; nobody waits for ever."""
+"""Graceful and abrupt shutdown of a client: pending messages are stored or reported as lost, and no call hangs."""
 
 from __future__ import annotations
 
