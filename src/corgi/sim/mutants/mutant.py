@@ -37,7 +37,7 @@ class Mutant:
     rule: str
     changes: tuple[Change, ...]
     names: tuple[str, ...]
-    rate: float = 0.8  # measured over 60 seeds
+    rate: float = 0.8  # an estimate; the simulation page says how to measure it
     options: Options = PLAIN
 
     @property

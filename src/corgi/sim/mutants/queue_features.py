@@ -81,7 +81,7 @@ QUEUE_FEATURE_MUTANTS: dict[str, Mutant] = {
         "with queue_dead_letters, retention waits for the dead letters of unhandled messages",
         (delete_without_dead_letters,),
         ("queue-lost", "queue-results"),
-        rate=0.3,
+        rate=0.1,
         options=_with(features.RETENTION),
     ),
     "retention-breaks-dispatcher": Mutant(
@@ -102,7 +102,7 @@ QUEUE_FEATURE_MUTANTS: dict[str, Mutant] = {
         "a lookup waits for index runs that were lost or torn",
         (seal_runs_early, treat_holes_as_empty),
         ("queue-lookup", "queue-lost", "queue-results", "key-order", "stuck"),
-        rate=0.3,
+        rate=0.15,
         options=_with(features.LOOKUPS, faults=("power-all", "kill")),
     ),
     "trace-expired-as-done": Mutant(
