@@ -70,7 +70,7 @@ def timeline(history: History, verdicts: Sequence[Verdict], title: str, subtitle
 
 
 class _Picture:
-    """The SVG, row by row from the top."""
+    """Builds the SVG row by row, from the top."""
 
     def __init__(self, history: History) -> None:
         self._history = history

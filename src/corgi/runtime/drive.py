@@ -329,7 +329,7 @@ class Driver:
         )  # fmt: skip
         self.node.identity.recovered = self._recovered
         self.node.levels.note = self._level_noted
-        self.node.roster.met = self.peers.meet
+        self.node.roster.met = self.peers.add_peer
         self.node.roster.gone = self.peers.forget
         self.peers.knocked = lambda peer, address: self._deliver(self.node.roster.knocked, peer, address)
         self.peers.displaced = self._fail

@@ -284,7 +284,7 @@ class Peers:
             self._start_dialling(peer)
         self._watching = self._turn.loop.call_later(WATCH_S, self._watch)
 
-    def meet(self, peer: NodeId, address: tuple[str, int]) -> None:
+    def add_peer(self, peer: NodeId, address: tuple[str, int]) -> None:
         """Add a node that has joined, or update a node's address."""
         self._addresses[peer] = address
         self.options = replace(self.options, members=tuple(sorted({*self.options.members, peer})))

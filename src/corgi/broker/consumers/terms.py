@@ -322,8 +322,8 @@ class Terms(Service):
             if not term.ended:
                 then(found)
 
-        question = NamesOf(self._host.options.groups, (term.group,))
-        self._queries.ask(None, HELD, dict.fromkeys(groups, question), patience_s, on_result, topics=topics)
+        query = NamesOf(self._host.options.groups, (term.group,))
+        self._queries.ask(None, HELD, dict.fromkeys(groups, query), patience_s, on_result, topics=topics)
 
     def _end(self, term: Term) -> None:
         del self.current[term.group]

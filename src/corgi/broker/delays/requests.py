@@ -138,8 +138,8 @@ class DelayRequests(Service):
             total = sum(some.total for some in found.all())
             _reply(client, correlation, d.ListTimersReply(OK, "", total, tuple(first)))
 
-        question = TimerQuery(message.most, message.topics)
-        self._queries.ask_all(client, TIMERS, question, timeout_s(message.timeout_ms), answered)
+        query = TimerQuery(message.most, message.topics)
+        self._queries.ask_all(client, TIMERS, query, timeout_s(message.timeout_ms), answered)
 
 
 class TimerQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -112,7 +112,7 @@ class FailureDetector:
         """The majority of all nodes."""
         return (len(self.peers) + 1) // 2 + 1
 
-    def meet(self, peer: NodeId) -> None:
+    def add_peer(self, peer: NodeId) -> None:
         """Add a node that has joined the cluster."""
         if peer not in self.peers:
             self.peers[peer] = self.neighbours[peer] = PeerView(self.suspicion_s)

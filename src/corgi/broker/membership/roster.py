@@ -107,7 +107,7 @@ class Roster:
         if peer <= self._seen.highest or len(peers) >= 2 * NODES_MAX:
             what = f"node {self._ctx.options.node} does not know node {peer} as a member"
             raise CorgiError("invalid-configuration", what)
-        self._meet(peer, address)
+        self._add_peer(peer, address)
 
     def refresh(self) -> None:
         """Update peers and options after the group that hosts `__meta` has applied something."""
@@ -137,16 +137,16 @@ class Roster:
         )
         for node in members:
             if node not in options.members and node != options.node:
-                self._meet(node, (view.nodes[node].host, view.nodes[node].port))
+                self._add_peer(node, (view.nodes[node].host, view.nodes[node].port))
         for node in list(self._detector.peers):
             if node not in view.nodes and node <= view.highest:
                 self._forget(node)
 
-    def _meet(self, peer: NodeId, address: tuple[str, int]) -> None:
+    def _add_peer(self, peer: NodeId, address: tuple[str, int]) -> None:
         ctx = self._ctx
-        self._detector.meet(peer)
-        self._peer_disks.meet(peer)
-        self._repairs.meet(peer)
+        self._detector.add_peer(peer)
+        self._peer_disks.add_peer(peer)
+        self._repairs.add_peer(peer)
         ctx.note("node-joined", META_GROUP, f"node {peer} at {address[0]}:{address[1]}")
         self.met(peer, address)
 

@@ -106,7 +106,7 @@ class Subscriptions(Service):
         self._pushes.client_closed(client)
 
     def stopping(self) -> None:
-        """Send every subscriber to another node."""
+        """Redirect every subscriber to another node."""
         self._pushes.end_all(NOT_LEADER, "the node is stopping")
 
     def _confirm(

@@ -53,7 +53,7 @@ class PeerDisks:
         self.of = {peer: PeerDisk(options.all_groups) for peer in options.members if peer != options.node}
         self._found: dict[NodeId, PeerDisk] = {}  # from the log, for nodes that are not known as peers yet
 
-    def meet(self, peer: NodeId) -> None:
+    def add_peer(self, peer: NodeId) -> None:
         """Add a node of the cluster."""
         if peer not in self.of:
             self.of[peer] = self._found.pop(peer, PeerDisk(self._ctx.options.all_groups))

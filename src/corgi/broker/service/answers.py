@@ -50,15 +50,15 @@ class QueryKind(Generic[Q, R]):
     __slots__ = ("_question", "_rows", "number", "rows")
 
     def __init__(
-        self, number: int, question: type[Q], row: type[R], rows: Callable[[PaxosGroup, Q], Iterable[R | None]]
+        self, number: int, query: type[Q], row: type[R], rows: Callable[[PaxosGroup, Q], Iterable[R | None]]
     ) -> None:
         self.number = number
         self.rows = rows
-        self._question = msgspec.msgpack.Decoder(question)
+        self._question = msgspec.msgpack.Decoder(query)
         self._rows: msgspec.msgpack.Decoder[list[R]] = msgspec.msgpack.Decoder(list[row])  # type: ignore[valid-type]
 
-    def encode(self, question: Q) -> bytes:
-        return _encode(question)
+    def encode(self, query: Q) -> bytes:
+        return _encode(query)
 
     def decode(self, payload: memoryview) -> Q:
         """Decode a query. Raises CorgiError "malformed-frame"."""
@@ -113,7 +113,7 @@ class Answers:
         self,
         kind: QueryKind[Q, R],
         group: GroupId,
-        question: Q,
+        query: Q,
         timeout_s: float | None,
         take: Callable[[R], bool],
         done: Callable[[int], None],
@@ -127,7 +127,7 @@ class Answers:
             if error:
                 done(error)
             else:
-                self._host.steps.run(self._read(kind, group, question, take, done))
+                self._host.steps.run(self._read(kind, group, query, take, done))
 
         if timeout_s is None:
             passed(OK)
@@ -146,10 +146,10 @@ class Answers:
         barrier.wait(then)
 
     def _read(
-        self, kind: QueryKind[Q, R], group: GroupId, question: Q, take: Callable[[R], bool], done: Callable[[int], None]
+        self, kind: QueryKind[Q, R], group: GroupId, query: Q, take: Callable[[R], bool], done: Callable[[int], None]
     ) -> Iterator[None]:
         source = self._host.groups[group]
-        for work, row in enumerate(kind.rows(source, question) if source.held else (), start=1):
+        for work, row in enumerate(kind.rows(source, query) if source.held else (), start=1):
             if row is not None and not take(row):
                 break
             if not work % STEP:
@@ -178,7 +178,7 @@ class Answers:
         if kind is None or error:
             self._send(sender, Answer(message.number, error, replica.leader), b"")
             return
-        question = kind.decode(payload)
+        query = kind.decode(payload)
         self._answering[sender] += 1
         self._host.count("questions_answered")
         stream = _AnswerStream(partial(self._send, sender), message.number)
@@ -188,7 +188,7 @@ class Answers:
             stream.done(failure)
 
         patience_s = min(max(message.patience_ms, 1) / 1000, TIMEOUT_S_MAX)
-        self.read(kind, message.group, question, patience_s if message.current else None, stream.take, done)
+        self.read(kind, message.group, query, patience_s if message.current else None, stream.take, done)
 
 
 class _AnswerStream:

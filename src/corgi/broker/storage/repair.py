@@ -92,7 +92,7 @@ class Repairs:
         self._batching: set[NodeId] = set()  # peers that support ReadSlots
         self._notes = 0
 
-    def meet(self, peer: NodeId) -> None:
+    def add_peer(self, peer: NodeId) -> None:
         """Add a node that has joined the cluster."""
         self._peers = sorted({*self._peers, peer})
         self._answered.setdefault(peer, 0.0)

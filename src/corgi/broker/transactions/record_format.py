@@ -37,14 +37,14 @@ NEXT = {
     (Phase.OPEN, Phase.ABORT): "its producer aborts it, another producer takes the name, or it times out",
     (Phase.STAGED, Phase.ABORT): "a part of it was refused, or did not arrive in time",
     (Phase.COMMIT, Phase.DONE): "its markers are applied in every group",
-    (Phase.COMMIT, Phase.OPEN): "the same, and the next one is opened at once",
-    (Phase.COMMIT, Phase.STAGED): "the same, and the next one is sent in one request",
+    (Phase.COMMIT, Phase.OPEN): "it is complete, and the next transaction is opened",
+    (Phase.COMMIT, Phase.STAGED): "it is complete, and the next transaction is sent in one request",
     (Phase.ABORT, Phase.DONE): "its markers are applied in every group",
-    (Phase.ABORT, Phase.OPEN): "the same, and the next one is opened at once",
-    (Phase.ABORT, Phase.STAGED): "the same, and the next one is sent in one request",
+    (Phase.ABORT, Phase.OPEN): "it is complete, and the next transaction is opened",
+    (Phase.ABORT, Phase.STAGED): "it is complete, and the next transaction is sent in one request",
     (Phase.STAGED, Phase.DONE): "it is committed in every group",
-    (Phase.STAGED, Phase.OPEN): "the same, and the next one is opened at once",
-    (Phase.STAGED, Phase.STAGED): "the same, and the next one is sent in one request",
+    (Phase.STAGED, Phase.OPEN): "it is complete, and the next transaction is opened",
+    (Phase.STAGED, Phase.STAGED): "it is complete, and the next transaction is sent in one request",
 }  # docs/adr/0009-transactions.md has this table
 
 

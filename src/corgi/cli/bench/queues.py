@@ -27,10 +27,12 @@ def queues(
     Example: corgi bench queues --queues 100000
 
     JSON: as throughput; a run is {"ordinary_per_s", "published_per_s", "ratio",
-    "first_message": {…}, "handled_per_s", "beside_failing": the share of it
-    that is left, "star": {"read_per_s", "first_message_alone": {…},
-    "first_message_beside": {…}, of other queues while it is read}}, and without
-    --cluster "bytes_per_queue", "serves_after_s", "all_after_s"
+    "first_message": {…}, "handled_per_s", "beside_failing", "star":
+    {"read_per_s", "first_message_alone": {…}, "first_message_beside": {…}}},
+    and without --cluster also "bytes_per_queue", "serves_after_s" and
+    "all_after_s". "beside_failing" is the fraction of "handled_per_s" that
+    remains next to failing queues. "first_message_beside" is the latency of
+    other queues while the long queue is read.
 
     Parameters
     ----------
