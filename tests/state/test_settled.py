@@ -159,6 +159,14 @@ def test_what_is_not_stored_any_more_is_done() -> None:
     assert settled.floor == 51
 
 
+def test_at_level_2_a_new_set_keeps_a_start_below_the_log_start() -> None:
+    """Release 0.2.0 raises the floor only with the next settlement, and its replicas must have the same state."""
+    group = Applied()
+    group.machine.partitions[INBOX, 0].start = Offset(50)
+    group.settle(Settlement(start=10))
+    assert group.machine.settled.find(KEY) == Settled(Offset(10))
+
+
 def test_a_snapshot_holds_the_sets_of_its_slot() -> None:
     group = Applied()
     group.settle(Settlement(((0, 5), (7, 8)), ((6, 9000, 1),), joined=(("worker", 10_000),)))

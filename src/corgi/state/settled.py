@@ -156,11 +156,12 @@ class Overtaken(NamedTuple):
 class Changes:
     """What happened to the sets since the queue services last looked. Local to this process, not replicated."""
 
-    __slots__ = ("overtaken", "reopened", "reset", "sets")
+    __slots__ = ("occupied", "overtaken", "reopened", "reset", "sets")
 
     def __init__(self) -> None:
         self.sets: dict[SettledKey, None] = {}
         self.reset: dict[SettledKey, None] = {}  # reset or deleted
+        self.occupied: dict[SettledKey, None] = {}  # not deleted, because they have workers
         self.reopened: deque[tuple[SettledKey, tuple[int, ...]]] = deque(maxlen=SETS_MAX)
         self.overtaken: deque[Overtaken] = deque(maxlen=SETS_MAX)
 
@@ -264,6 +265,7 @@ class SettledSets:
         present = self.find(key)
         if value is None:
             if present is not None and present.workers:
+                self.changed.occupied[key] = None
                 raise CorgiError("group-not-empty", f"consumer group {key.group!r} still has workers")
             self.changed.reset[key] = None
             return None
@@ -274,13 +276,14 @@ class SettledSets:
             raise CorgiError("partition-not-open")
         if compacted(log.config):
             raise CorgiError("invalid-argument", "messages of compacted topics cannot be settled individually")
+        raises_floor = present is not None or level >= levels.LARGE_RETRY_TABLES  # level 2 leaves that of a new set
         if present is None:
             if len(self.by_partition.get((key.topic, key.partition), ())) >= SETS_MAX:
                 raise CorgiError("overloaded", f"a partition can have at most {SETS_MAX} consumer groups")
             present = Settled(Offset(log.start if settlement.start < 0 else min(settlement.start, log.end)))
         if level >= levels.LARGE_RETRY_TABLES:
             present = self._prepare(key, present, settlement, log)
-        if present.floor < log.start:  # deleted messages count as settled
+        if raises_floor and present.floor < log.start:  # deleted messages count as settled
             pieces = dict(present.pieces)
             present = present._replace(floor=_advance_floor(log.start, pieces), pieces=pieces or NOTHING)
         after = settle(present, settlement, log.end, level)

@@ -413,3 +413,16 @@ def test_offsets_without_a_message_are_handed_over_for_settlement() -> None:
         pass
     assert partition.dispatch.take(worker, 9) == [7, 4_000]
     assert partition.dispatch.skipped == [(0, 7), (8, 4_000), (4_001, 5_000)]
+
+
+def test_a_reader_is_woken_when_the_claim_that_blocked_it_is_withdrawn() -> None:
+    partition, worker, reader = Partition(), Worker("one"), Worker("reader", queue=1)
+    partition.publish(1)
+    partition.publish(2, indexed=False)
+    partition.dispatch.read(reader)
+    partition.dispatch.woken.clear()
+    partition.dispatch.keep(worker, [Offset(1)])
+    assert partition.take(reader, 1) == []
+    partition.dispatch.give_back(worker)
+    assert reader in partition.dispatch.woken
+    assert partition.take(reader, 1) == [0]

@@ -5,14 +5,14 @@ from __future__ import annotations
 import pytest
 from tests.broker.queues.queue_world import GROUP, TOPIC, Client, World
 
-from corgi.base import errors
+from corgi.base import errors, levels
 from corgi.base.batch import MAGIC
 from corgi.base.compiled_codec import encoder
 from corgi.broker.key_index import memtable, merging
 from corgi.broker.key_index.indexer import Indexer
 from corgi.broker.queues import dispatcher, led_partitions, queue_files
 from corgi.state import settled
-from corgi.wire.group_messages import ResetGroup
+from corgi.wire.group_messages import DeleteGroup, ResetGroup
 from corgi.wire.messages import DeleteRecords, DeleteTopic, Produce
 from corgi.wire.queue_bounds import DELAY_MS_MAX
 from corgi.wire.queue_messages import FindHotQueues, FindQueues, SettleMessages, StillWorking, StopWork, Work, WorkEnded
@@ -370,3 +370,153 @@ def test_a_claim_that_its_own_acknowledgement_overtook_does_not_block_the_queue(
     assert (world.client.taken, world.client.pushed[-1].error) == ([], errors.NOT_LEADER)
     world.work(1, number=2)
     assert world.client.taken == [1]
+
+
+# -- late requests and slow takeovers
+
+
+def new_leader(world: World) -> None:
+    world.kill(world.leader())
+    world.run(2.0)
+
+
+def test_a_late_retry_from_an_expired_worker_does_not_take_the_queue_from_its_successor() -> None:
+    world, second, third = World(), Client(), Client()
+    world.publish(b"anna", b"anna")
+    world.ask(Work(1, TOPIC, 0, "app", "first", 9, session_ms=500))
+    world.run(1.0)
+    world.ask(Work(1, TOPIC, 0, "app", "second", 1, session_ms=HOUR_MS), client=second)
+    world.ask(Work(1, TOPIC, 0, "app", "third", 9, session_ms=HOUR_MS), client=third)
+    world.ask(SettleMessages(TOPIC, 0, "app", (), ((0, 0),)))
+    world.run(0.5)
+    assert (second.taken, third.taken) == ([0], [])
+    world.ask(SettleMessages(TOPIC, 0, "app", (0,)), client=second)
+    assert second.taken + third.taken == [0, 1]
+
+
+def test_a_session_that_returns_just_before_its_timeout_stays_in_the_log() -> None:
+    """Otherwise the next leader would not wait for it, and would deliver its messages to a second worker."""
+    world, other = World(), Client()
+    world.publish(b"anna")
+    world.ask(Work(1, TOPIC, 0, "app", "worker", 9, session_ms=2_000))
+    new_leader(world)
+    world.ask(Work(1, TOPIC, 0, "app", "other", 9, session_ms=HOUR_MS), client=other)
+    world.run(1.5)
+    world.ask(Work(2, TOPIC, 0, "app", "worker", 9, held=(0,), session_ms=2_000))
+    world.run(0.6)
+    assert (sorted(world.settled().workers), other.taken) == (["other", "worker"], [])
+
+
+def test_a_session_stays_in_the_log_while_some_of_its_workers_have_not_returned() -> None:
+    world = World()
+    world.publish(b"anna")
+    world.ask(Work(1, TOPIC, 0, "app", "busy", 9, b"anna", session_ms=2_000, session="s"))
+    new_leader(world)
+    world.ask(Work(2, TOPIC, 0, "app", "idle", 9, b"ben", session_ms=2_000, session="s"))
+    world.ask(StopWork((2,)))
+    assert list(world.settled().workers) == ["s"]
+    world.run(2.0)
+    assert list(world.settled().workers) == []
+
+
+def test_a_claim_that_is_acknowledged_while_the_index_is_behind_does_not_block_the_queue(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world = World()
+    with monkeypatch.context() as behind:
+        behind.setattr(Indexer, "_read", lambda *_: (0, False))
+        world.publish(b"anna", b"anna")
+        world.work(1, held=(0,))
+        world.run(1.0)
+        world.done(0)
+    world.run(2.0)
+    assert [message.error for message in world.client.pushed] == [errors.NOT_LEADER]
+    world.work(1, number=2)
+    assert world.client.taken == [1]
+
+
+@pytest.mark.parametrize("how", ["purged", "deleted"])
+def test_a_queue_does_not_wait_for_a_removed_message_that_failed_after_a_takeover(how: str) -> None:
+    world = World()
+    world.publish(b"ben", b"anna", b"anna")
+    world.work(0, held=(1,))
+    fail(world, 1)
+    if how == "purged":
+        world.ask(SettleMessages(TOPIC, 0, "app", (1,)), client=Client())
+    else:
+        world.ask(DeleteRecords(((TOPIC, 0, 2),)))
+    world.work(9, number=2)
+    assert 2 in world.client.taken
+
+
+def test_disconnected_workers_do_not_keep_a_message_from_an_idle_one() -> None:
+    world, gone, other = World(), Client(), Client()
+    for number in range(5):
+        world.ask(Work(number, TOPIC, 0, "app", f"gone-{number}", 9), client=gone)
+    world.ask(Work(1, TOPIC, 0, "app", "other", 9), client=other)
+    gone.closed = True
+    world.nodes[world.leader()].client_closed(gone)
+    world.publish(b"anna")
+    assert other.taken == [0]
+
+
+def test_a_full_retry_table_at_level_2_does_not_keep_the_queues_of_a_dead_worker(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    world, other = World(), Client()
+    monkeypatch.setattr(levels, "LARGE_RETRY_TABLES", levels.NEWEST + 1)
+    monkeypatch.setattr(settled, "LEVEL_2_TRIES_MAX", 1)
+    world.publish(b"anna", b"ben")
+    world.ask(Work(1, TOPIC, 0, "app", "worker", 9, session_ms=500))
+    fail(world, 0)
+    world.ask(Work(1, TOPIC, 0, "app", "other", 9), client=other)
+    world.run(1.0)
+    assert other.taken == [1]
+
+
+def test_a_group_whose_workers_died_with_the_leader_can_be_deleted() -> None:
+    world = World()
+    world.ask(Work(1, TOPIC, 0, "app", "worker", 9, session_ms=1_000))
+    new_leader(world)
+    for _ in range(3):
+        error = world.request(DeleteGroup("app")).error
+        if not error:
+            break
+        world.run(1.5)
+    assert error == errors.OK
+
+
+# -- more errors in derived state
+
+
+def test_an_error_while_sealing_a_memtable_stops_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World()
+    with monkeypatch.context() as broken:
+        broken.setattr("corgi.broker.key_index.service.MEMTABLES_POSTINGS_MAX", 1)
+        broken.setattr(memtable.Memtable, "encode", lambda *_: 1 / 0)
+        world.publish(b"anna", b"ben")
+        world.run(0.5)
+    assert world.counted("queue_state_rebuilds") >= 3
+    world.run(2.0)
+    assert world.read(b"ben").taken == [1]
+
+
+def test_an_error_in_a_reset_of_the_dispatcher_stops_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World()
+    world.work(1)
+    monkeypatch.setattr(dispatcher.Dispatcher, "rescan", lambda *_: 1 / 0)
+    reset(world, 0)
+    assert world.counted("queue_state_rebuilds") == 1
+
+
+def test_an_error_in_a_cleanup_pass_stops_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World(cleanup="settled", cleanup_groups="app")
+    publish_mixed(world, 3)
+    log = world.nodes[world.leader()].groups[GROUP].machine.partitions[TOPIC, 0]
+    with monkeypatch.context() as broken:
+        broken.setattr("corgi.broker.topics.reclaim_pass.without_settled", lambda *_: 1 / 0)
+        world.done(*range(1, 60))
+        world.run(2.0)
+    assert "ZeroDivisionError" in world.logged("queue-state-rebuilt")[0]
+    world.run(2.0)
+    assert log.count == 2

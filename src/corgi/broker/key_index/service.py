@@ -223,7 +223,11 @@ class KeyIndexes(Service):
         """Seal the largest memtable if all of them together are too large, and return whether they were."""
         if sum([len(indexer.index.tail.hashes) for indexer in self.indexers.values()]) <= MEMTABLES_POSTINGS_MAX:
             return False
-        max(self.indexers.values(), key=lambda indexer: len(indexer.index.tail.hashes)).seal()
+        largest = max(self.indexers.values(), key=lambda indexer: len(indexer.index.tail.hashes))
+        try:
+            largest.seal()
+        except Exception as error:  # noqa: BLE001 - see the module
+            self.failed(largest.index, error)
         return True
 
     def next_deadline(self) -> float | None:

@@ -265,6 +265,8 @@ class Dispatcher:
     def take(self, taker: Taker, limit: int) -> list[Offset]:
         """Return the next messages for a taker, queue by queue. They are in flight from now on."""
         if self._claims or self._broken:
+            if self._claims and taker.queue is not None:
+                self.woken[taker] = None  # the caller holds this back while the dispatcher is blocked
             return []
         if taker.queue is not None:
             queue = self._queues.get(taker.queue)
@@ -444,6 +446,7 @@ class Dispatcher:
         """Schedule a redelivery, not before ``until_ms``. The later messages of its queue that are in flight return.
 
         If the index cannot name the queue yet, those are unknown: the worker is returned, and must attach again.
+        A message that another client than ``client`` has in flight stays with that client.
         """
         queue = self._in_flight.get(offset)
         if queue is None:
@@ -456,6 +459,8 @@ class Dispatcher:
             claims[:] = [
                 (taker, claimed) for taker, claimed in claims if taker.client is not client or claimed < offset
             ]
+        if client is not None and queue.worker is not None and queue.worker.client is not client:
+            return None
         self._return(queue, queue.out[queue.out.index(offset) :])
         queue.cleared = offset
         self._wait(queue, until_ms)
@@ -537,6 +542,7 @@ class Dispatcher:
                 self._rest(queue)
         self._host.schedule()
 
+    @contained()
     def reset(self) -> None:
         """Start over, because the settled set was replaced. Messages in flight stay with their takers."""
         self.pauses.clear()
@@ -582,7 +588,9 @@ class Dispatcher:
 
     def _resume_if_settled(self, name: int) -> None:
         if queue := self._load(name):
-            if queue.known and self._is_gone(queue.known[0]):
+            if queue.until_ms and not queue.known:  # the head is unknown: the retry table decides after a lookup
+                queue.until_ms, queue.cleared = 0, NO_OFFSET
+            elif queue.known and self._is_gone(queue.known[0]):
                 queue.until_ms = 0
             if not queue.out:
                 self._rest(queue)

@@ -30,7 +30,7 @@ from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
 from corgi.state.outcomes import Outcome
 from corgi.state.settings import compacted, has_queues
-from corgi.state.settled import RANGES_MAX, Settled, SettledKey, Settlement
+from corgi.state.settled import RANGES_MAX, Settled, SettledKey, Settlement, tries_max
 
 BEGIN_S = 5.0  # for the barrier with which a new leader starts
 CHECK_S = 0.1  # between checks of timers and absent workers
@@ -196,6 +196,10 @@ class LedPartitions(Service):
         key = SettledKey(name, part.log.topic, part.log.partition)
         return self._host.groups[part.group].machine.settled.find(key) or Settled(part.log.start)
 
+    def retry_capacity(self, part: Partition) -> int:
+        """Return how many entries a retry table of the partition can hold."""
+        return tries_max(self._host.groups[part.group].machine.level)
+
     def steady_ms(self) -> int:
         """Return the time of the monotonic clock, so that a backoff is not affected when the wall clock steps."""
         return int(self._host.clock.now() * 1000)
@@ -238,6 +242,8 @@ class LedPartitions(Service):
             changed.sets.clear()
             changed.reset.clear()
             changed.reopened.clear()
+        while changed.occupied:
+            self._await_sessions(group, changed.occupied.popitem()[0])
         if unkeyed := self._unkeyed.get(group.id):
             for part, end in list(unkeyed.items()):
                 if not part.log.open:
@@ -245,6 +251,15 @@ class LedPartitions(Service):
                 elif part.log.end != end:
                     unkeyed[part] = part.log.end
                     part.grown()
+
+    def _await_sessions(self, group: PaxosGroup, key: SettledKey) -> None:
+        """Start the timeouts of a consumer group's sessions, which may have died with an earlier leader."""
+
+        def start(part: Partition) -> None:
+            self.consumers_of(part, key.group)
+
+        if group.replica.leading:
+            self.with_partition(key.topic, key.partition, start, lambda _error, _text: None)
 
     def leader_changed(self, group: PaxosGroup) -> None:
         for part in [part for part in self.partitions.values() if part.group == group.id]:
@@ -280,7 +295,9 @@ class LedPartitions(Service):
         if gone := [session for session, until in work.absent.items() if now >= until]:
             for session in gone:
                 del work.absent[session]
-            self.write_settlement(work.part, work.name, Settlement(left=tuple(gone)))
+            if left := tuple([session for session in gone if session not in work.sessions]):  # the others have returned
+                work.leaving.update(left)
+                self.write_settlement(work.part, work.name, Settlement(left=left), partial(work.sessions_left, left))
         if dispatch.skipped:
             ranges, dispatch.skipped = _joined(dispatch.skipped[:RANGES_MAX]), dispatch.skipped[RANGES_MAX:]
 

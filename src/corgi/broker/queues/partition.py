@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from typing import Any, NamedTuple, Protocol, cast
 
 from corgi.base.errors import CorgiError
@@ -95,6 +95,11 @@ class GroupConsumers:
     @read_committed.setter
     def read_committed(self, value: bool) -> None:
         self.dispatch.read_committed = value
+
+    def sessions_left(self, sessions: Iterable[str], error: int, _text: str) -> None:
+        """Handle the outcome of the settlement that removes these sessions."""
+        if not error:
+            self.leaving -= {session for session in sessions if session not in self.dispatch.settled.workers}
 
     def wake_consumers(self) -> None:
         """Wake as many consumers as there is work for."""

@@ -127,8 +127,12 @@ class QueueTable:
         return True
 
     def waiting_in(self, shard: int) -> list[tuple[int, int]]:
-        """Return (head, name) of the queues in one shard that wait for a time, sorted by head."""
+        """Return (head, name) of the queues in one shard that wait for a time, sorted by head.
+
+        The head is NO_OFFSET if it has not been looked up.
+        """
         columns = self._shards.get(shard)
         if columns is None or not any(columns[2]):
             return []
-        return sorted([(state >> _OFFSET_SHIFT, name) for name, state, until in zip(*columns, strict=True) if until])
+        waiting = [(state, name) for name, state, until in zip(*columns, strict=True) if until]
+        return sorted([(state >> _OFFSET_SHIFT if state & _HEAD else NO_OFFSET, name) for state, name in waiting])

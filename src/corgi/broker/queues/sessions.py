@@ -250,6 +250,9 @@ class WorkerSessions(Service):
             for offset in work.dispatch.begun(worker)
             if offset not in tries or not tries[offset].orphaned or offset in worker.begun
         ]
+        free = max(self._led.retry_capacity(work.part) - len(tries), 0)
+        omitted = set([entry for entry in again if entry[0] not in tries][free:])  # level 2 would refuse them all
+        again = [entry for entry in again if entry not in omitted]
 
         def noted(error: int = OK, _text: str = "") -> None:
             if error and not work.part.ended:  # the disk may be full
@@ -287,10 +290,10 @@ class WorkerSessions(Service):
 
     def _leave_if_empty(self, work: GroupConsumers, session: str) -> None:
         in_log = session in work.dispatch.settled.workers and session not in work.leaving
-        if in_log and session not in work.sessions and not work.part.ended:
+        if in_log and session not in work.sessions and session not in work.absent and not work.part.ended:
             work.leaving.add(session)
             self._led.write_settlement(
-                work.part, work.name, Settlement(left=(session,)), partial(_has_left, work, session)
+                work.part, work.name, Settlement(left=(session,)), partial(work.sessions_left, (session,))
             )
 
     def _ended(self, part: Partition, error: int, text: str) -> None:
@@ -319,8 +322,9 @@ class WorkerSessions(Service):
         for client in [client for client, at in self._expiry_check_at.items() if now >= at]:
             self._check_client(client, now)
         for worker in [worker for worker, at in self._reconfirm_at.items() if now >= at]:
-            del self._reconfirm_at[worker]
-            self._reconfirm(worker)
+            if worker.ended or (worker.ready and not worker.at.dispatch.blocked):  # else its claims are still open
+                del self._reconfirm_at[worker]
+                self._reconfirm(worker)
         for worker in [worker for worker, until in self._lost.items() if now >= until][:EXPIRIES_AT_ONCE]:
             del self._lost[worker]
             self._expire(worker)
@@ -350,11 +354,6 @@ class WorkerSessions(Service):
 
     def gauges(self) -> dict[str, float]:
         return {"queue_workers": float(sum(map(len, self._workers.values())))}
-
-
-def _has_left(work: GroupConsumers, session: str, error: int, _text: str) -> None:
-    if not error and session not in work.dispatch.settled.workers:
-        work.leaving.discard(session)
 
 
 def index_of(part: Partition) -> KeyIndex:

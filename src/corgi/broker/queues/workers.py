@@ -110,6 +110,7 @@ class Worker:
     def run(self, turn: Turn) -> bool:
         """Send the next messages, and return whether more can be sent at once."""
         if self.ended or not self.ready or self._waiting or self.client.closed:
+            self._pass_on_wakeup()
             return False
         if self.at.absent:
             self.at.dispatch.woken[self] = None
@@ -123,6 +124,12 @@ class Worker:
             return bool(self._taken) or self._credit() > 0
         return False
 
+    def _pass_on_wakeup(self) -> None:
+        """Wake an idle worker, because this one may have been woken in its place and cannot take anything."""
+        at = self.at
+        if self.queue is None and at.idle and at.dispatch.ready_count and not at.part.ended:
+            at.wake_consumers()
+
     def _credit(self) -> int:
         credit = min(self.attachment.credit, max(int(OUT_BYTES_MAX / self._size), 1))
         if self.queue is not None:
@@ -132,8 +139,7 @@ class Worker:
     def _take(self) -> None:
         at, credit = self.at, min(self._credit(), TAKEN_MAX)
         if credit <= 0:
-            if self.queue is None and at.idle and at.dispatch.ready_count:
-                at.wake_consumers()  # it may have been woken in place of a worker that has credit
+            self._pass_on_wakeup()
             return
         if self.queue is None and at.dispatch.ready_count < credit:
             at.scan()

@@ -19,6 +19,7 @@ from corgi.base import errors, levels
 from corgi.base.command import Buffer, CommandKind
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, Ballot, GroupId, Offset, Slot, TopicId
+from corgi.broker.service.faults import report_rebuild
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.broker.service.steps import STEP
@@ -198,6 +199,9 @@ class Reclaiming(Service):
                 request = running.requests.send(result) if running.term.current and running.log.open else None
             except StopIteration:
                 request = None
+            except Exception as error:  # noqa: BLE001 - the next leader would plan the same pass, and stop too
+                report_rebuild(self._host, running.term.group.id, running.log, "cleanup pass", error)
+                running.plan.unfinished, request = True, None
             result = None
             if request is None:
                 if not self._next_pass():

@@ -1,0 +1,88 @@
+"""Queues with ``cleanup=settled`` on a replica that catches up from a snapshot."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from dataclasses import replace
+from typing import Any
+
+import pytest
+from tests.broker.queues.queue_world import GROUP, TOPIC, World
+
+from corgi.base.command import Buffer
+from corgi.base.errors import CorgiError
+from corgi.base.ports import SnapshotName, Stored
+from corgi.broker.key_index import memtable
+from corgi.broker.node import Node
+from corgi.broker.options import NodeOptions
+from corgi.state.fingerprint import fingerprint
+
+
+class MemorySnapshots:
+    node: Node
+
+    def __init__(self) -> None:
+        self._contents: dict[SnapshotName, bytes] = {}
+
+    def write(self, name: SnapshotName, chunks: Sequence[Buffer], done: Stored) -> None:
+        self._contents[name] = self._contents.get(name, b"") + b"".join(chunks)
+        self.node.later(lambda: done(None))
+
+    def commit(self, name: SnapshotName, done: Stored) -> None:
+        self.node.later(lambda: done(None))
+
+    def discard(self, name: SnapshotName) -> None:
+        self._contents.pop(name, None)
+
+    def anchor(self, name: SnapshotName, first_segment: int, done: Stored) -> None:
+        self._contents[name._replace(first_segment=first_segment)] = self._contents[name]
+        self.node.later(lambda: done(None))
+
+    def read(self, name: SnapshotName, offset: int, length: int, done: Callable[[bytes | CorgiError], None]) -> None:
+        self.node.later(lambda: done(self._contents[name][offset : offset + length]))
+
+
+def node_with_snapshots(options: NodeOptions, *ports: Any) -> Node:
+    store = MemorySnapshots()
+    clock, chance, wal, network = ports
+    store.node = Node(replace(options, far_slots=5), clock, chance, wal, network, store)
+    return store.node
+
+
+def test_a_replica_that_installed_a_snapshot_delivers_what_cleanup_has_left(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("memory_cluster.Node", node_with_snapshots)
+    monkeypatch.setattr(memtable, "MEMTABLE_POSTINGS", 20)
+    world = World(cleanup="settled", cleanup_groups="app")
+    first = world.leader()
+    behind, third = [member for member in world.members if member != first]
+    keys = [b"star", *[b"other-%d" % n for n in range(9)]]
+    for _ in range(3):
+        world.publish(*keys)
+    for member in (first, third):
+        world.partition(behind, member)
+    for _ in range(30):
+        world.publish(*keys)
+    stuck = [10, 150, 320]
+    world.done(*[offset for offset in range(330) if offset not in stuck])
+    world.run(3.5, step=0.025)
+    for member in (first, third):
+        world.nodes[member].snapshots.demand(GROUP)
+    world.run(2.0, step=0.025)
+    for member in (first, third):
+        world.heal(behind, member)
+    world.run(3.0, step=0.025)
+    assert len(world.logged("snapshot-wanted")) == 1
+    assert len({fingerprint(node.groups[GROUP].machine) for node in world.nodes.values()}) == 1
+    log = world.nodes[behind].groups[GROUP].machine.partitions[TOPIC, 0]
+    assert (log.start, log.count) == (10, 3)
+    assert world.nodes[behind].services.key_indexes.gauges()["key_index_lag"] == 0
+
+    world.filter = lambda sender, _to, message: sender != third or type(message).__name__ != "Prepare"
+    world.kill(first)
+    world.run(5.0, step=0.025)
+    assert world.leader() == behind
+    world.work(9)
+    assert [(record.offset, record.key) for record in world.client.records] == [(offset, b"star") for offset in stuck]
+    world.done(*stuck)
+    world.run(2.0, step=0.025)
+    assert (log.count, world.counted("queue_state_rebuilds")) == (0, 0)
