@@ -520,3 +520,19 @@ def test_an_error_in_a_cleanup_pass_stops_no_node(monkeypatch: pytest.MonkeyPatc
     assert "ZeroDivisionError" in world.logged("queue-state-rebuilt")[0]
     world.run(2.0)
     assert log.count == 2
+
+
+@pytest.mark.parametrize("postings", [2, 100])
+def test_messages_of_a_lost_batch_are_delivered_once_it_can_be_read_again(
+    monkeypatch: pytest.MonkeyPatch, postings: int
+) -> None:
+    monkeypatch.setattr(memtable, "MEMTABLE_POSTINGS", postings)
+    world = World()
+    with monkeypatch.context() as lost:
+        lost.setattr("corgi.delivery.values.Values.get", lambda *_, **__: errors.CorgiError("record-lost"))
+        world.publish(b"anna", b"ben")
+        world.run(2.0)
+    assert world.counted("key_index_damage") == 0
+    world.run(2.0)
+    world.work(9)
+    assert (world.client.taken, world.counted("queue_state_rebuilds")) == ([0, 1], 0)

@@ -6,6 +6,7 @@ merges runs, and rebuilds runs whose messages were mostly deleted by cleanup.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
@@ -32,6 +33,10 @@ STEP_BATCHES = 16
 SHRINK_RATIO = 4  # a run is rebuilt when cleanup has left less than this fraction of its bytes in the log
 
 
+class BatchRecovered(Exception):
+    """A batch that was indexed as lost can be read again, so its postings are wrong."""
+
+
 class Environment(NamedTuple):
     """What the indexers of a node share. ``serials`` numbers the files."""
 
@@ -54,6 +59,8 @@ class Indexer:
         self._files = environment.files
         self._shrunk_at = 0  # the count of cleanup commands when no run was worth rebuilding
         self._write_failed = False  # so nothing is written until the next ``retry``
+        self._lost: deque[Offset] = deque()  # batches that no replica could read when they were indexed
+        self._lost_check_due = False
         self._follower = Task(self._follow, environment.wake, failed, urgent=True)
         self._maintainer = Task(self._maintain, environment.wake, failed)
 
@@ -69,7 +76,7 @@ class Indexer:
 
     def retry(self) -> None:
         """Retry reads and writes that failed, and look for maintenance work. Called periodically."""
-        self._write_failed = False
+        self._write_failed, self._lost_check_due = False, True
         self._follower.wake()
         self._maintainer.wake()
 
@@ -116,6 +123,8 @@ class Indexer:
             if value is None or (isinstance(value, CorgiError) and value.code != "record-lost"):
                 break  # the value arrives, or the next ``retry`` asks again
             batch = None if isinstance(value, CorgiError) else memoryview(value)[entry.at : entry.at + entry.length]
+            if batch is None:
+                self._lost.append(entry.base_offset)
             self._add(table, entry, batch, stop)
             table.end, table.epoch = stop, entry.epoch
             table.log_bytes += entry.length
@@ -160,7 +169,24 @@ class Indexer:
             elif not self._write_failed and (runs := choose_merge(index.runs)):
                 yield from self._merge(task, runs)
             else:
+                self._check_lost(task)
                 yield WAIT
+
+    def _check_lost(self, task: Task) -> None:
+        """Try to read one lost batch again, which a repair or cleanup may have restored. Raises BatchRecovered."""
+        log, lost = self.index.log, self._lost
+        while lost and self._lost_check_due:
+            i = log.find(lost[0])
+            if i == log.count or log.entry(i).base_offset > lost[0]:  # it has been deleted
+                lost.popleft()
+                continue
+            value = self._environment.values.get(self.group, log.entry(i).slot, task, urgent=False, held=False)
+            if value is None:
+                return
+            if not isinstance(value, CorgiError):
+                raise BatchRecovered(f"the lost batch at offset {lost[0]} can be read again")
+            lost.rotate(-1)
+            self._lost_check_due = False
 
     def _build(self, task: Task, first: Offset, end: Offset) -> Steps[Run]:
         """Index the log from ``first`` until ``end`` or until one run is full."""

@@ -15,7 +15,7 @@ from itertools import count
 from corgi.base.ids import GroupId, Offset
 from corgi.base.ports import DerivedFiles
 from corgi.broker.key_index.index import KeyIndex
-from corgi.broker.key_index.indexer import RECORD_COST, SUFFIX, Environment, Indexer, owner_of
+from corgi.broker.key_index.indexer import RECORD_COST, SUFFIX, BatchRecovered, Environment, Indexer, owner_of
 from corgi.broker.key_index.memory_files import MemoryFiles
 from corgi.broker.key_index.runs import DamagedRun, Run
 from corgi.broker.service.delivering import DeliveryService
@@ -131,10 +131,12 @@ class KeyIndexes(Service):
         indexer = self.indexers.get(index.log)
         if indexer is None or indexer.index is not index:
             return
-        if isinstance(error, DamagedRun):
+        if isinstance(error, DamagedRun | BatchRecovered):
             self._host.count("key_index_damage")
-            self._host.note("key-index-damaged", indexer.group, f"{error}; rebuilding it from the log")
-            self._drop(indexer, [error.run])
+            self._host.note("key-index-damaged", indexer.group, f"{error}; indexing the log again")
+            damaged = error.run if isinstance(error, DamagedRun) else None
+            wrong = [run for run in index.runs if run is damaged or not run.footer.complete]
+            self._drop(indexer, wrong)  # the new indexer must see the lost batches for itself
             self._start(indexer.group, index.log, index.runs)
         else:
             report_rebuild(self._host, indexer.group, index.log, "key index", error)
