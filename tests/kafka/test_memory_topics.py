@@ -60,7 +60,7 @@ async def test_durability_is_told_and_never_changes(cluster: LocalCluster, made:
 
 def test_other_topics_are_synced_and_a_wrong_word_is_refused(cluster: LocalCluster, topic: str) -> None:
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
-    with pytest.raises(KafkaException, match=r"corgi\.durability is fsync or memory"):
+    with pytest.raises(KafkaException, match=r"corgi\.durability must be fsync or memory"):
         result(admin.create_topics([NewTopic(topic, 1, config={"corgi.durability": "tape"})]))
     result(admin.create_topics([NewTopic(topic, 1)]))
     found = configs(admin, topic)

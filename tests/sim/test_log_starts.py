@@ -47,7 +47,7 @@ def test_a_partition_begins_no_later_than_somebody_asked(starts: LogStarts, foun
     assert not found
     replica.begin_at(wanted)
     assert len(found) == 1
-    assert "nobody has asked" in found[0]
+    assert "never requested" in found[0]
 
 
 @pytest.mark.parametrize(("start", "sound"), [(4, True), (6, True), (8, False)])

@@ -129,7 +129,7 @@ def test_a_removed_node_that_knocks_is_refused_and_a_newer_one_is_no_member_yet(
     spread.cluster.retire(gone)
     process.call(process.node.client_request, spread, 1, RemoveNode(gone), memoryview(b""))
     spread.run(1.0)
-    with pytest.raises(CorgiError, match="not a member"):
+    with pytest.raises(CorgiError, match="does not know node 4 as a member"):
         process.node.roster.knocked(gone, ("", 0))
     process.node.roster.knocked(NodeId(6), ("", 0))
     spread.run(1.0)

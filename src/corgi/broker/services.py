@@ -226,4 +226,4 @@ class Services:
         """Return each consumer group and worker that has the message in flight, if this node leads its partition."""
         led = self.led_partitions.partitions.get((topic, partition))
         works = {} if led is None else led.works
-        return [(name, worker) for name, work in works.items() if (worker := work.dispatch.holder_of(offset))]
+        return [(name, worker) for name, work in works.items() if (worker := work.holder_of(offset))]

@@ -73,7 +73,12 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
     },
     "broker.topics.reclaim_pass": {"WASTE_BYTES_MIN": (1, 200), "CHANGES_MAX": (1, 3), "CHUNK_BYTES": (100, 1_000)},
     "broker.queues.share_acquisition": {"MEMBER_LOCKS_DEFAULT": (1, 3)},
-    "broker.trace.index": {"SEGMENT_POSTINGS": (4, 32), "POSTINGS_MAX": (50, 500), "FOLLOW_POSTINGS_MAX": (1, 10)},
+    "broker.trace.index": {
+        "SEGMENT_POSTINGS": (4, 32),
+        "POSTINGS_MAX": (50, 500),
+        "FOLLOW_POSTINGS_MAX": (1, 10),
+        "INLINE_POSTINGS_MAX": (1, 10),
+    },
     "broker.trace.jobs": {"READ_BATCHES_MAX": (1, 3), "RECORDS_PER_STEP": (1, 5)},
     "state.settled": {"TRIES_MAX": (2, 8), "SHORT": (1, 4), "PIECE_BITS": (3, 5)},
     "state.snapshot": {"PIECE": (1, 4), "SETTLED_PIECES": (1, 2)},

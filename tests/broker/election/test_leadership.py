@@ -150,7 +150,7 @@ def test_a_disk_too_full_to_hear_of_topics_leads_nothing() -> None:
     cluster.run(0.1)
     assert message
     for member, share in ((ONE, 3), (TWO, 3), (THREE, 8)):
-        cluster.wals[member].room = cluster.wals[member].segment_bytes // share
+        cluster.wals[member].unused_bytes = cluster.wals[member].segment_bytes // share
         cluster.nodes[member].log_full(True)
     cluster.filter = lambda *_: True
     cluster.run(0.5)

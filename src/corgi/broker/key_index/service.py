@@ -215,8 +215,7 @@ class KeyIndexes(Service):
     def _check(self, indexer: Indexer) -> None:
         log = indexer.index.log
         if self.indexers.get(log) is indexer:
-            group = self._host.groups[indexer.group]
-            if not log.open or group.machine.partitions.get((log.topic, log.partition)) is not log or not group.held:
+            if not log.open:
                 self._drop(indexer, indexer.index.runs)
             else:
                 indexer.retry()

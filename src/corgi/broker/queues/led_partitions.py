@@ -8,7 +8,7 @@ Invariant: nothing remains of a partition once this node has learned that it no 
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 
 from corgi.base import levels, settled_by
@@ -28,12 +28,14 @@ from corgi.broker.service.faults import report_rebuild
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Service
+from corgi.broker.service.steps import STEP
 from corgi.state.outcomes import Outcome
 from corgi.state.settings import compacted, has_queues
 from corgi.state.settled import RANGES_MAX, Settled, SettledKey, Settlement, tries_max
 
 BEGIN_S = 5.0  # for the barrier with which a new leader starts
 CHECK_S = 0.1  # between checks of timers and absent workers
+REQUEST_WEIGHT = 4  # resuming a request counts as this many items of a step
 REBUILD_PAUSE_S = 1.0  # a partition whose state failed is not used again before this
 READY_QUEUES_MAX = 1_000_000  # in all dispatchers of a node, at 32 bytes each
 UNPACKED_QUEUES_MAX = 25_000  # of those; an unpacked queue takes up to 1 KiB, and needs fewer lookups
@@ -135,11 +137,21 @@ class LedPartitions(Service):
     def _passed(self, part: Partition, outcome: Outcome) -> None:
         if outcome.error:
             self._end(part, outcome.error, outcome.detail)
-        elif not part.ended:
-            part.current = True
-            waiting, part.waiting = part.waiting, []
-            for proceed in waiting:
+        elif len(part.waiting) * REQUEST_WEIGHT <= STEP:
+            list(self._resume(part))
+        else:
+            self._host.steps.run(self._resume(part))
+
+    @staticmethod
+    def _resume(part: Partition) -> Iterator[None]:
+        """Run the waiting requests in steps. New requests queue up after them until none is left."""
+        while part.waiting and not part.ended:
+            some, part.waiting = part.waiting[: STEP // REQUEST_WEIGHT], part.waiting[STEP // REQUEST_WEIGHT :]
+            part.current = not part.waiting
+            for proceed in some:
                 proceed(None)
+            yield
+        part.current = True
 
     def _end(self, part: Partition, error: int, text: str) -> None:
         if self.partitions.get((part.log.topic, part.log.partition)) is not part:

@@ -101,6 +101,11 @@ class GroupConsumers:
         if not error:
             self.leaving -= {session for session in sessions if session not in self.dispatch.settled.workers}
 
+    def holder_of(self, offset: int) -> str:
+        """Return the consumer that has this message in flight, under the name that its settlements carry, or ""."""
+        name = self.dispatch.holder_of(offset)
+        return self.shares[name].session.by if name in self.shares else name
+
     def wake_consumers(self) -> None:
         """Wake as many consumers as there is work for."""
         dispatch = self.dispatch

@@ -23,11 +23,12 @@ from corgi.base.errors import CONSUMER_FENCED, NOT_LEADER, OK, CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.ports import ClientSession
 from corgi.broker.key_index.index import KeyIndex
-from corgi.broker.queues.led_partitions import BEGIN_S, CHECK_S, LedPartitions
+from corgi.broker.queues.led_partitions import BEGIN_S, CHECK_S, REQUEST_WEIGHT, LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
 from corgi.broker.queues.workers import Attachment, Worker
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.steps import in_steps
 from corgi.state.outcomes import Outcome
 from corgi.state.settled import Settlement
 from corgi.wire import queue_messages as q
@@ -149,9 +150,11 @@ class WorkerSessions(Service):
 
         def confirmed(error: int, text: str) -> None:
             del work.confirming[session]
-            for call in waiting:
-                call(error, text, now)
             self._leave_if_empty(work, session)
+            if len(waiting) == 1:
+                ready(error, text, now)
+            else:
+                self._host.steps.run(in_steps(waiting, partial(_resume, error, text, now)))
 
         if in_log:
             self._barrier(work.part.group, lambda outcome: confirmed(outcome.error, outcome.detail))
@@ -354,6 +357,11 @@ class WorkerSessions(Service):
 
     def gauges(self) -> dict[str, float]:
         return {"queue_workers": float(sum(map(len, self._workers.values())))}
+
+
+def _resume(error: int, text: str, led_at: float, call: Callable[[int, str, float], None]) -> int:
+    call(error, text, led_at)
+    return REQUEST_WEIGHT
 
 
 def index_of(part: Partition) -> KeyIndex:

@@ -26,7 +26,8 @@ from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote
 
 SEGMENT_POSTINGS = 8_192  # sorting them takes about a millisecond
 POSTINGS_MAX = 3_000_000  # of one node, 8 bytes each; older history is scanned instead
-FOLLOW_POSTINGS_MAX = 20_000  # in one event loop iteration; the rest is indexed when a trace needs it
+FOLLOW_POSTINGS_MAX = 2_000  # in one event loop iteration: about 5 ms
+INLINE_POSTINGS_MAX = 200  # in the iteration that applies the records, which has other work to do
 CURSORS_MAX = 50_000  # whose previous checkpoint one builder remembers
 
 _POSITION_BITS = 16
@@ -178,9 +179,12 @@ class HistoryIndex:
             return False
         return last < log.start or _fingerprint(log, last) == self._last
 
-    def follow(self, group: GroupId, in_memory: InMemory) -> None:
-        """Index the new records, and drop the segments whose records retention has deleted."""
-        log, budget = self.log, FOLLOW_POSTINGS_MAX
+    def follow(self, group: GroupId, in_memory: InMemory, budget: int, *, resumable: bool) -> None:
+        """Index new records for about ``budget`` postings, and drop segments whose records retention has deleted.
+
+        Records beyond the budget become a gap, unless the caller is ``resumable`` and will call again.
+        """
+        log = self.log
         while self.segments and self.segments[0].end <= log.start:
             self.evict()
         if self.live.segment.end == log.end:
@@ -189,6 +193,9 @@ class HistoryIndex:
             for i in range(log.find(Offset(self.live.segment.end)), log.count):
                 entry, segment = log.entry(i), self.live.segment
                 value = in_memory(group, entry.slot)
+                if value is not None and budget <= 0 and resumable:
+                    self._last = _fingerprint(log, segment.end - 1)
+                    return
                 if value is None or budget <= 0:
                     break
                 before = len(segment.postings)
@@ -250,24 +257,28 @@ class HistoryIndexes:
 
     def current(self, group: GroupId, log: PartitionLog) -> HistoryIndex:
         """Return the index of ``log``, brought up to the end of the log."""
+        return self._follow(group, log, FOLLOW_POSTINGS_MAX, resumable=False)
+
+    def _follow(self, group: GroupId, log: PartitionLog, budget: int, *, resumable: bool) -> HistoryIndex:
         index = self._by_group.get(group)
         if index is None or not index.describes(log):
             index = self._by_group[group] = HistoryIndex(log)
         before = index.postings
-        index.follow(group, self._in_memory)
+        index.follow(group, self._in_memory, budget, resumable=resumable)
         if index.postings > before:
             self.enforce_limit()
         return index
 
-    def appended(self, group: GroupId, log: PartitionLog) -> None:
-        """Like ``current``, but cheap if the log is unchanged. This runs after every value that a group applies."""
+    def appended(self, group: GroupId, log: PartitionLog, budget: int) -> bool:
+        """Index some new records, and return whether more are left. It runs after every value that a group applies."""
         index = self._by_group.get(group)
         if (
             index is None
             or index.live.segment.end != log.end
             or (index.segments and index.segments[0].end <= log.start)
         ):
-            self.current(group, log)
+            return self._follow(group, log, budget, resumable=True).live.segment.end < log.end
+        return False
 
     def drop(self, group: GroupId) -> None:
         self._by_group.pop(group, None)

@@ -21,7 +21,7 @@ from corgi.broker.service.producer_names import ProducerNameLog
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.trace.assembly import Assembled, Assembly, InFlight, Producer
-from corgi.broker.trace.index import HistoryIndexes, InMemory
+from corgi.broker.trace.index import FOLLOW_POSTINGS_MAX, INLINE_POSTINGS_MAX, HistoryIndexes, InMemory
 from corgi.broker.trace.jobs import Job, Runner
 from corgi.broker.trace.search import find_among, find_messages
 from corgi.broker.trace.timers import find_timers
@@ -64,6 +64,7 @@ class Traces(Service):
         self._in_flight = in_flight
         self._search_key = search_key
         self.indexes = HistoryIndexes(in_memory)
+        self._behind: set[GroupId] = set()  # whose history index continues in the next event loop iteration
         self._running = 0
         self._waiting: deque[Callable[[], None]] = deque()
 
@@ -74,12 +75,18 @@ class Traces(Service):
             t.RecordTrace: plain(self.record),
         }
 
-    def applied(self, group: PaxosGroup) -> None:
+    def applied(self, group: PaxosGroup, budget: int = INLINE_POSTINGS_MAX) -> None:
         history = log_in(group, CHECKPOINTS, int(group.id))
         if history is None:
             self.indexes.drop(group.id)
-        else:
-            self.indexes.appended(group.id, history)
+        elif self.indexes.appended(group.id, history, budget) and group.id not in self._behind:
+            self._behind.add(group.id)
+            self._host.later(lambda: self._catch_up(group))
+
+    def _catch_up(self, group: PaxosGroup) -> None:
+        budget = FOLLOW_POSTINGS_MAX // len(self._behind) + 1
+        self._behind.remove(group.id)
+        self.applied(group, budget)
 
     def leader_changed(self, group: PaxosGroup) -> None:
         if not group.held:
