@@ -22,6 +22,8 @@ LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
         "KNOWN_MAX": (1, 3),
         "RUN_MAX": (1, 3),
         "READ_MAX": (1, 3),
+        "RUN_AHEAD": (0, 5),
+        "RUN_AHEAD_FROM": (1, 3),
         "SKIP_MAX": (2, 10),
         "SCAN_STEP": (3, 20),
         "STEP_QUEUES": (1, 5),

@@ -12,7 +12,7 @@ from corgi.broker.key_index.memory_files import MemoryFiles
 from corgi.broker.queues import dispatcher
 from corgi.broker.queues.dispatcher import KNOWN_MAX, RUN_MAX, Dispatcher, Queue
 from corgi.state.index import PartitionLog
-from corgi.state.settled import Settled, Settlement, settle
+from corgi.state.settled import Settled, Settlement, ranges_of, settle
 
 WALL_MS = 1_700_000_000_000
 
@@ -426,3 +426,22 @@ def test_a_reader_is_woken_when_the_claim_that_blocked_it_is_withdrawn() -> None
     partition.dispatch.give_back(worker)
     assert reader in partition.dispatch.woken
     assert partition.take(reader, 1) == [0]
+
+
+def test_equally_busy_queues_stay_together_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A queue that finds the others in flight gets a long run. If that added up, no read would serve two queues."""
+    monkeypatch.setattr(dispatcher, "RUN_AHEAD", 400)
+    chance, partition, worker = random.Random(1), Partition(), Worker("one")
+    partition.publish(*[1 + n % 100 for n in range(60_000)])
+    while partition.dispatch.scan():
+        pass
+    last: dict[int, int] = {}
+    while max(last.values(), default=0) < 40_000:
+        last |= {partition.keys[offset]: offset for offset in partition.dispatch.take(worker, 300 - len(worker.out))}
+        finished = set(chance.sample(range(1, 101), 30))
+        offsets = [offset for offset in worker.out if partition.keys[offset] in finished]
+        partition.dispatch.settled = settle(
+            partition.dispatch.settled, Settlement(ranges_of(offsets)), partition.log.end
+        )
+        partition.dispatch.done(offsets)
+    assert max(last.values()) - min(last.values()) < 6_000

@@ -17,6 +17,7 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Collection, Iterable, Sequence
 from heapq import heappop, heappush
+from math import inf
 from typing import Protocol
 
 from corgi.base.ids import Offset
@@ -32,6 +33,8 @@ __all__ = ["Dispatcher", "Queue", "Taker"]
 
 KNOWN_MAX = 16  # messages of one queue that are looked up in advance
 RUN_MAX = 64  # messages of one queue that a worker receives at once
+RUN_AHEAD = 8_192  # a run ends this many offsets after the average position of the queues,
+RUN_AHEAD_FROM = 64  # if this many are active; otherwise they drift apart, and each needs its own read from disk
 READ_MAX = 500  # messages that the reader of a queue receives at once
 SKIP_MAX = 8_192  # settled messages that one lookup passes over
 SETTLING_MS = 100  # between checks of a message whose settlement is being written
@@ -103,6 +106,7 @@ class Dispatcher:
         self._host = host
         self._broken = False
         self._cost = 0
+        self._position = float(self.scanned_to)  # moving average of the offsets at which turns began
         self._queues: dict[int, Queue] = {}
         self._table = QueueTable()
         self._rounds = Rounds()
@@ -279,13 +283,15 @@ class Dispatcher:
         for _ in range(min(len(self._unplaced), limit)):
             self._place(self._unplaced.popleft())
         taken = []
+        active = len(self._queues) + self._table.count - self._table.waiting
         for _ in range(min(self._rounds.count, limit + STEP_QUEUES)):
             if len(taken) >= limit:
                 break
             if queue := self._whose_turn(self._rounds.pop()):
-                taken += self._give(
-                    queue, taker, max(1, min(taker.run_max, (limit - len(taken)) // (self.ready_count + 1)))
-                )
+                self._position += (queue.head - self._position) / max(active, 1)
+                run_max = max(1, min(taker.run_max, (limit - len(taken)) // (self.ready_count + 1)))
+                run_end = self._position + RUN_AHEAD if active >= RUN_AHEAD_FROM else inf
+                taken += self._give(queue, taker, run_max, run_end)
         if self.ready_count and not taken and limit > 0:
             self._host.schedule()
         return taken
@@ -310,7 +316,8 @@ class Dispatcher:
                 self._look_up(queue, 2 if self._packs() else KNOWN_MAX)
             self._rest(queue)
 
-    def _give(self, queue: Queue, taker: Taker, limit: int) -> list[Offset]:
+    def _give(self, queue: Queue, taker: Taker, limit: int, run_end: float = inf) -> list[Offset]:
+        """Lease up to ``limit`` messages of one queue. Only the first may be at or after ``run_end``."""
         if queue.until_ms or (queue.out and not self._may_continue(queue, taker)):
             return []
         given: list[Offset] = []
@@ -319,7 +326,7 @@ class Dispatcher:
         while len(given) < limit:
             if not queue.known and queue.more:
                 self._look_up(queue, max(limit - len(given), KNOWN_MAX))
-            if not queue.known:
+            if not queue.known or (given and queue.known[0] >= run_end):
                 break
             offset = queue.known.pop(0)
             if offset < oldest or settled.has(offset) or offset in self._in_flight:
