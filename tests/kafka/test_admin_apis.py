@@ -145,7 +145,7 @@ def test_settings_without_effect_are_told_back_once_every_node_keeps_them(
     assert created(client, {"name": "after", "configs": {**hints, "retention.ms": "7"}}) == [(0, None)]
     topic = world.context.topic("after")
     assert topic.config == {**hints, "retention_ms": "7"}
-    told = {one.key: one for one in world.context.topic_keys(topic.config).told(topic.config)}
+    told = {one.key: one for one in world.context.topic_keys(topic.config).entries_for(topic.config)}
     assert {key: told[key].value for key in hints} == hints
     assert {told[key].source for key in hints} == {Source.TOPIC}
     assert not any(told[key].read_only for key in hints)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import subprocess
 import sys
+import time
 from pathlib import Path
 from typing import Any
 
@@ -56,7 +57,9 @@ def test_librdkafka_administers_topics(cluster: LocalCluster, topic: str) -> Non
 
 def test_librdkafka_asks_each_node_and_the_cluster(cluster: LocalCluster) -> None:
     admin = AdminClient({"bootstrap.servers": cluster.kafka})
-    described = admin.describe_cluster().result(WAIT_S)
+    deadline = time.monotonic() + WAIT_S
+    while len((described := admin.describe_cluster().result(WAIT_S)).nodes) < 3 and time.monotonic() < deadline:
+        continue  # a node lists only the peers that it has heard from lately
     assert [node.id for node in described.nodes] == [1, 2, 3]
     for node in described.nodes:
         configs = result(

@@ -29,7 +29,7 @@ def test_every_api_is_listed_with_its_versions() -> None:
 def test_every_configuration_key_is_listed() -> None:
     rows = re.findall(r"^\| (`.+?`) \|", KEYS, re.MULTILINE)
     named = [name for row in rows for name in re.findall(r"`([^`]+)`", row)]
-    known = {*APPLIED, *(told.key for told in TopicKeys(3).told({}))}
+    known = {*APPLIED, *(entry.key for entry in TopicKeys(3).entries_for({}))}
     assert [name for name in named if not fnmatch.filter(known, name)] == []
     assert [key for key in known if not any(fnmatch.fnmatch(key, name) for name in named)] == []
 

@@ -9,8 +9,6 @@ import corgi
 from corgi.server.samples import samples
 from corgi.testing.embedded import Broker
 
-HOUR_AGO = datetime.now(UTC) - timedelta(hours=1)
-
 
 def consumers(broker: Broker) -> dict[tuple[str, str, str], float]:
     assert broker._driver is not None
@@ -35,17 +33,18 @@ async def read(mq: corgi.Corgi, topic: str, count: int) -> None:
 
 
 async def test_how_far_behind_consumer_groups_are() -> None:
+    hour_ago = datetime.now(UTC) - timedelta(hours=1)
     async with Broker() as broker, corgi.connect(broker.servers) as mq:
         for topic, queues in (("plain", False), ("inbox", True)):
             await mq.topics.create(topic, partitions=1, queues=queues)
-            await mq.publish(topic, b"done", key="k", timestamp=HOUR_AGO)
+            await mq.publish(topic, b"done", key="k", timestamp=hour_ago)
         assert consumers(broker) == {}
         for topic in ("plain", "inbox"):
             await read(mq, topic, 1)
             assert consumers(broker)["consumer_lag", "mail", topic] == 0
             assert consumers(broker)["consumer_behind_seconds", "mail", topic] == 0
             for _ in range(3):
-                await mq.publish(topic, b"late", key="k", timestamp=HOUR_AGO)
+                await mq.publish(topic, b"late", key="k", timestamp=hour_ago)
             assert consumers(broker)["consumer_lag", "mail", topic] == 3
             assert 3600 <= consumers(broker)["consumer_behind_seconds", "mail", topic] < 4000
 
