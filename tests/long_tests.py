@@ -54,4 +54,10 @@ LONG = (
     "test_knocking",
     "test_replay",
     "test_step_checks",
+    "test_slow_clusters",
+    "test_restored_state",
+    "test_whole_transactions",
+    "test_share_groups",
+    "test_paused_leader",
+    "test_shrunk_limits",
 )

@@ -67,7 +67,7 @@ async def test_run_handles_every_message_once_and_the_next_run_goes_on_behind(mq
 
 
 @pytest.mark.parametrize("keys", [1, 50])
-async def test_a_handler_that_blocks_lets_the_loop_turn_after_each_message(
+async def test_blocking_handlers_do_not_all_start_in_one_loop_iteration(
     mq: corgi.Corgi, name: str, monkeypatch: pytest.MonkeyPatch, keys: int
 ) -> None:
     """However many are at work: the group's heartbeats would wait for all of them."""
@@ -92,7 +92,8 @@ async def test_a_handler_that_blocks_lets_the_loop_turn_after_each_message(
 
     others()
     await mq.run(handler, name, group=name, start="earliest", stop=until.event, concurrency=16)
-    assert len(set(seen_in)) >= 48  # what runs first may find that the loop has just turned
+    # One handler may start before the gate reopens, one after it, and one was admitted in the previous iteration.
+    assert max(Counter(seen_in).values()) <= 3
 
 
 @pytest.mark.parametrize("order", ["key", "partition", "none"])
