@@ -56,7 +56,6 @@ LONG = (
     "test_step_checks",
     "test_slow_clusters",
     "test_restored_state",
-    "test_whole_transactions",
     "test_share_groups",
     "test_paused_leader",
     "test_shrunk_limits",
