@@ -59,4 +59,11 @@ LONG = (
     "test_share_groups",
     "test_paused_leader",
     "test_shrunk_limits",
+    "test_commands",
+    "test_round_trips",
+    "test_command_line",
+    "test_memory_groups",
+    "test_staged_transactions",
+    "test_shutdown",
+    "test_repair",
 )
