@@ -18,11 +18,11 @@ from corgi.cli import connection
 from corgi.cli.connection import addresses_of
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import build, main
-from corgi.cli.status import survey
 from corgi.cli.sub import start_of
 from corgi.client.blocking.corgi import connect as connect_sync
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.corgi import DEFAULT_SERVERS
+from corgi.client.health import survey
 from corgi.client.messages import NodeDescription
 from corgi.server.ports import reserve_free
 from corgi.testing.embedded import Broker

@@ -5,7 +5,8 @@ from __future__ import annotations
 import pytest
 
 from corgi.base.ids import NodeId
-from corgi.cli.feature_level import describe_level, survey_level
+from corgi.cli.feature_level import describe_level
+from corgi.client.health import survey_level
 from corgi.client.messages import NodeDescription
 from corgi.wire.messages import StatusReply
 

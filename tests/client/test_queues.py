@@ -16,7 +16,7 @@ import pytest
 import corgi
 from corgi.base.errors import CorgiError
 from corgi.cli.main import main
-from corgi.cli.status import survey
+from corgi.client.health import survey
 
 
 @pytest.fixture

@@ -16,8 +16,8 @@ import pytest
 
 import corgi
 from corgi.base import levels
-from corgi.cli.status import survey
 from corgi.client.corgi import Corgi
+from corgi.client.health import survey
 from corgi.client.messages import Message
 from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.local_node import LocalNode

@@ -12,10 +12,10 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.feature_level import describe_level, survey_level
+from corgi.cli.feature_level import describe_level
 from corgi.cli.output import OutputOption, print_json, print_table
-from corgi.cli.status import linked_nodes
 from corgi.cli.terminal import format_bytes, format_duration, plural, say
+from corgi.client.health import linked_nodes, survey_level
 
 if TYPE_CHECKING:
     from corgi.client.corgi import Corgi

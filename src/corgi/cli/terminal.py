@@ -7,6 +7,11 @@ import sys
 from typing import TextIO
 
 from corgi.base.errors import CorgiError
+from corgi.base.formatting import format_bytes, format_duration, plural
+
+__all__ = [
+    "discard_output", "format_bytes", "format_duration", "one_line", "plural", "print_error", "printable", "say",
+]  # fmt: skip
 
 
 def say(text: str) -> None:
@@ -42,26 +47,3 @@ def discard_output(stream: TextIO) -> None:
     nowhere = os.open(os.devnull, os.O_WRONLY)
     os.dup2(nowhere, stream.fileno())
     os.close(nowhere)
-
-
-def plural(number: int, noun: str) -> str:
-    """Format a count: "1 message", "2 messages"."""
-    return f"{number} {noun}{'' if number == 1 else 's'}"
-
-
-def format_duration(seconds: float) -> str:
-    """Format a duration: "12 s", "5 min", "3 h", "9 d"."""
-    for size, unit in ((86_400, "d"), (3_600, "h"), (60, "min")):
-        if seconds >= 2 * size:
-            return f"{seconds / size:.0f} {unit}"
-    return f"{seconds:.0f} s"
-
-
-def format_bytes(size: int | None) -> str:
-    """Format a size: "512 B", "64 MiB", or "-" if it is unknown."""
-    if size is None:
-        return "-"
-    for unit, name in ((2**30, "GiB"), (2**20, "MiB"), (2**10, "KiB")):
-        if size >= 2 * unit:
-            return f"{size / unit:.0f} {name}"
-    return f"{size} B"

@@ -1,0 +1,326 @@
+"""The health report of a cluster, which ``corgi status``, the HTTP API and the console show.
+
+The report is built from the status of each node, so it needs no quorum. The command line imports this module at
+startup, so it imports the rest of the SDK only for types.
+"""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING, Any, Protocol
+
+from corgi.base import levels
+from corgi.base.errors import CorgiError
+from corgi.base.formatting import format_bytes, plural
+
+if TYPE_CHECKING:
+    from corgi.base.ids import NodeId
+    from corgi.client.messages import NodeDescription
+    from corgi.client.nodes import Nodes, Plan
+    from corgi.client.topics import Topics
+    from corgi.wire.messages import GroupStatus, StatusReply
+
+LINKS_S = 1.0  # to connect to nodes that were not given as seeds
+PLAN_S = 3.0  # the plan needs a majority; the rest of the report does not
+POLL_S = 0.02
+SPOOL = ("messages", "bytes", "full", "dropped_messages", "unreadable_bytes")
+LAG_MAX = 1000  # slots; a larger replication lag is reported as a problem
+
+
+class Cluster(Protocol):
+    """The part of a client that the report is read from."""
+
+    topics: Topics
+    nodes: Nodes
+
+    @property
+    def cluster(self) -> str: ...
+    async def status(self) -> list[StatusReply]: ...
+
+
+async def check_health(mq: Cluster, *, links_s: float = LINKS_S) -> dict[str, Any]:
+    """Query all nodes and return the report of ``survey``. Wait up to ``links_s`` for connections to them."""
+    nodes = await linked_nodes(mq, links_s)
+    replies = await mq.status()
+    known = survey_level(nodes, replies)["level"] >= levels.REPLICA_SETS
+    return survey(mq.cluster, nodes, replies, await _plan(mq) if known and _meta_has_majority(replies) else None)
+
+
+def survey(
+    cluster: str, nodes: Sequence[NodeDescription], replies: list[StatusReply], plan: Plan | None = None
+) -> dict[str, Any]:
+    """Combine the status replies of the nodes into one report with a list of problems."""
+    import msgspec
+
+    by_node: dict[int, StatusReply] = {reply.node: reply for reply in replies}
+    groups = _groups(nodes, replies, plan)
+    reports = [_node(node, by_node.get(node.node), groups) for node in nodes]
+    problems = _problems(reports) + _group_problems(reports, groups, replies)
+    problems += [
+        f"nodes {', '.join(map(str, group['differing']))} diverged in Paxos group {group['group']}: "
+        "keep their data folders and report this bug"
+        for group in groups
+        if group["differing"]
+    ]
+    return {
+        "cluster": cluster,
+        "healthy": not problems,
+        "problems": problems,
+        "warnings": [warning for reply in replies for warning in _queue_warnings(reply)],
+        "nodes": reports,
+        "groups": groups,
+        "moves": msgspec.to_builtins(plan.moves) if plan else [],
+        "paused": any(reply.counters.get("moves_paused") for reply in replies),
+        "feature_level": survey_level(nodes, replies),
+    }
+
+
+def survey_level(nodes: Sequence[NodeDescription], replies: Sequence[StatusReply]) -> dict[str, Any]:
+    """Combine the levels that the nodes report. Release 0.1.0 reports none and counts as level 1."""
+    by_node: dict[int, StatusReply] = {reply.node: reply for reply in replies}
+
+    def gauge(node: int, name: str = "") -> int:
+        return round(by_node[node].counters.get(f"feature_level{name}", levels.FIRST)) if node in by_node else 0
+
+    rows: list[dict[str, Any]] = [
+        {
+            "node": node.node,
+            "software": by_node[node.node].software if node.node in by_node else "",
+            "known": gauge(node.node, "_known"),
+            "noted": gauge(node.node, "_noted"),
+        }
+        for node in nodes
+    ]
+    known = max((row["known"] for row in rows), default=levels.FIRST)
+    level = min((gauge(node) for node in by_node), default=levels.FIRST)
+    rises = [reply.counters.get("feature_level_rises_in_s", -1.0) for reply in replies]
+    soon = min((left for left in rises if left >= 0), default=None)
+    awaited = [row["node"] for row in rows if row["known"] < known] if level < known else []
+    return {"level": level, "known": known, "rises_in_s": soon, "awaited": awaited, "nodes": rows}
+
+
+def _meta_has_majority(replies: list[StatusReply]) -> bool:
+    """Return whether a majority of the Paxos group that stores ``__meta`` replied."""
+    answering = {reply.node for reply in replies}
+    sets = [reply.groups[0].replicas for reply in replies]
+    return any(2 * len(answering.intersection(nodes)) > len(nodes) for nodes in sets)
+
+
+async def _plan(mq: Cluster) -> Plan | None:
+    import asyncio
+
+    try:
+        return await asyncio.wait_for(mq.nodes.plan(), PLAN_S)
+    except (TimeoutError, CorgiError):
+        return None
+
+
+async def linked_nodes(mq: Cluster, wait_s: float = LINKS_S) -> Sequence[NodeDescription]:
+    """Return all nodes, after waiting up to ``wait_s`` for connections to them."""
+    import asyncio
+
+    deadline = time.monotonic() + wait_s
+    while True:
+        nodes = await mq.topics.nodes()
+        if all(node.connected for node in nodes) or time.monotonic() > deadline:
+            return nodes
+        await asyncio.sleep(POLL_S)
+
+
+def _groups(nodes: Sequence[NodeDescription], replies: list[StatusReply], plan: Plan | None) -> list[dict[str, Any]]:
+    """Summarize each Paxos group. If nodes disagree on the leader, the highest term wins."""
+    groups: list[dict[str, Any]] = []
+    wanted = {group.group: len(group.goal) for group in plan.groups} if plan else {}
+    for number in sorted({status.group for reply in replies for status in reply.groups}):
+        views = {reply.node: status for reply in replies for status in reply.groups if status.group == number}
+        newest = max(views.values(), key=lambda view: view.term)
+        led = views.get(newest.leader, newest)
+        replicas = sorted(led.replicas or [node.node for node in nodes])
+        held = {node: view for node, view in views.items() if node in replicas and view.role != "absent"}
+        groups.append(
+            {
+                "group": number,
+                "leader": newest.leader,
+                "chosen": max(view.prefix for view in views.values()),
+                "open_slots": led.open_slots,
+                "pending": led.pending,
+                "leadership_changes": max(view.leadership_changes for view in views.values()),
+                "applied": {str(node): view.applied for node, view in held.items()},
+                "differing": _differing(held),
+                "replicas": replicas,
+                "missing": max(0, wanted.get(number, len(replicas)) - len(held)),
+                "live_bytes": max(view.live_bytes for view in views.values()),
+            }
+        )
+    return groups
+
+
+def _differing(views: Mapping[NodeId, GroupStatus]) -> list[NodeId]:
+    """Return the nodes whose state differs at the same applied slot. Any such node indicates a bug."""
+    digests: dict[int, dict[int, list[NodeId]]] = {}
+    for node, view in views.items():
+        if view.digest:
+            digests.setdefault(view.applied, {}).setdefault(view.digest, []).append(node)
+    return sorted(node for found in digests.values() if len(found) > 1 for nodes in found.values() for node in nodes)
+
+
+def _node(node: NodeDescription, reply: StatusReply | None, groups: list[dict[str, Any]]) -> dict[str, Any]:
+    me = str(node.node)
+    held = [group for group in groups if node.node in group["replicas"]]
+    return {
+        "node": node.node,
+        "address": f"{node.host}:{node.port}",
+        "label": node.label,
+        "reachable": reply is not None,
+        "voting": reply is not None and reply.voting,
+        "software": reply.software if reply else "",
+        "uptime_s": round(reply.uptime_s, 1) if reply else 0.0,
+        "pid": round(reply.counters.get("process_id", 0)) if reply else None,
+        "holds": [group["group"] for group in held],
+        "leads": [group["group"] for group in groups if group["leader"] == node.node],
+        "lag": max((group["chosen"] - group["applied"].get(me, 0) for group in held), default=0) if reply else None,
+        "disk_bytes": round(reply.counters.get("log_bytes_held", 0)) if reply else None,
+        "live_bytes": round(reply.counters.get("log_live_bytes", 0)) if reply else None,
+        "disk_full": bool(reply and reply.counters.get("disk_full")),
+        "values_to_come": _count_without_moves(reply.counters, "values_to_come") if reply else 0,
+        "peers": [
+            {"node": peer, "connected": up, "silent_s": round(silent_s, 3), "clock_offset_ms": round(offset_ms, 1)}
+            for peer, up, silent_s, offset_ms in (reply.peers if reply else ())
+        ],
+        "counters": reply.counters if reply else {},
+        "groups_recovering": sum(group.role == "recovering" for group in reply.groups) if reply else 0,
+        "memory_groups_in_doubt": round(reply.counters.get("memory_groups_in_doubt", 0)) if reply else 0,
+        "memory_log_bytes_held": round(reply.counters.get("memory_log_bytes_held", 0)) if reply else 0,
+        "damage": _damage(reply),
+        "spool": {name: round(reply.counters.get(f"spool_{name}", 0)) if reply else 0 for name in SPOOL},
+    }
+
+
+def _count_without_moves(counters: Mapping[str, float], name: str) -> int:
+    """Return a value count without the Paxos groups still moving to the node, which nothing depends on yet."""
+    return max(0, round(counters.get(name, 0) - counters.get("values_moving", 0)))
+
+
+def _damage(reply: StatusReply | None) -> dict[str, Any]:
+    """Summarize the corruption that a node has found and repaired."""
+    counters = reply.counters if reply else {}
+    return {
+        "found": int(sum(counters.get(name, 0) for name in ("damaged_records", "log_holes", "scrub_damaged"))),
+        "repaired": int(counters.get("repaired_values", 0)),
+        "missing": _count_without_moves(counters, "values_missing"),
+        "lost": int(counters.get("values_lost", 0)),
+        "lost_ranges": [
+            {"topic_id": topic, "partition": partition, "first": first, "last": last}
+            for topic, partition, first, last in (reply.lost if reply else ())
+        ],
+    }
+
+
+def _problems(nodes: list[dict[str, Any]]) -> list[str]:
+    problems: list[str] = []
+    for node in nodes:
+        name = f"node {node['node']}"
+        if not node["reachable"]:
+            problems.append(f"{name} at {node['address']} is unreachable")
+            continue
+        if node["values_to_come"]:
+            problems.append(f"{name} is incomplete: it is still fetching {node['values_to_come']} values from peers")
+        if not node["voting"]:
+            problems.append(f"{name} does not vote{_recovery_scope(node)}: it is recovering")
+        if node["memory_log_bytes_held"]:
+            problems.append(
+                f"{name} cannot free {format_bytes(node['memory_log_bytes_held'])} of its log, and the amount grows, "
+                "because it lost data of topics with durability memory. Before its disk fills up, start the missing "
+                "nodes, or restart this node once with --accept-loss memory"
+            )
+        if node["disk_full"]:
+            problems.append(f"the disk of {name} is full: shorten retention, delete topics, or add disk space")
+        problems += _spool_problems(name, node["spool"])
+        if tables := round(node["counters"].get("queue_retry_tables_full", 0)):
+            problems.append(
+                f"{name} has {plural(tables, 'full retry table')}, so attempts of further messages are not counted: "
+                "fix the failing handlers, or purge or reset their queues. The node's log names the consumer groups"
+            )
+        damage = node["damage"]
+        if damage["lost"]:
+            problems.append(f"{name} cannot read {damage['lost']} values, and no other node can")
+        for lost in damage["lost_ranges"]:
+            where = f"topic {lost['topic_id']} partition {lost['partition']}"
+            problems.append(f"{name} lost offsets {lost['first']} to {lost['last']} of {where}")
+        if node["lag"] > LAG_MAX:
+            problems.append(f"{name} lags by {node['lag']} slots in a Paxos group")
+        cut = [str(peer["node"]) for peer in node["peers"] if not peer["connected"]]
+        gone = {str(other["node"]) for other in nodes if not other["reachable"]}
+        problems.extend(f"{name} has no connection to node {peer}" for peer in cut if peer not in gone)
+    return problems
+
+
+def _group_problems(nodes: list[dict[str, Any]], groups: list[dict[str, Any]], replies: list[StatusReply]) -> list[str]:
+    def highest(name: str) -> int:
+        return round(max((reply.counters.get(name, 0) for reply in replies), default=0))
+
+    problems: list[str] = []
+    end = len(groups) - highest("groups_further")
+    memory = groups[end - highest("memory_groups") : end]
+    if not highest("memory_topics"):  # unused memory groups are not a problem
+        groups = [group for group in groups if group not in memory]
+    reachable = {node["node"] for node in nodes if node["reachable"]}
+    doubtful = {node["node"] for node in nodes if node["memory_groups_in_doubt"] and not node["voting"]}
+    sets = [set(group["replicas"]) for group in memory]
+    if any(found & doubtful and 2 * len(found & (reachable - doubtful)) <= len(found) for found in sets):
+        problems.append(
+            "topics with durability memory are unavailable: too few nodes are sure of their votes. Start the missing "
+            "nodes, or accept the loss by restarting each recovering node once with --accept-loss memory"
+        )
+    leaderless = [str(group["group"]) for group in groups if group["leader"] not in reachable]
+    if leaderless:
+        problems.append(f"no leader is known for Paxos group {', '.join(leaderless)}")
+    short = [str(group["group"]) for group in groups if group["missing"] and len(group["replicas"]) < len(nodes)]
+    if short:  # for a Paxos group on all nodes, the unreachable nodes are already reported
+        problems.append(f"a replica is missing in Paxos group {', '.join(short)}")
+    return problems + _without_majority([group for group in groups if len(group["replicas"]) < len(nodes)], reachable)
+
+
+def _without_majority(groups: list[dict[str, Any]], reachable: set[int]) -> list[str]:
+    """Describe which unreachable nodes must return for which Paxos groups to regain a majority."""
+    needs: dict[tuple[int, str], list[str]] = {}
+    for group in groups:
+        away = [str(node) for node in group["replicas"] if node not in reachable]
+        if (count := len(away) - (len(group["replicas"]) - 1) // 2) > 0:
+            needs.setdefault((count, ", ".join(away)), []).append(str(group["group"]))
+    return [
+        f"Paxos group {', '.join(numbers)} has no majority and is unavailable: start {count} of the nodes {away}"
+        for (count, away), numbers in needs.items()
+    ]
+
+
+def _queue_warnings(reply: StatusReply) -> list[str]:
+    """Report the problems in queue topics since the node started."""
+    warnings = []
+    if lost := round(reply.counters.get("queue_messages_lost_to_retention", 0)):
+        warnings.append(
+            f"retention on node {reply.node} has deleted {plural(lost, 'unhandled message')}: add workers, raise the "
+            "retention, or set queue_dead_letters=true. The node's log names the topics"
+        )
+    if rebuilds := round(reply.counters.get("queue_state_rebuilds", 0)):
+        warnings.append(
+            f"node {reply.node} has rebuilt queue state after {plural(rebuilds, 'internal error')}: "
+            "please report the queue-state-rebuilt lines of its log"
+        )
+    return warnings
+
+
+def _spool_problems(name: str, spool: dict[str, int]) -> list[str]:
+    size, unreadable = format_bytes(spool["bytes"]), format_bytes(spool["unreadable_bytes"])
+    texts = {
+        "bytes": f"holds {plural(spool['messages'], 'message')} ({size}) until there is a majority",
+        "full": "is full: restore a majority, add disk space, or raise spool_bytes",
+        "unreadable_bytes": f"had {unreadable} of torn or corrupt data: see the node's log",
+    }
+    return [f"the spool of {name} {text}" for key, text in texts.items() if spool[key]]
+
+
+def _recovery_scope(node: dict[str, Any]) -> str:
+    doubtful = node["memory_groups_in_doubt"]
+    return " for topics with durability memory" if doubtful and doubtful == node["groups_recovering"] else ""
