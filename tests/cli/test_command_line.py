@@ -76,6 +76,8 @@ def test_the_help_of_a_command_loads_nothing_that_only_running_it_needs(command:
     loaded = loaded_by("from corgi.cli.main import main; main(sys.argv[1:])", command, "--help")
     assert "cyclopts" in loaded
     heavy = {"asyncio", "logging", "msgspec", "ssl", "subprocess", "uvloop", "corgi.wire.messages"}
+    if command == "server":
+        heavy.remove("msgspec")  # its flags are generated from the configuration's struct
     assert not (loaded - of_help) & heavy
 
 

@@ -55,7 +55,8 @@ from corgi.log.snapshot import (
 )
 from corgi.paxos import messages as p
 from corgi.runtime.folder import Folder
-from corgi.server.config import load, parse_members
+from corgi.server.config import load
+from corgi.server.config_sources import parse_members
 from corgi.sim.world import SimClock, World
 from corgi.state.commands import encode_partition_open
 from corgi.state.machine import Machine

@@ -8,8 +8,9 @@ import pytest
 
 from corgi.base.errors import CorgiError
 from corgi.server.address import Address, is_loopback, parse_address
-from corgi.server.config import KEYS, NESTED, UNSAFE_PHRASE, ServerConfig, check, load, parse_members
+from corgi.server.config import KEYS, NESTED, UNSAFE_PHRASE, ServerConfig, check, load
 from corgi.server.config_keys import describe_keys
+from corgi.server.config_sources import parse_members
 from corgi.server.example import example_config
 
 LEAST: dict[str, Any] = {"node": 1, "data": "somewhere"}

@@ -164,13 +164,6 @@ def test_a_node_with_users_says_loudly_what_it_does_not_ask(tmp_path: Path) -> N
     assert "receives passwords unencrypted" in told[1]
 
 
-def test_users_do_not_stand_in_the_environment() -> None:
-    with pytest.raises(CorgiError) as caught:
-        load(None, {"CORGI_NODE": "1", "CORGI_DATA": "x", "CORGI_USERS": "alice:secret"})
-    assert "users can be set only in the configuration file" in caught.value.message
-    assert "secret" not in str(caught.value)
-
-
 def test_words_for_listeners_that_are_not_there_are_judged_all_the_same() -> None:
     with pytest.raises(CorgiError):
         parse_security("loud", (), users=False)

@@ -7,9 +7,10 @@ from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
-from cyclopts import Group, Parameter
+from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
+from corgi.cli.config_flags import NO_FLAGS, ConfigFlags
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json
 from corgi.cli.terminal import say
@@ -18,14 +19,12 @@ if TYPE_CHECKING:
     from corgi.server.config import ServerConfig
     from corgi.server.joining import Entry
 
-_KEYS = Group("Common configuration keys (flags override the file and the environment)", sort_key=2)
-Key = Parameter(group=_KEYS, show_default=False)
-
 
 def server(
     *,
     config: Path | None = None,
     bootstrap: Annotated[bool, Parameter(negative=())] = False,
+    bootstrap_if_empty: Annotated[bool, Parameter(negative=())] = False,
     rejoin: Annotated[bool, Parameter(negative=())] = False,
     join: str | None = None,
     token: Annotated[str, Parameter(name=("--token", "--word"))] = "",
@@ -35,22 +34,7 @@ def server(
     accept_loss: Literal["votes", "memory"] | None = None,
     example_config: Annotated[bool, Parameter(negative=())] = False,
     check_config: Annotated[bool, Parameter(negative=())] = False,
-    node: Annotated[int | None, Key] = None,
-    data: Annotated[str | None, Key] = None,
-    listen: Annotated[str | None, Key] = None,
-    members: Annotated[str | None, Key] = None,
-    cluster_id: Annotated[str | None, Key] = None,
-    cluster_name: Annotated[str | None, Key] = None,
-    groups: Annotated[int | None, Key] = None,
-    memory_groups: Annotated[int | None, Key] = None,
-    suspicion_ms: Annotated[int | None, Key] = None,
-    stop_timeout_ms: Annotated[int | None, Key] = None,
-    tail_bytes: Annotated[int | None, Key] = None,
-    log_level: Annotated[str | None, Key] = None,
-    log_format: Annotated[str | None, Key] = None,
-    metrics_listen: Annotated[str | None, Key] = None,
-    kafka_listen: Annotated[str | None, Key] = None,
-    listen_without_authentication: Annotated[str | None, Key] = None,
+    keys: Annotated[ConfigFlags, Parameter(name="*")] = NO_FLAGS,
     stop_with_stdin: Annotated[bool, Parameter(show=False, negative=())] = False,
     output: OutputOption = "table",
 ) -> int:
@@ -87,6 +71,8 @@ def server(
         A TOML configuration file. See --example-config.
     bootstrap
         Initialize a node of a new cluster in an empty folder. All its nodes need the same cluster id.
+    bootstrap_if_empty
+        Like --bootstrap if the data folder holds no node; otherwise start normally. For a fixed command line.
     rejoin
         Rebuild a node whose disk was lost, in an empty folder.
     join
@@ -108,78 +94,30 @@ def server(
         Print a commented configuration file and exit.
     check_config
         Validate the configuration and exit.
-    node
-        This node's id, 1 to 65535.
-    data
-        The data folder.
-    listen
-        HOST:PORT for clients and other nodes.
-    members
-        The initial nodes: 1=HOST:PORT,2=HOST:PORT/LABEL,…
-    cluster_id
-        32 hex digits. Required with --bootstrap and --rejoin.
-    cluster_name
-        A display name for the log.
-    groups
-        The number of Paxos groups of a new cluster.
-    memory_groups
-        Additional Paxos groups for topics with durability memory. 0 disables such topics.
-    suspicion_ms
-        How long another node may be silent before it is suspected to have failed.
-    stop_timeout_ms
-        How long a stopping node waits to hand over leadership.
-    tail_bytes
-        The size of the cache of recent messages.
-    log_level
-        debug, info, warning or error.
-    log_format
-        text or json.
-    metrics_listen
-        HOST:PORT for Prometheus metrics.
-    kafka_listen
-        HOST:PORT for Kafka clients.
-    listen_without_authentication
-        Set to "allow anyone to read and write" to permit unauthenticated listeners off the loopback.
     """
     if example_config:
         from corgi.server.example import example_config as example
 
         print(example(), end="")
         return Exit.OK
-    flags: dict[str, Any] = {
-        "node": node,
-        "data": data,
-        "listen": listen,
-        "cluster_id": cluster_id,
-        "cluster_name": cluster_name,
-        "groups": groups,
-        "memory_groups": memory_groups,
-        "suspicion_ms": suspicion_ms,
-        "stop_timeout_ms": stop_timeout_ms,
-        "tail_bytes": tail_bytes,
-        "log_level": log_level,
-        "log_format": log_format,
-        "metrics_listen": metrics_listen,
-        "kafka_listen": kafka_listen,
-        "listen_without_authentication": listen_without_authentication,
-    }
     import corgi
+    from corgi.runtime.folder import IDENTITY
     from corgi.server.assemble import Mode
-    from corgi.server.config import gather, parse_members, warnings_of
+    from corgi.server.config import gather, warnings_of
     from corgi.server.joining import Entry
     from corgi.server.processes import Machine, run_processes
     from corgi.server.run import run_node
 
-    entry = Entry(bootstrap, join, token, label, advertise)
+    entry = Entry(bootstrap or bootstrap_if_empty, join, token, label, advertise)
     _check_entry(entry, rejoin, processes)
-    flags["members"] = parse_members(members) if members is not None else None
-    values, warnings = gather(config, os.environ, flags)
+    values, warnings = gather(config, os.environ, vars(keys))
     machine = None if processes is None else Machine(values, processes, entry)
     settings, *_ = map(machine.config, range(machine.count)) if machine else [_settings(values, entry, check_config)]
     for warning in [*warnings, *warnings_of(settings)]:
         say(f"warning: {warning}")
     if check_config:
         return _checked(settings, output, joins=join is not None and len(settings.everyone) == 1)
+    bootstrap = bootstrap or (bootstrap_if_empty and not (Path(settings.data) / IDENTITY).exists())
     mode = Mode.BOOTSTRAP if bootstrap else Mode.REJOIN if rejoin else Mode.CONTINUE
     run = partial(run_processes, machine) if machine else partial(run_node, settings, mode)
     return run(

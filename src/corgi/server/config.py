@@ -33,6 +33,7 @@ from corgi.base.limits import (
 )
 from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, is_loopback, is_wildcard, parse_address
 from corgi.server.config_keys import describe_keys
+from corgi.server.config_sources import SECRET_KEYS, from_environment, from_flags, refuse_if_empty
 from corgi.server.kafka_listeners import advertised, parse_listeners
 from corgi.server.users import (
     RULES_MAX,
@@ -47,11 +48,8 @@ from corgi.server.users import (
 )
 
 NODE_ID_MAX = 65_535
-DIGITS_MAX = 9  # of a node id, checked before conversion
 UNSAFE_PHRASE = "allow anyone to read and write"
 OLD_UNSAFE_PHRASE = "yes, anybody may read and write"  # releases 0.1.0 and 0.2.0; still accepted
-ENVIRONMENT_PREFIX = "CORGI_"
-CLIENT_VARIABLES = frozenset({"CORGI_CLUSTER", "CORGI_CLUSTERS"})  # read by clients, not by nodes
 
 NodeNumber = Annotated[int, Meta(ge=1, le=NODE_ID_MAX)]
 HostLabel = Annotated[str, Meta(max_length=100)]
@@ -219,14 +217,12 @@ def load(
 def gather(
     path: Path | None, environment: Mapping[str, str], flags: Mapping[str, Any]
 ) -> tuple[dict[str, Any], list[str]]:
-    """Merge the file, the environment and the flags without validating them. Return the values and warnings."""
-    merged: dict[str, Any] = {}
-    if path is not None:
-        merged.update(_read_file(path))
-    from_environment, warnings = _from_environment(environment)
-    merged.update(from_environment)
-    merged.update({key: value for key, value in flags.items() if value is not None})
-    return merged, warnings
+    """Merge the file, the environment and the flags. Return the values, which ``check`` validates, and warnings."""
+    in_file = {} if path is None else _read_file(path)
+    for key in in_file.keys() & set(KEYS):
+        refuse_if_empty(key, in_file[key], f"{key} in {path}")
+    in_environment, warnings = from_environment(ServerConfig, environment)
+    return in_file | in_environment | from_flags(ServerConfig, flags), warnings
 
 
 def warnings_of(config: ServerConfig) -> list[str]:
@@ -272,19 +268,6 @@ def check(values: Mapping[str, Any]) -> ServerConfig:
     return config
 
 
-def parse_members(text: str) -> list[dict[str, Any]]:
-    """Parse the one-line form of ``members``: ``1=host:port,2=host:port/label``."""
-    members: list[dict[str, Any]] = []
-    for part in filter(None, (piece.strip() for piece in text.split(","))):
-        number, equals, rest = part.partition("=")
-        number = number.strip()
-        if not equals or not (number.isascii() and number.isdigit() and len(number) <= DIGITS_MAX):
-            raise _refuse(f"members: {part[:200]!r} is not NODE=HOST:PORT or NODE=HOST:PORT/LABEL")
-        address, _, label = rest.partition("/")
-        members.append({"node": int(number), "address": address.strip(), "label": label.strip()})
-    return members
-
-
 def text_of(content: bytes) -> str:
     """Decode a file as UTF-8, or as UTF-16 if it has a byte order mark. Raises UnicodeDecodeError."""
     wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
@@ -305,29 +288,6 @@ def _read_file(path: Path) -> dict[str, Any]:
         raise _refuse(f"the file {str(path)!r} nests its values too deeply") from None
     except ValueError as error:  # not TOML, or a number of thousands of digits
         raise _refuse(f"the file {str(path)!r} is not TOML: {error}") from None
-
-
-def _from_environment(environment: Mapping[str, str]) -> tuple[dict[str, Any], list[str]]:
-    """Read CORGI_* variables. Unknown ones only warn: container platforms add some for a service "corgi"."""
-    values: dict[str, Any] = {}
-    warnings: list[str] = []
-    types = {field.name: field.type for field in msgspec.structs.fields(ServerConfig)}
-    for variable, text in sorted(environment.items()):
-        if not variable.startswith(ENVIRONMENT_PREFIX) or variable in CLIENT_VARIABLES:
-            continue
-        key = variable.removeprefix(ENVIRONMENT_PREFIX).lower()
-        if key == "members":
-            values[key] = parse_members(text)
-        elif key in NESTED:
-            raise _refuse(f"the variable {variable}: {key} can be set only in the configuration file")
-        elif key in types:
-            try:
-                values[key] = msgspec.convert(text, types[key], strict=False)
-            except msgspec.ValidationError:
-                raise _refuse(f"the variable {variable} = {text!r}: {_expected(key)}") from None
-        else:
-            warnings.append(f"the variable {variable} is not a configuration key and is ignored")
-    return values, warnings
 
 
 def _refuse_unknown_keys(values: Mapping[str, Any]) -> None:
@@ -412,7 +372,7 @@ def _explain(error: msgspec.ValidationError, values: Mapping[str, Any]) -> str:
     """Reword a msgspec error, for example as ``node = 0: expected an integer from 1 to 65535``."""
     why, _, where = str(error).partition(" - at `$")
     path = where.rstrip("`").lstrip(".")
-    if path in values and path not in ("users", "acls"):  # never echo credentials
+    if path in values and path not in SECRET_KEYS:
         return f"{path} = {values[path]!r}: {_expected(path)}"
     return f"{path}: {why[:1].lower()}{why[1:]}"
 

@@ -16,8 +16,7 @@ _HEADER = """\
 # node, data and listen.
 #   First start:   corgi server --config node-1.toml --bootstrap
 #   Later starts:  corgi server --config node-1.toml
-# Keys other than users and acls can also be set in the environment (CORGI_LOG_LEVEL=debug).
-# Common keys also have a flag (--log-level debug); see corgi server --help."""
+# Every key can also be set in the environment (CORGI_LOG_LEVEL=debug) or by a flag (--log-level debug)."""
 
 _COMMENTED_OUT = {
     "listen_without_authentication": f'listen_without_authentication = "{UNSAFE_PHRASE}"',
@@ -45,6 +44,8 @@ def example_config() -> str:
             setting = _members()
         elif name in _COMMENTED_OUT:
             setting = textwrap.indent(_COMMENTED_OUT[name], "# ")
+        elif name not in values and keys[name].default in (None, "", ()):
+            setting = f"# {name} = {'[]' if keys[name].default == () else '…'}"
         else:
             setting = f"{name} = {json.dumps(values.get(name, keys[name].default))}"
         sections.append(f"{_comment(keys[name].description)}\n{setting}")

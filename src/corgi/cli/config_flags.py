@@ -1,0 +1,38 @@
+"""The flags of ``corgi server`` that set configuration keys, generated from the fields of ``ServerConfig``."""
+
+from __future__ import annotations
+
+import dataclasses
+from typing import TYPE_CHECKING, Annotated, Any
+
+import msgspec
+from cyclopts import Group, Parameter
+
+from corgi.server.config import ServerConfig
+from corgi.server.config_keys import Key, describe_keys
+
+_GROUP = Group("Configuration keys (flags override the file and the environment)", sort_key=2)
+
+
+def flags_class(struct: type[msgspec.Struct]) -> type:
+    """Return a dataclass with an optional flag for each key. Values stay text until the configuration parses them."""
+    fields = [(key.name, _annotation(key), None) for key in describe_keys(struct).values()]
+    made = dataclasses.make_dataclass("ConfigFlags", fields, frozen=True, kw_only=True)
+    made.__module__ = __name__  # Python 3.11 sets "types", and cyclopts does not expand standard library classes
+    return made
+
+
+def _annotation(key: Key) -> Any:
+    parameter = Parameter(help=key.description, group=_GROUP, show_default=False)
+    return Annotated[bool | None, parameter] if isinstance(key.default, bool) else Annotated[str | None, parameter]
+
+
+if TYPE_CHECKING:
+
+    class ConfigFlags:
+        """One attribute per configuration key."""
+
+else:
+    ConfigFlags = flags_class(ServerConfig)
+
+NO_FLAGS = ConfigFlags()
