@@ -7,6 +7,9 @@ from corgi.client.codecs import Codec as Codec
 from corgi.client.consume.delivered import Delivered as Delivered
 from corgi.client.consume.group_subscription import GroupSubscription as GroupSubscription
 from corgi.client.consume.queue_reader import QueueReader as QueueReader
+from corgi.client.consume.received import Received as Received
+from corgi.client.consume.received import Settlement as Settlement
+from corgi.client.consume.receiver import Receiver as Receiver
 from corgi.client.consume.runner import RunStatistics as RunStatistics
 from corgi.client.consume.subscription import Subscription as Subscription
 from corgi.client.corgi import Corgi as Corgi
@@ -63,7 +66,10 @@ __all__ = [
     "QueueList",
     "QueueReader",
     "Receipt",
+    "Received",
+    "Receiver",
     "RunStatistics",
+    "Settlement",
     "Subscription",
     "Timer",
     "TimerList",

@@ -12,8 +12,9 @@ from corgi.client.codecs import Codec
 from corgi.client.consume.api import ConsumerApi
 from corgi.client.consume.delivered import location
 from corgi.client.consume.group_subscription import GroupSubscription
-from corgi.client.consume.options import GroupOptions, HandlerOptions, QueueOptions
+from corgi.client.consume.options import GroupOptions, HandlerOptions, QueueOptions, ReceiverOptions
 from corgi.client.consume.queue_reader import QueueReader
+from corgi.client.consume.receiver import Receiver
 from corgi.client.consume.replay import ReplayFrom, ReplayTo
 from corgi.client.consume.runner import BlockingHandler, Handler, RunStatistics
 from corgi.client.consume.subscription import Subscription
@@ -131,6 +132,10 @@ class Topic(Generic[V]):
     def queue(self, key: Key, *, group: str, **options: Unpack[QueueOptions]) -> QueueReader[V]:
         """Like `Corgi.queue`. A message with an invalid value is dead-lettered."""
         return self._mq.open_queue(self.name, key, group, self.decoded, options)
+
+    def receiver(self, *, group: str, **options: Unpack[ReceiverOptions]) -> Receiver[V]:
+        """Like `Corgi.receiver`, with decoded values. A message with an invalid value is dead-lettered."""
+        return self._mq.open_receiver(self.name, group, self.decoded, options)
 
     async def replay(
         self,

@@ -25,11 +25,12 @@ from corgi.client.addresses import SERVERS_NOT_GIVEN
 from corgi.client.arguments import Acks, Compression, Duration, Headers, Read, StartAt, Time
 from corgi.client.blocking.consuming import GroupSubscription, QueueReader, Subscription, replayed
 from corgi.client.blocking.loop_thread import LoopThread
+from corgi.client.blocking.receiver import Receiver
 from corgi.client.blocking.run import run_in_threads
 from corgi.client.blocking.views import Groups, Nodes, Queues, Timer, Timers, Topics
 from corgi.client.codecs import Codec, Format
 from corgi.client.consume.delivered import BlockingDelivered
-from corgi.client.consume.options import GroupOptions, HandlerOptions, QueueOptions
+from corgi.client.consume.options import GroupOptions, HandlerOptions, QueueOptions, ReceiverOptions
 from corgi.client.consume.replay import ReplayFrom, ReplayTo
 from corgi.client.consume.runner import BlockingHandler, RunStatistics
 from corgi.client.consume.threads import ExitRequest, future_safe
@@ -179,6 +180,9 @@ class Topic(Generic[V]):
         reader = self._thread.call_sync(lambda: self._topic.queue(key, group=group, **options))
         return QueueReader(self._thread, reader)
 
+    def receiver(self, *, group: str, **options: Unpack[ReceiverOptions]) -> Receiver[V]:
+        return Receiver(self._thread, self._thread.call_sync(lambda: self._topic.receiver(group=group, **options)))
+
     def replay(
         self,
         start: ReplayFrom = "earliest",
@@ -300,6 +304,12 @@ class Corgi:
     def queue(self, topic: str, key: str | bytes, *, group: str, **options: Unpack[QueueOptions]) -> QueueReader[bytes]:
         reader = self._thread.call_sync(lambda: self._mq.queue(topic, key, group=group, **options))
         return QueueReader(self._thread, reader)
+
+    def receiver(
+        self, topics: str | Iterable[str], *, group: str, **options: Unpack[ReceiverOptions]
+    ) -> Receiver[bytes]:
+        """Like `corgi.Corgi.receiver`, but wait until it is ready."""
+        return Receiver(self._thread, self._thread.call_sync(lambda: self._mq.receiver(topics, group=group, **options)))
 
     def run(
         self,

@@ -34,8 +34,7 @@ class LoopThread:
 
     def call(self, make: Callable[[], Coroutine[Any, Any, T]]) -> T:
         """Run a coroutine on the loop and wait for it. An interrupt cancels it. Raises "closed" if the loop ends."""
-        if self._process != os.getpid():
-            raise CorgiError("closed", "this client belongs to the parent process", hint="connect after forking")
+        self.check_process()
         if threading.current_thread() is self._thread:
             raise CorgiError("closed", "the client cannot be called from its own event loop thread")
         with self._calls:
@@ -51,6 +50,11 @@ class LoopThread:
         except BaseException:
             future.cancel()
             raise
+
+    def check_process(self) -> None:
+        """Raise "closed" in a forked child, which does not inherit the thread."""
+        if self._process != os.getpid():
+            raise CorgiError("closed", "this client belongs to the parent process", hint="connect after forking")
 
     def call_sync(self, function: Callable[[], T]) -> T:
         """Call a plain function in the loop's thread and return its result."""

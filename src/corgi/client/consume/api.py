@@ -23,12 +23,14 @@ from corgi.client.consume.options import (
     Mode,
     Order,
     QueueOptions,
+    ReceiverOptions,
     Retry,
     Semantics,
     Sharing,
     check_prefetch_bytes,
 )
 from corgi.client.consume.queue_reader import QueueReader, read_queue
+from corgi.client.consume.receiver import PREFETCH_DEFAULT, Receiver, start_pump
 from corgi.client.consume.redrive import Redrive
 from corgi.client.consume.replay import ReplayFrom, ReplayTo, replay, replay_pieces
 from corgi.client.consume.run import run_handler, run_in_store
@@ -140,6 +142,43 @@ class ConsumerApi(Publisher):
             CorgiError: `invalid-argument` or `invalid-topic-name`.
         """
         return self.open_queue(topic, key, group, None, options)
+
+    def receiver(
+        self,
+        topics: str | Iterable[str],
+        *,
+        group: str,
+        prefetch: int = PREFETCH_DEFAULT,
+        attempts: int | None = None,
+        backoff: Duration = "100ms",
+        backoff_max: Duration = "30s",
+        session_timeout: Duration = "10s",
+        deliver_exhausted: bool = False,
+    ) -> Receiver[bytes]:
+        """Pull messages from topics with queues, and settle them later from any thread.
+
+        A message stays leased for as long as the client is alive, however long it takes to handle.
+
+        Args:
+            topics: A topic or a list of topics, each created with `queues=True`.
+            group: The consumer group.
+            prefetch: The maximum number of unsettled messages, across all topics and partitions. At most 10,000.
+            attempts: The total number of attempts before a message is dead-lettered. By default, no limit. `retry()`
+                and the death of a consumer each count as an attempt.
+            backoff: The delay after the first `retry()`. It doubles for each further attempt.
+            backoff_max: The upper bound of that delay.
+            session_timeout: How long the cluster waits for a heartbeat before it redelivers this receiver's messages.
+            deliver_exhausted: Deliver a message whose last attempt ended with the death of its consumer, with
+                `exhausted` set, so that you can record the failure before you reject it.
+
+        Raises:
+            CorgiError: `invalid-argument` or `invalid-topic-name`.
+        """
+        options = ReceiverOptions(
+            prefetch=prefetch, attempts=attempts, backoff=backoff, backoff_max=backoff_max,
+            session_timeout=session_timeout, deliver_exhausted=deliver_exhausted,
+        )  # fmt: skip
+        return self.open_receiver(topics, group, None, options)
 
     def replay(
         self,
@@ -389,6 +428,16 @@ class ConsumerApi(Publisher):
     ) -> QueueReader[V]:
         """Implement `queue` with an optional decoder. Internal, for typed topics."""
         return read_queue(self._shell, topic, key, group, decode, **options)
+
+    def open_receiver(
+        self,
+        topics: str | Iterable[str],
+        group: str,
+        decode: Callable[[Message[bytes]], Message[V]] | None,
+        options: ReceiverOptions,
+    ) -> Receiver[V]:
+        """Implement `receiver` with an optional decoder. Internal, for typed topics."""
+        return Receiver(start_pump(self._shell, topics, group, decode, **options))
 
     def open_subscription(
         self,

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+from collections.abc import Callable, Coroutine
 from math import inf
 from typing import Any
 
@@ -46,18 +47,18 @@ class FailureHandler:
         self.dead = 0
         self._shell = shell
         self._writer = DeadLetterWriter(shell, group)
-        # On a topic with queues, the settlement itself records the failed attempt for traces.
-        self._reporter = None if queues else FailureReporter(shell, group)
+        self._reporter = FailureReporter(shell, group)
+        self._queues = queues  # then the settlement itself records the failed attempt for traces
         self._retry_topic = retry_topic
         self._separate_until = -inf
         self._moves: dict[asyncio.Task[None], bool] = {}  # True while the task is backing off
         self._warned_at = -inf
         self._closing = False
 
-    def fail(self, leases: Leases, message: Delivered[Any], error: BaseException) -> None:
-        """Retry or dead-letter a message after a failed attempt."""
+    def fail(self, leases: Leases, message: Delivered[Any], error: BaseException, reason: str = "") -> None:
+        """Retry or dead-letter a message after a failed attempt. ``reason`` replaces the text of ``error``."""
         delay_s = self.policy.decide(message.attempt, error)
-        reason = error_text(error)
+        reason = reason or error_text(error)
         if delay_s is None:
             self._start_move(leases, message, *self._writer.dead_letter(message, reason), reason, None)
             return
@@ -74,7 +75,7 @@ class FailureHandler:
         delay_s = min(delay_s, leases.delay_max_s)
         logger.info("%s, attempt %d of %d: %s", location(message), message.attempt, self.policy.attempts, reason)
         self.retried += 1
-        if self._reporter is not None:
+        if not self._queues:
             self._reporter.failed(message, message.attempt, reason, delay_s)
         leases.requeue(message, delay_s, reason)
 
@@ -82,8 +83,32 @@ class FailureHandler:
         """Record the failure of a message that is delivered at most once."""
         reason = error_text(error)
         logger.warning("%s failed and will not be redelivered (at_most_once): %s", location(message), reason)
-        if self._reporter is not None:
+        if not self._queues:
             self._reporter.failed(message, message.attempt, reason, None)
+
+    def record(
+        self, message: Delivered[Any], reason: str, then: Callable[[CorgiError | None], None], *, dead_letter: bool
+    ) -> None:
+        """Record a failure without settling the message. ``then`` receives the outcome of writing the dead letter."""
+
+        async def write() -> None:
+            topic, fields = self._writer.dead_letter(message, reason)
+            try:
+                await self._writer.publish(message, topic, await self._writer.place(message, topic, fields))
+            except CorgiError as error:
+                self._writer.invalidate()
+                logger.warning("%s could not be copied to %s: %s", location(message), topic, error)
+                then(error)
+            else:
+                self._reporter.failed(message, message.attempt, reason, None, dead=True)
+                then(None)
+
+        if dead_letter:
+            task = self._track(write())
+            task.add_done_callback(lambda _: then(CorgiError("closed", "the consumer closed during the write")))
+        else:
+            self._reporter.failed(message, message.attempt, reason, None)
+            then(None)
 
     def commit_refused(self) -> None:
         """Publish copies separately for a while, because the cluster has refused a commit that contained one."""
@@ -103,8 +128,7 @@ class FailureHandler:
         finally:
             for task in self._moves:
                 task.cancel()
-        if self._reporter is not None:
-            await self._reporter.close()
+        await self._reporter.close()
 
     def _start_move(
         self,
@@ -115,9 +139,13 @@ class FailureHandler:
         reason: str,
         delay_s: float | None,
     ) -> None:
-        task = self._shell.loop.create_task(self._move(leases, message, topic, fields, reason, delay_s))
+        _ = self._track(self._move(leases, message, topic, fields, reason, delay_s))
+
+    def _track(self, write: Coroutine[Any, Any, None]) -> asyncio.Task[None]:
+        task = self._shell.loop.create_task(write)
         self._moves[task] = False
         task.add_done_callback(self._moves.pop)
+        return task
 
     async def _move(
         self,

@@ -50,6 +50,17 @@ class QueueOptions(TypedDict, total=False):
     session_timeout: Duration
 
 
+class ReceiverOptions(TypedDict, total=False):
+    """Keyword arguments of ``Corgi.receiver``."""
+
+    prefetch: int
+    attempts: int | None
+    backoff: Duration
+    backoff_max: Duration
+    session_timeout: Duration
+    deliver_exhausted: bool
+
+
 class GroupOptions(QueueOptions, total=False):
     """Keyword arguments of ``Corgi.subscribe`` with a consumer group. ``Corgi.run`` documents them."""
 
@@ -105,7 +116,7 @@ def consume_options(
     retry: str = "place",
 ) -> ConsumeOptions:
     """Validate the user's arguments. Raises "invalid-argument" or "invalid-topic-name"."""
-    names = _topic_names(topics)
+    names = topic_names(topics)
     one_of(semantics, "semantics", ("at_least_once", "at_most_once", "exactly_once"))
     group, instance = _member_names(group, instance, mode)
     shared = one_of(sharing, "sharing", ("partition", "key")) == "key"
@@ -150,12 +161,13 @@ def check_prefetch_bytes(value: int) -> int:
     return value
 
 
-def _topic_names(topics: str | Iterable[str]) -> tuple[str, ...]:
+def topic_names(topics: str | Iterable[str], *, allow_empty: bool = False) -> tuple[str, ...]:
+    """Validate a topic name or a list of them. Raises "invalid-argument" or "invalid-topic-name"."""
     given: object = (topics,) if isinstance(topics, str) else topics
     if not isinstance(given, Iterable):
         raise CorgiError("invalid-argument", f"topic must be a name or a list of names, not {topics!r}")
     names = tuple(dict.fromkeys([topic_name(one) for one in given]))
-    if not names:
+    if not names and not allow_empty:
         raise CorgiError("invalid-argument", "the list of topics is empty")
     return names
 

@@ -73,12 +73,15 @@ def even_credit(budget: int, partitions: int) -> int:
 class Prefetch:
     """The credits of one worker. ``checks`` counts the calls of ``check``."""
 
-    def __init__(self, partitions: Sequence[CreditedPartition], concurrency: int, bytes_max: int) -> None:
+    def __init__(
+        self, partitions: Sequence[CreditedPartition], concurrency: int, bytes_max: int, limit: int = 0
+    ) -> None:
+        """``limit`` is the largest budget. By default it leaves several messages waiting for each handler."""
         self.checks = 0
         self._usage = {partition: _Usage() for partition in partitions}
         self._concurrency = concurrency
         self._bytes_max = bytes_max
-        self._budget = prefetch_limit(concurrency)
+        self._budget = self._limit = limit or prefetch_limit(concurrency)
         self._share = even_credit(self._budget, len(partitions))
         self._paused: deque[CreditedPartition] = deque()
         self._started = 0  # since the last check
@@ -93,14 +96,17 @@ class Prefetch:
 
     def delivered(self, partition: CreditedPartition, count: int, size: int) -> None:
         """Record a delivery of ``count`` messages in ``size`` bytes."""
-        usage = self._usage[partition]
+        usage = self._usage.get(partition)
+        if usage is None:  # a delivery that was in transit when the partition was deselected
+            return
         usage.peak = max(usage.peak, partition.held_count)
         if count:
             self._message_bytes = (self._message_bytes + size / count) / 2
 
     def started(self, partition: CreditedPartition) -> None:
         self._started += 1
-        self._usage[partition].started_at = self.checks
+        if (usage := self._usage.get(partition)) is not None:
+            usage.started_at = self.checks
 
     def starved(self) -> None:
         """Record that a free handler found no message."""
@@ -121,7 +127,7 @@ class Prefetch:
         overloaded = bool(waits) and self.checks - min(waits) > WAIT_CHECKS
         budget = sustainable if overloaded else max(self._budget, sustainable)
         by_size = max(self._concurrency, int(self._bytes_max / self._message_bytes))
-        self._budget = min(budget, prefetch_limit(self._concurrency), by_size)
+        self._budget = min(budget, self._limit, by_size)
         if overloaded:
             self._pause()
         else:

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import logging
 from collections import deque
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import Any, Protocol
 
 from corgi.base.errors import CorgiError, error_from_number
@@ -32,6 +32,8 @@ logger = logging.getLogger("corgi.client")
 ENTRIES_MAX = 5_000  # acknowledgements, and as many retries, in one request
 SETTLE_TIMEOUT_S = 30.0
 REFUSED_DELAY_S = 1.0  # before a message whose settlement was refused is given back for redelivery
+
+Watcher = Callable[[CorgiError | None], None]
 
 
 class QueueMessage(Delivered[Any], gc=True):
@@ -70,6 +72,7 @@ class QueuePartition:
         open: The leased and unsettled messages, by offset.
         ready: Messages that may start, in order.
         orphans: Offsets of unstarted messages whose previous consumer died.
+        watchers: Callbacks for the outcome of the next settlement of an offset.
     """
 
     def __init__(
@@ -83,6 +86,8 @@ class QueuePartition:
         self.open: dict[int, QueueMessage] = {}
         self.ready: deque[QueueMessage] = deque()
         self.orphans: set[int] = set()
+        self.watchers: dict[int, Watcher] = {}
+        self._release_watchers: list[Watcher] = []
         self._shell = shell
         self._events = events
         self._followers: dict[bytes, deque[QueueMessage]] = {}  # by key, for each queue that has a head here
@@ -131,6 +136,7 @@ class QueuePartition:
             self._shell.core.queue_workers.renew(self.work)
         else:
             self._reattaching = False
+            self._report_releases(None)
         self._events.attached(self)
 
     def lost(self) -> None:
@@ -139,10 +145,14 @@ class QueuePartition:
             state.clear()
         for unsent in (self._acks, self._retries, self._refused):
             unsent.clear()
+        if self.watchers:
+            error = CorgiError("not-delivered", f"the lease on the messages of {self.topic!r} has ended")
+            self._report(self.watchers.keys() - self._in_flight, error)
         self._events.lost(self, count)
 
     def failed(self, error: CorgiError) -> None:
         self._reattaching = False
+        self.abandon(error)
         self.lost()
         self._events.fail(error)
 
@@ -237,6 +247,21 @@ class QueuePartition:
         self._failed_queues[key] = message.offset
         self._flush_soon()
 
+    def release(self, message: Delivered[Any], then: Watcher) -> None:
+        """Return a leased message, and the rest of its queue, without counting an attempt."""
+        returned = {one.offset for one in (message, *self._followers.pop(message.key or b"", ()))}
+        for offset in returned:
+            del self.open[offset]
+        self.orphans -= returned
+        self._release_watchers.append(then)
+        self._events.left(self, returned)
+        self.set_credit(self.credit)
+
+    def abandon(self, error: CorgiError) -> None:
+        """Fail all watchers, because the attachment has ended."""
+        self._report(list(self.watchers), error)
+        self._report_releases(error)
+
     async def commit(self, message: Delivered[Any], results: Sequence[Result], dead_reason: str | None) -> bool:
         """Acknowledge one message atomically with its results. Return whether its lease lasted. Raises CorgiError."""
         records: dict[tuple[TopicId, int], list[Any]] = {}
@@ -263,6 +288,7 @@ class QueuePartition:
             del self.open[offset]
         self.commits += 1
         self._acknowledged(number, term)
+        self._report((offset,), None)
         self._events.left(self, (offset,))
         return leased
 
@@ -307,7 +333,10 @@ class QueuePartition:
                 self._forget(offsets)
                 if error is not None:
                     self._warn(len(offsets), error)
-                partial = isinstance(answer, SettleMessagesReply) and answer.refused
+                partial = answer.refused if isinstance(answer, SettleMessagesReply) else ()
+                if self.watchers:
+                    self._report(partial, CorgiError("offset-out-of-range", "the message is no longer stored"))
+                    self._report(offsets, error)
                 if error is not None or partial or (retries and self.work.number != number):
                     self._shell.core.queue_workers.renew(self.work)
                 else:
@@ -326,6 +355,7 @@ class QueuePartition:
             self._retries = {**retries, **self._retries}  # type: ignore[dict-item]
             return
         self._warn(1, error)
+        self._report(offsets, error)
         self._refused |= offsets
         self._shell.loop.call_later(REFUSED_DELAY_S, self._release_refused, offsets)
 
@@ -334,6 +364,16 @@ class QueuePartition:
             self._refused -= offsets
             self._forget(offsets)
             self._shell.core.queue_workers.renew(self.work)
+
+    def _report(self, offsets: Iterable[int], error: CorgiError | None) -> None:
+        for offset in offsets:
+            if (watcher := self.watchers.pop(offset, None)) is not None:
+                watcher(error)
+
+    def _report_releases(self, error: CorgiError | None) -> None:
+        watchers, self._release_watchers = self._release_watchers, []
+        for watcher in watchers:
+            watcher(error)
 
     def _forget(self, offsets: frozenset[int]) -> None:
         for key in [key for key, offset in self._failed_queues.items() if offset in offsets]:

@@ -54,10 +54,14 @@ class QueueSource:
         concurrency: int = 1,
         prefetch_bytes: int = 0,
         starts: Mapping[tuple[str, int], int] | None = None,
+        exact: bool = False,
+        deliver_exhausted: bool = False,
     ) -> None:
         """Attach to all partitions of ``routes``, or only to the one that stores ``queue``.
 
         ``starts`` gives the first offset of a new consumer group by topic and partition. The default is the oldest.
+        With ``exact``, nothing is attached until ``select`` is called. With ``deliver_exhausted``, a message that has
+        no attempts left is delivered instead of being dead-lettered.
         """
         self.error = shell.core.refusal
         self._shell = shell
@@ -72,22 +76,45 @@ class QueueSource:
         self._timer: asyncio.TimerHandle | None = None
         self._closing = False
         self._lost = 0
+        self._deliver_exhausted = deliver_exhausted
+        self._settler = settler
+        self._worker = f"{shell.process_name[:200]}-{shell.token()}"
+        self._session_ms = session_ms
         wanted = [
             (route, number)
             for route in routes
             for number in (range(route.partitions) if queue is None else [route.keyed[queue]])
         ]
         credit = even_credit(prefetch_limit(concurrency), len(wanted)) if queue is None else READER_CREDIT
-        worker = f"{shell.process_name[:200]}-{shell.token()}"
         self.partitions: list[QueuePartition] = []
         for route, number in wanted:
-            start = Offset((starts or {}).get((route.name, number), -1))
-            spec = WorkerSpec(
-                route.topic, number, int(route.groups[number]), group, worker, credit, queue, session_ms, start
-            )
-            self.partitions.append(QueuePartition(shell, route.name, spec, self, settler))
-        self._prefetch = Prefetch(self.partitions, concurrency, prefetch_bytes) if queue is None else None
+            self._attach(route, number, credit, queue, (starts or {}).get((route.name, number), -1))
+        pooled = queue is None and not exact
+        self._prefetch = Prefetch(self.partitions, concurrency, prefetch_bytes) if pooled else None
         shell.on_close[self.close] = None
+
+    def select(self, routes: Sequence[TopicRoute], limit: int) -> None:
+        """Share a budget of ``limit`` messages among the partitions of ``routes``.
+
+        Other partitions stay attached without credit, so that their started messages can be settled.
+        """
+        if self._closing:
+            return
+        wanted = {(route.topic, number): route for route in routes for number in range(route.partitions)}
+        credit = even_credit(limit, len(wanted))
+        selected = []
+        for partition in self.partitions:
+            spec = partition.work.spec
+            chosen = wanted.pop((spec.topic, spec.partition), None) is not None
+            selected += [partition] * chosen
+            if partition.credit != credit * chosen or (not chosen and partition.has_unstarted):
+                partition.set_credit(credit * chosen, return_unstarted=True)
+        selected += [self._attach(route, number, credit) for (_, number), route in wanted.items()]
+        checks = 0 if self._prefetch is None else self._prefetch.checks
+        self._prefetch = Prefetch(selected, limit, 0, limit) if limit else None
+        if self._prefetch is not None:
+            self._prefetch.checks = checks
+            self._check_soon()
 
     # Source
 
@@ -153,13 +180,14 @@ class QueueSource:
         finally:
             for partition in self.partitions:
                 self._shell.core.queue_workers.end(partition.work)
+                partition.abandon(CorgiError("closed", "the consumer closed before the settlement was stored"))
             self.fail(CorgiError("closed", "the consumer is closed"))
 
     # PartitionEvents
 
     def reached_head(self, message: QueueMessage) -> None:
         partition: QueuePartition = message.held
-        if message.attempt > self._failures.policy.attempts:
+        if message.attempt > self._failures.policy.attempts and not self._deliver_exhausted:
             self._failures.fail(self, message, Rejected(NO_ATTEMPTS_LEFT))
         elif partition.orphans and message.offset in partition.orphans:
             partition.orphans.discard(message.offset)
@@ -170,8 +198,7 @@ class QueueSource:
     def delivered(self, partition: QueuePartition, count: int, size: int) -> None:
         if self._prefetch is not None:
             self._prefetch.delivered(partition, count, size)
-            if self._timer is None and not self._closing:
-                self._timer = self._shell.loop.call_later(CHECK_INTERVAL_S, self._check, self._prefetch)
+            self._check_soon()
         self._listener.notify(len(partition.ready))
 
     def attached(self, partition: QueuePartition) -> None:
@@ -197,6 +224,16 @@ class QueueSource:
 
     # Internals
 
+    def _attach(
+        self, route: TopicRoute, number: int, credit: int, queue: bytes | None = None, start: int = -1
+    ) -> QueuePartition:
+        spec = WorkerSpec(
+            route.topic, number, int(route.groups[number]), self._group, self._worker, credit, queue, self._session_ms,
+            Offset(start),
+        )  # fmt: skip
+        self.partitions.append(QueuePartition(self._shell, route.name, spec, self, self._settler))
+        return self.partitions[-1]
+
     def _make_ready(self, message: QueueMessage) -> None:
         partition: QueuePartition = message.held
         partition.make_ready(message, 0 if self._prefetch is None else self._prefetch.checks)
@@ -208,10 +245,16 @@ class QueueSource:
         self._make_ready(message)
         self._listener.notify()
 
-    def _check(self, prefetch: Prefetch) -> None:
-        prefetch.check(idle=self._listener.idle)
-        active = prefetch.active and self.error is None
-        self._timer = self._shell.loop.call_later(CHECK_INTERVAL_S, self._check, prefetch) if active else None
+    def _check_soon(self) -> None:
+        if self._timer is None and not self._closing and self.error is None:
+            self._timer = self._shell.loop.call_later(CHECK_INTERVAL_S, self._check)
+
+    def _check(self) -> None:
+        self._timer = None
+        if self._prefetch is not None:
+            self._prefetch.check(idle=self._listener.idle)
+            if self._prefetch.active:
+                self._check_soon()
 
     async def _commit(self, message: Delivered[Any], results: Sequence[Result], dead_reason: str | None) -> bool:
         """Store an acknowledgement, retrying while the lease lasts. Return whether it was stored under that lease."""

@@ -142,6 +142,10 @@ class Attachment:
         """How long after a confirmed heartbeat it keeps its in-flight messages."""
         return self.spec.session_ms / 1000 * HELD_SHARE - LEASE_CHECK_S
 
+    def trusted_at(self, now: float) -> bool:
+        """Return whether the lease is valid at this time. This only reads, so any thread may call it."""
+        return now - self.confirmed_at <= self.held_s
+
 
 class QueueWorkers:
     """All queue workers of a client."""

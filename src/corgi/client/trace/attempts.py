@@ -38,9 +38,10 @@ class _Report(NamedTuple):
     attempt: int
     error: str
     retry_in_s: float | None
+    dead: bool
 
     def as_of(self, now: float) -> FailedAttempt:
-        outcome = DROPPED if self.retry_in_s is None else RETRIED
+        outcome = DEAD if self.dead else DROPPED if self.retry_in_s is None else RETRIED
         retry_ms = int(min((self.retry_in_s or 0) * 1000, DURATION_MS_MAX))
         age_ms = int((now - self.failed_at) * 1000)
         return FailedAttempt(self.offset, self.attempt, self.error, outcome, retry_ms, age_ms)
@@ -58,7 +59,9 @@ class FailureReporter:
         self._paused_until = 0.0
         self._idle = asyncio.Event()
 
-    def failed(self, message: Message[Any], attempt: int, error: str, retry_in_s: float | None) -> None:
+    def failed(
+        self, message: Message[Any], attempt: int, error: str, retry_in_s: float | None, *, dead: bool = False
+    ) -> None:
         """Report that an attempt to handle ``message`` failed. ``retry_in_s`` is None if there will be no retry."""
         now = self._shell.loop.time()
         route = self._shell.core.routing.topics.get(message.topic)
@@ -70,7 +73,7 @@ class FailureReporter:
         if partition not in self._queues:
             self._queues[partition] = []
             self._shell.before_end(partial(self._send, partition))
-        self._queues[partition].append(_Report(now, message.offset, attempt, error_text(error), retry_in_s))
+        self._queues[partition].append(_Report(now, message.offset, attempt, error_text(error), retry_in_s, dead))
         self._buffered += 1
 
     async def close(self) -> None:

@@ -1,0 +1,84 @@
+"""The synchronous pull receiver. Receiving and settling do not wait for the event loop's thread."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Iterable, Iterator
+from contextlib import suppress
+from types import TracebackType
+from typing import Generic, Self, TypeVar
+
+from corgi.base.errors import CorgiError
+from corgi.client.arguments import Duration
+from corgi.client.blocking.loop_thread import LoopThread
+from corgi.client.consume.received import Received
+from corgi.client.consume.receiver import Receiver as AsyncReceiver
+from corgi.client.consume.receiver import receive_timeout
+
+V = TypeVar("V")
+
+
+class Receiver(Generic[V]):
+    """The synchronous form of `corgi.Receiver`. Any thread may call it. Use it with `with`, or call `close()`."""
+
+    def __init__(self, thread: LoopThread, receiver: AsyncReceiver[V]) -> None:
+        self._thread = thread
+        self._receiver = receiver
+        self._pump = receiver._pump
+        thread.call(receiver.__aenter__)
+
+    @property
+    def topics(self) -> tuple[str, ...]:
+        return self._receiver.topics
+
+    @property
+    def prefetch(self) -> int:
+        return self._receiver.prefetch
+
+    def receive(self, limit: int = 1, timeout: Duration | None = None) -> list[Received[V]]:
+        """Return up to `limit` messages as soon as there is one, or an empty list after `timeout`."""
+        self._thread.check_process()
+        timeout_s = receive_timeout(limit, timeout)
+        deadline = time.monotonic() + (timeout_s or 0)
+        while not (messages := self._pump.take(limit, timeout_s)):
+            if timeout_s is not None and (timeout_s := deadline - time.monotonic()) <= 0:
+                break
+        return messages
+
+    def fileno(self) -> int:
+        """Return a descriptor that is readable while `receive` would not wait. Do not read it."""
+        return self._receiver.fileno()
+
+    def set_prefetch(self, prefetch: int) -> None:
+        self._thread.call_sync(lambda: self._receiver.set_prefetch(prefetch))
+
+    def set_topics(self, topics: str | Iterable[str]) -> None:
+        self._thread.call(lambda: self._receiver.set_topics(topics))
+
+    def ready(self) -> None:
+        self._thread.call(self._receiver.ready)
+
+    def close(self) -> None:
+        """Store the pending settlements, and return all unsettled messages without counting an attempt."""
+        with suppress(CorgiError):  # the client is closed
+            self._thread.call(self._receiver.close)
+        self._pump.inbox.close()
+
+    def __iter__(self) -> Iterator[Received[V]]:
+        return self
+
+    def __next__(self) -> Received[V]:
+        try:
+            return self.receive()[0]
+        except CorgiError:
+            if self._pump.closing:
+                raise StopIteration from None
+            raise
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(
+        self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
+    ) -> None:
+        self.close()
