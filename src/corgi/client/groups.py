@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Container, Iterable, Mapping, Sequence
+from collections.abc import Collection, Container, Iterable, Mapping, Sequence
 from contextlib import suppress
 
 import msgspec
@@ -147,6 +147,7 @@ class Groups:
     def __init__(self, shell: Shell, topics: Topics) -> None:
         self._shell = shell
         self._topics = topics
+        self._topic_names: dict[int, str] = {}  # by id, as of the last request for all topics
 
     async def list(self, *, timeout: Duration = "10s") -> list[GroupSummary]:
         """Return all consumer groups, sorted by name.
@@ -187,8 +188,7 @@ class Groups:
             timeout_s=timeout_s,
         )
         sessions = await ask_each_node(self._shell, Sessions(name), SessionsReply)
-        metadata = await ask_for(self._shell, Metadata(None), MetadataReply)
-        topics = {int(info.topic): info for info in metadata.topics if not info.error}
+        topics = await self._topics_by_id(_topic_ids(reply, sessions))
         names = {topic: info.name for topic, info in topics.items()}
         living = {m.member for m in reply.members}
         members = [GroupMember(m.member, m.instance, m.client, m.topics, m.silent_ms) for m in reply.members]
@@ -277,6 +277,15 @@ class Groups:
             ok_if_repeated="unknown-group",
         )
 
+    async def _topics_by_id(self, wanted: Collection[int]) -> dict[int, TopicInfo]:
+        """Return the metadata of these topics. All topics are requested only if a name is not known yet."""
+        if all(topic in self._topic_names for topic in wanted):
+            reply = await ask_for(self._shell, Metadata(tuple([self._topic_names[t] for t in wanted])), MetadataReply)
+        else:
+            reply = await ask_for(self._shell, Metadata(None), MetadataReply)
+            self._topic_names = {int(info.topic): info.name for info in reply.topics if not info.error}
+        return {int(info.topic): info for info in reply.topics if not info.error and info.topic in wanted}
+
     async def _hidden(self, units: Sequence[GroupUnit], topics: Mapping[str, TopicInfo]) -> set[GroupUnit]:
         """Return the units whose lag consists only of transaction markers and aborted records.
 
@@ -327,6 +336,11 @@ class Groups:
             return dict.fromkeys(numbers, to)
         found = await self._topics.offsets(info.name, to)
         return {number: found[number] for number in numbers}
+
+
+def _topic_ids(reply: DescribeGroupReply, sessions: Sequence[SessionsReply]) -> set[int]:
+    delivered = {session.topic for response in sessions for session in response.sessions}
+    return {*delivered, *[one.topic for one in reply.cursors], *[one.topic for one in reply.settled]}
 
 
 def _settled(one: SettledInfo, names: Mapping[int, str]) -> GroupUnit:

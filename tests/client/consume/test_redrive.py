@@ -149,3 +149,31 @@ async def test_retry_replays_where_settled_messages_are_deleted(mq: corgi.Corgi,
     await mq.publish(name, b"job", key="k")
     assert await (await reject(mq, name, 1)).retry() == (1, 0)
     assert await values(await reject(mq, name, 1)) == [b"job"]
+
+
+@pytest.mark.parametrize("operation", ["retry", "replay", "drop"])
+async def test_an_operation_resolves_only_the_selected_letters(mq: corgi.Corgi, name: str, operation: str) -> None:
+    await mq.topics.create(name, queues=True)
+    await mq.publish_many(name, [("k", b"%d" % n) for n in range(5)])
+    letters = await reject(mq, name, 5)
+    assert await getattr(letters, operation)(lambda letter: letter.value in (b"1", b"3")) == (2, 0)
+    assert [(one.offset, one.value) async for one in letters.unresolved()] == [(0, b"0"), (2, b"2"), (4, b"4")]
+    assert await letters.backlog() == [(0, ((0, 1), (2, 3), (4, 5)))]
+
+
+async def test_a_selection_with_more_ranges_than_a_commit_holds_loses_no_other_letter(
+    mq: corgi.Corgi, name: str
+) -> None:
+    await mq.topics.create(name)
+    await mq.topics.create(f"{name}.dead.{name}", colocate_with=name)
+    stored = [
+        corgi.Message(key=b"k", value=b"%d" % n, timestamp=n, headers=(("corgi-error", b"%d" % (n % 3)),))
+        for n in range(4_500)
+    ]
+    await mq.publish_many(f"{name}.dead.{name}", stored)
+    letters = mq.open_dead_letters(name, name)
+    assert await letters.replay(lambda letter: redrive.error_of(letter) == "0") == (1_500, 0)
+    assert await letters.drop(lambda letter: redrive.error_of(letter) == "2") == (1_500, 0)
+    assert [message.value async for message in mq.replay(name)] == [one.value for one in stored[::3]]
+    left = sorted([(one.timestamp, one.key, one.value, one.headers) async for one in letters.unresolved()])
+    assert left == [(one.timestamp, one.key, one.value, one.headers) for one in stored[1::3]]

@@ -3,6 +3,9 @@
 Letters are never deleted. A bookkeeping consumer group, ``GROUP.replay``, commits the offsets of those that are
 resolved. An operation covers only the letters that exist when it starts, so a message that fails again during the
 operation is listed again afterwards.
+
+A commit holds a limited number of offset ranges. When a selection alternates with other letters too often to be
+recorded, the transaction also moves those other letters to the end of their partition, where they stay unresolved.
 """
 
 from __future__ import annotations
@@ -16,6 +19,7 @@ import msgspec
 from corgi.base import dead_letters as letters
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
+from corgi.base.offset_ranges import committed, difference
 from corgi.base.records import RecordFields, encode_batch
 from corgi.client.arguments import NAME_MAX, group_name, topic_name
 from corgi.client.consume.dead_letters import publish_batch
@@ -33,8 +37,12 @@ from corgi.wire.group_messages import CursorInfo, Cursors, CursorsReply
 
 CHUNK_LETTERS = 500  # resolved by one commit
 CHUNK_BYTES = 512 * 1024
+SPARSE_RANGES_MAX = 250  # beyond this many ranges, the letters between selected ones are moved
+
+assert SPARSE_RANGES_MAX + CHUNK_LETTERS < RANGES_MAX
 
 Letter = Message[bytes]
+Selection = Callable[[Letter], bool]
 # Acts on a chunk, directly or in the transaction that resolves it, and returns the letters that it could not resolve.
 _Action = Callable[[Sequence[Letter], Atomic], Awaitable[list[Letter]]]
 
@@ -46,16 +54,40 @@ class Outcome(NamedTuple):
     remaining: int
 
 
+class Backlog(NamedTuple):
+    """The unresolved letters of one partition, as ascending ranges of offsets ``[first, end)``."""
+
+    partition: int
+    ranges: tuple[tuple[int, int], ...]
+
+    @property
+    def size(self) -> int:
+        """The number of offsets. It includes transaction markers, so there may be fewer letters."""
+        return sum(end - first for first, end in self.ranges)
+
+
 def header_number(letter: Letter, name: str) -> int:
     """Return a numeric header of a dead letter, or -1 if it is missing or invalid."""
     text = letter.header(name) or b""
     return int(text[:18]) if text.isdigit() else -1
 
 
+def error_of(letter: Letter) -> str:
+    """Return the reason why a message was dead-lettered."""
+    return (letter.header(letters.ERROR) or b"").decode(errors="replace")
+
+
 class Redrive:
-    """The dead letters of one topic and consumer group. All methods raise "unknown-topic" and "unknown-group"."""
+    """The dead letters of one topic and consumer group. All methods raise "unknown-topic" and "unknown-group".
+
+    An operation covers the letters for which ``select`` returns True, or all of them. It can be cancelled at any time.
+
+    Attributes:
+        resolved: How many letters the operations of this object have resolved so far.
+    """
 
     def __init__(self, shell: Shell, publisher: Publisher, topic: str, group: str) -> None:
+        self.resolved = 0
         self._shell = shell
         self._topics = Topics(shell)
         self._blocks = AtomicBlocks(shell, publisher)
@@ -73,25 +105,32 @@ class Redrive:
                 for letter in chunk:
                     yield letter
 
-    async def drop(self) -> Outcome:
-        """Resolve all letters without handling them."""
+    async def backlog(self) -> list[Backlog]:
+        """Return the offsets of the unresolved letters in each partition, without reading the letters."""
+        return [
+            Backlog(one.partition, difference(((one.start, one.end),), committed(max(one.offset, 0), one.ranges)))
+            for one in await self._cursors()
+        ]
+
+    async def drop(self, select: Selection | None = None) -> Outcome:
+        """Resolve letters without handling them."""
 
         async def nothing(_chunk: Sequence[Letter], _tx: Atomic) -> list[Letter]:
             return []
 
-        return await self._resolve(nothing, CHUNK_BYTES)
+        return await self._resolve(nothing, CHUNK_BYTES, select)
 
-    async def replay(self) -> Outcome:
+    async def replay(self, select: Selection | None = None) -> Outcome:
         """Publish each letter to its topic again. Letters that the topic does not accept remain."""
         route = await route_of(self._shell, self._topic)
-        return await self._resolve(self._republish, min(CHUNK_BYTES, route.batch_bytes_max - HEADER_BYTES))
+        return await self._resolve(self._republish, min(CHUNK_BYTES, route.batch_bytes_max - HEADER_BYTES), select)
 
-    async def retry(self) -> Outcome:
+    async def retry(self, select: Selection | None = None) -> Outcome:
         """Have only this group handle the original messages again. Letters whose original is gone remain."""
         config = (await route_of(self._shell, self._topic)).info.config
         if config.get("cleanup") == "settled" and config.get("cleanup_groups") == self._group:
-            return await self.replay()  # the originals are deleted, and no other group depends on the topic
-        return await self._resolve(self._reopen, CHUNK_BYTES)
+            return await self.replay(select)  # the originals are deleted, and no other group depends on the topic
+        return await self._resolve(self._reopen, CHUNK_BYTES, select)
 
     # Progress
 
@@ -115,7 +154,7 @@ class Redrive:
         chunk: list[Letter] = []
         size = 0
         async for piece in replay_pieces(self._shell, self._topics, self._dead_topic, start, end, None, True):
-            for letter in map(_unwrapped, piece):
+            for letter in map(unwrapped, piece):
                 letter_size = letters.size_of(_fields(letter))
                 if chunk and (len(chunk) >= CHUNK_LETTERS or size + letter_size > bytes_max):
                     yield chunk
@@ -126,17 +165,29 @@ class Redrive:
         if chunk:
             yield chunk
 
-    async def _resolve(self, action: _Action, bytes_max: int) -> Outcome:
+    async def _resolve(self, action: _Action, bytes_max: int, select: Selection | None) -> Outcome:
         resolved = remaining = 0
         for cursor in await self._cursors():
+            dead = await route_of(self._shell, self._dead_topic)
+            bytes_max = bytes_max if select is None else min(bytes_max, dead.batch_bytes_max - HEADER_BYTES)
             progress, version = _progress(cursor), cursor.version
             async for chunk in self._chunks(cursor, progress, bytes_max):
-                if len(progress.checkpoint()[1]) + len(chunk) >= RANGES_MAX:  # it might not be recorded
-                    remaining += len(chunk)
+                chosen = chunk if select is None else [letter for letter in chunk if select(letter)]
+                if not chosen:
                     continue
+                recorded = len(progress.checkpoint()[1])
+                if recorded + len(chosen) >= RANGES_MAX:  # it might not be recorded
+                    remaining += len(chosen)
+                    continue
+                moved = _to_move(chunk, chosen, SPARSE_RANGES_MAX - recorded, dead)
                 async with self._blocks.block("", "60s") as tx:
-                    failed = {letter.offset for letter in await action(chunk, tx)}
-                    for letter in chunk:
+                    failed = {letter.offset for letter in await action(chosen, tx)}
+                    for letter in moved:
+                        tx.publish(
+                            self._dead_topic, letter.value, key=letter.key, headers=letter.headers,
+                            timestamp=letter.timestamp, partition=letter.partition,
+                        )  # fmt: skip
+                    for letter in (*chosen, *moved):
                         if letter.offset not in failed:
                             progress.done(letter.offset)
                     offset, ranges = progress.checkpoint()
@@ -146,7 +197,8 @@ class Redrive:
                         version=version, owner_epoch=cursor.owner_epoch, member=cursor.member, ranges=ranges,
                     )  # fmt: skip
                 version += 1
-                resolved += len(chunk) - len(failed)
+                resolved += len(chosen) - len(failed)
+                self.resolved += len(chosen) - len(failed)
                 remaining += len(failed)
         return Outcome(resolved, remaining)
 
@@ -226,11 +278,23 @@ def _progress(cursor: CursorInfo) -> Progress:
     return Progress(offset, [(max(first, offset), end) for first, end in cursor.ranges if end > offset])
 
 
+def _to_move(chunk: Sequence[Letter], chosen: Sequence[Letter], ranges_left: int, dead: TopicRoute) -> list[Letter]:
+    """Return the other letters of the chunk, if resolving only the chosen ones would take too many ranges."""
+    if len(chosen) == len(chunk) or "compact" in dead.info.config.get("cleanup", ""):
+        return []  # under compaction, a moved letter would replace a newer one with the same key
+    offsets = {letter.offset for letter in chosen}
+    if sum(offset - 1 not in offsets for offset in offsets) <= ranges_left:
+        return []
+    bytes_max = min(CHUNK_BYTES, dead.batch_bytes_max)
+    return [letter for letter in chunk if letter.offset not in offsets and letters.fits(_fields(letter), bytes_max)]
+
+
 def _fields(letter: Letter) -> RecordFields:
     return letter.key, letter.value, list(letter.headers), letter.timestamp
 
 
-def _unwrapped(letter: Letter) -> Letter:
+def unwrapped(letter: Letter) -> Letter:
+    """Return a letter with its original key, value and headers, however it is stored."""
     if letter.header(letters.WRAPPED) is None:
         return letter
     key, value, headers, _ = letters.unwrap(_fields(letter))
