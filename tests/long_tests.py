@@ -30,7 +30,7 @@ LONG = (
     "test_warm_cluster",
     "test_sqlalchemy",
     "test_runner_contract",
-    "test_receiver",
+    "test_pull_receiver",
     "test_dev",
     "test_node_process",
     "test_local_cluster",
