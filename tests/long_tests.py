@@ -65,4 +65,5 @@ LONG = (
     "test_staged_transactions",
     "test_shutdown",
     "test_repair",
+    "test_gateway_guard",
 )

@@ -24,6 +24,7 @@ Code = Literal[
     "too-many-partitions", "too-many-groups", "too-many-members", "too-many-subscriptions", "timer-over",
     "member-epoch-over", "node-id-in-use",
     "spool-full",
+    "request-too-large", "not-found", "method-not-allowed", "origin-refused", "unsupported-media-type",
 ]  # fmt: skip
 
 
@@ -142,6 +143,13 @@ _ROWS: tuple[ErrorKind, ...] = (
 "(corgi node invite)"),
     ErrorKind(80, "spool-full", True, "There is no quorum, and the node's spool is full.",
               "restart the other nodes (see: corgi status), or add disk space and raise spool_bytes"),
+    ErrorKind(109, "request-too-large", False, "The HTTP request exceeds a size limit of the gateway.", "send less data per request"),
+    ErrorKind(110, "not-found", False, "The gateway has no resource at this path.", "check the path and its IDs; /openapi.json lists the operations"),
+    ErrorKind(111, "method-not-allowed", False, "The resource does not support this HTTP method.", "use a method from the Allow header"),
+    ErrorKind(112, "origin-refused", False, "The gateway does not accept requests for this host name or from this site.",
+              "start the gateway with --allow-host or --allow-origin"),
+    ErrorKind(113, "unsupported-media-type", False, "The gateway cannot read a request body of this type or encoding.",
+              "send an uncompressed body of a type that /openapi.json lists"),
 )  # fmt: skip
 
 BY_NUMBER: dict[int, ErrorKind] = {row.number: row for row in _ROWS}

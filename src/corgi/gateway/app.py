@@ -1,0 +1,70 @@
+"""The application factory."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator
+from typing import Any
+
+from litestar import Litestar, Request, get
+from litestar.config.cors import CORSConfig
+from litestar.di import Provide
+from litestar.types import ControllerRouterHandler
+
+from corgi.client.corgi import Corgi
+from corgi.gateway.context import Gateway
+from corgi.gateway.limits import BODY_BYTES_MAX
+from corgi.gateway.problems import problem_response
+
+SWEEP_S = 5.0
+
+
+def create_app(gateway: Gateway) -> Litestar:
+    """Build the application. Serve it behind ``guard.Guard``, as ``serving.serve`` does.
+
+    A handler can take the argument ``mq``, which is the caller's client.
+    """
+
+    async def client(request: Request[Any, Any, Any]) -> Corgi:
+        return await gateway.client(request)
+
+    handlers: list[ControllerRouterHandler] = [livez]
+    lifespans: list[Any] = [_maintained(gateway)]  # they are left in reverse order, so the pool closes last
+    return Litestar(
+        handlers,
+        lifespan=lifespans,
+        dependencies={"mq": Provide(client)},
+        exception_handlers={Exception: problem_response},
+        cors_config=_cors(gateway),
+        request_max_body_size=BODY_BYTES_MAX,
+        openapi_config=None,
+        logging_config=None,
+    )
+
+
+@get("/livez", status_code=204, include_in_schema=False)
+async def livez() -> None:
+    """Answer as long as the gateway's event loop runs, whatever the state of the cluster."""
+
+
+@contextlib.asynccontextmanager
+async def _maintained(gateway: Gateway) -> AsyncIterator[None]:
+    async def sweep() -> None:
+        while True:
+            await asyncio.sleep(SWEEP_S)
+            gateway.pool.sweep(asyncio.get_running_loop().time())
+
+    sweeping = asyncio.create_task(sweep())
+    try:
+        yield
+    finally:
+        sweeping.cancel()
+        await asyncio.wait([sweeping])
+        await gateway.pool.close()
+
+
+def _cors(gateway: Gateway) -> CORSConfig | None:
+    """Other origins must send a token: they may not read responses to requests with the console's cookie."""
+    origins = list(gateway.options.allowed_origins)
+    return CORSConfig(allow_origins=origins, expose_headers=["retry-after"]) if origins else None

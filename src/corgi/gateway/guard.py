@@ -1,0 +1,96 @@
+"""The outermost ASGI layer: protection against other sites' pages, and the release of each request's client.
+
+A gateway on the loopback may need no credentials, and a browser sends the console's cookie automatically. Two checks
+therefore keep other sites out:
+
+- The ``Host`` must be an IP address, ``localhost`` or a configured name. This defeats DNS rebinding.
+- A request that a browser marks as coming from another origin is refused, unless that origin is configured. Links to
+  the console still work.
+"""
+
+from __future__ import annotations
+
+import ipaddress
+from functools import lru_cache
+from typing import Any
+
+import msgspec
+from litestar.types import ASGIApp, Receive, Scope, Send
+
+from corgi.base.errors import CorgiError
+from corgi.gateway.context import Gateway
+from corgi.gateway.problems import PROBLEM_JSON, problem_headers, problem_of
+
+API_PREFIX = "/v1/"
+_OWN_SITE = (b"same-origin", b"none")  # values of Sec-Fetch-Site; "none" is a typed or bookmarked address
+
+
+class Guard:
+    """See the module."""
+
+    def __init__(self, app: ASGIApp, gateway: Gateway) -> None:
+        self._app = app
+        self._gateway = gateway
+        self._names = {name.lower() for name in (*gateway.options.allowed_hosts, gateway.options.host, "localhost")}
+        self._origins = {origin.lower().encode() for origin in gateway.options.allowed_origins}
+        self._host_allowed = lru_cache(64)(self._check_host)
+
+    async def __call__(self, scope: Scope, receive: Receive, send: Send) -> None:
+        refusal = self._refusal(scope)
+        if refusal is not None:
+            await _refuse(scope, send, refusal)
+            return
+        try:
+            await self._app(scope, receive, send)
+        finally:
+            self._gateway.finish(scope)
+
+    def _refusal(self, scope: Scope) -> CorgiError | None:
+        host, origin, site = b"", None, None
+        for name, value in scope["headers"]:
+            if name == b"host":
+                host = value
+            elif name == b"origin":
+                origin = value.lower()
+            elif name == b"sec-fetch-site":
+                site = value
+        if not self._host_allowed(host):
+            message = f"this gateway does not answer to the host name {host.decode('latin-1')!r}"
+            return CorgiError("origin-refused", message, hint="start the gateway with --allow-host NAME")
+        if site is None:  # not a browser, an older one, or a WebSocket
+            foreign = origin is not None and origin.partition(b"://")[2] != host.lower()
+        else:
+            foreign = site not in _OWN_SITE
+        if not foreign:
+            return None
+        if origin in self._origins if scope["path"].startswith(API_PREFIX) else _is_link(scope):
+            return None
+        message = f"requests from the origin {(origin or b'of another site').decode('latin-1')!r} are not allowed"
+        return CorgiError("origin-refused", message, hint="start the gateway with --allow-origin ORIGIN")
+
+    def _check_host(self, header: bytes) -> bool:
+        text = header.decode("latin-1").lower()
+        name = text[1:].partition("]")[0] if text.startswith("[") else text.partition(":")[0]
+        if name in self._names or "*" in self._names:
+            return True
+        try:
+            ipaddress.ip_address(name)
+        except ValueError:
+            return False
+        return True
+
+
+def _is_link(scope: Scope) -> bool:
+    """Return whether the request only opens a page. The router ignores repeated slashes, so this does too."""
+    return scope.get("method") in ("GET", "HEAD") and scope["path"].lstrip("/").partition("/")[0] != "v1"
+
+
+async def _refuse(scope: Scope, send: Any, error: CorgiError) -> None:
+    if "method" not in scope:
+        await send({"type": "websocket.close"})  # before the handshake, this is a 403
+        return
+    problem = problem_of(error)
+    headers = {**problem_headers(problem), "content-type": PROBLEM_JSON}
+    encoded = [(name.encode(), value.encode()) for name, value in headers.items()]
+    await send({"type": "http.response.start", "status": problem.status, "headers": encoded})
+    await send({"type": "http.response.body", "body": msgspec.json.encode(problem)})

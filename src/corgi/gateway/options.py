@@ -1,0 +1,86 @@
+"""The settings of a gateway."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from pathlib import Path
+from urllib.parse import urlsplit
+
+from corgi.base.errors import CorgiError
+from corgi.server.address import LOOPBACK, is_loopback
+
+GATEWAY_PORT = 7480
+
+
+@dataclass(frozen=True, slots=True)
+class GatewayOptions:
+    """Immutable gateway settings.
+
+    Attributes:
+        servers: Addresses of the cluster's nodes, as ``host:port,host:port``.
+        host: The address to listen on.
+        port: The port to listen on. 0 selects a free one.
+        certificate: A PEM certificate chain. With it, the gateway serves HTTPS only.
+        private_key: The certificate's PEM key, unless the certificate file contains it.
+        behind_proxy: A reverse proxy terminates TLS, so plain HTTP is accepted off the loopback.
+        allow_anonymous: Serve callers without credentials although the gateway is reachable from other machines.
+        allowed_hosts: Accepted ``Host`` names in addition to IP addresses and ``localhost``. ``*`` accepts any.
+        allowed_origins: Origins of other sites whose pages may call the API, such as ``https://app.example.com``.
+        callers_max: The maximum number of distinct credentials with a connection to the cluster.
+        streams_max: The maximum number of open event streams, WebSockets and long polls.
+        slow_reader_s: How long a stream's client may accept no data before it is disconnected.
+        timeout_s: The time limit of a call to the cluster.
+    """
+
+    servers: str
+    host: str = LOOPBACK
+    port: int = 0
+    certificate: Path | None = None
+    private_key: Path | None = None
+    behind_proxy: bool = False
+    allow_anonymous: bool = False
+    allowed_hosts: tuple[str, ...] = ()
+    allowed_origins: tuple[str, ...] = ()
+    callers_max: int = 2_000
+    streams_max: int = 20_000
+    slow_reader_s: float = 30.0
+    timeout_s: float = 10.0
+
+    def __post_init__(self) -> None:
+        """Validate the settings. Raises CorgiError "invalid-argument" or "unsafe-listener"."""
+        if self.private_key is not None and self.certificate is None:
+            raise CorgiError(
+                "invalid-argument", "a private key was given without a certificate", hint="add --https-cert"
+            )
+        if not self.secure and not is_loopback(self.host):
+            raise CorgiError(
+                "unsafe-listener",
+                f"on {self.host}, passwords and tokens would cross the network unencrypted",
+                hint="set --https-cert and --https-key, or --behind-proxy if a reverse proxy terminates TLS",
+            )
+        for name in ("callers_max", "streams_max", "slow_reader_s", "timeout_s"):
+            if not getattr(self, name) > 0:
+                raise CorgiError("invalid-argument", f"{name} must be greater than 0, not {getattr(self, name)}")
+        for origin in self.allowed_origins:
+            _check_origin(origin)
+
+    @property
+    def secure(self) -> bool:
+        """Whether browsers reach the gateway over HTTPS."""
+        return self.certificate is not None or self.behind_proxy
+
+    @property
+    def serves_anonymous(self) -> bool:
+        """Whether a request without credentials is passed on to the cluster, which may still refuse it."""
+        return self.allow_anonymous or (is_loopback(self.host) and not self.behind_proxy)
+
+
+def _check_origin(origin: str) -> None:
+    try:
+        parts = urlsplit(origin)
+        valid = parts.scheme in ("http", "https") and origin == f"{parts.scheme}://{parts.netloc}" and parts.hostname
+    except ValueError:
+        valid = False
+    if not valid or not origin.isascii():
+        hint = "give the scheme and host without a path, such as https://app.example.com"
+        raise CorgiError("invalid-argument", f"{origin!r} is not an origin", hint=hint)

@@ -1,0 +1,161 @@
+"""SDK clients, one for each distinct set of credentials.
+
+Invariant: a client is only ever used for requests that presented exactly the credentials with which it logged in.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import math
+from collections.abc import AsyncIterator
+
+from corgi.base.errors import CorgiError
+from corgi.base.limits import MIB
+from corgi.client.corgi import Corgi, connect
+from corgi.gateway.callers import ANONYMOUS, Credentials
+from corgi.gateway.options import GatewayOptions
+
+CONNECT_TIMEOUT_S = 3.0
+CLOSE_TIMEOUT_S = 3.0
+IDLE_S = 60.0  # an unused client is closed after this time
+PASSWORD_S = 60.0  # a password is checked again after this time
+PREFETCH_BYTES = 1 * MIB  # per subscription
+
+
+class Caller:
+    """One caller's client. ``uses`` counts the requests, streams and leases that need it."""
+
+    __slots__ = ("connecting", "credentials", "mq", "retire_at", "used_at", "uses")
+    mq: Corgi  # set when `connecting` has succeeded
+    connecting: asyncio.Task[None]
+
+    def __init__(self, credentials: Credentials, now: float) -> None:
+        self.credentials = credentials
+        self.uses = 0
+        self.used_at = now
+        self.retire_at = now + PASSWORD_S if credentials.password else math.inf
+
+    @property
+    def usable(self) -> bool:
+        """Whether the client is connected and has not been closed or logged out since."""
+        return hasattr(self, "mq") and self.mq._shell.core.refusal is None
+
+
+class ClientPool:
+    """Connects on first use, so that the gateway starts and answers while the cluster is down."""
+
+    def __init__(self, options: GatewayOptions) -> None:
+        self._options = options
+        self._current: dict[Credentials, Caller] = {}
+        self._callers: dict[Caller, None] = {}  # also those that were replaced and are still in use
+        self._closing: set[asyncio.Task[None]] = set()
+
+    def __len__(self) -> int:
+        return len(self._callers)
+
+    @contextlib.asynccontextmanager
+    async def lease(self, credentials: Credentials = ANONYMOUS) -> AsyncIterator[Corgi]:
+        """Borrow the client of these credentials. Raises the errors of ``acquire``."""
+        caller = await self.acquire(credentials)
+        try:
+            yield caller.mq
+        finally:
+            self.release(caller)
+
+    async def acquire(self, credentials: Credentials) -> Caller:
+        """Return a connected caller, which must be passed to ``release``.
+
+        Raises:
+            CorgiError: `unreachable`, `authentication-failed`, or `overloaded` if too many callers are active.
+        """
+        caller = self._current.get(credentials)
+        if caller is not None and caller.usable:
+            caller.uses += 1
+            return caller
+        if caller is None or caller.connecting.done():
+            caller = self._add(credentials)
+        caller.uses += 1
+        try:
+            await asyncio.shield(caller.connecting)
+        except BaseException as error:
+            self.release(caller)
+            if isinstance(error, CorgiError):
+                raise error.copy() from None
+            raise
+        return caller
+
+    def release(self, caller: Caller) -> None:
+        caller.uses -= 1
+        caller.used_at = math.inf  # `sweep` fills in the time
+
+    def sweep(self, now: float) -> None:
+        """Close idle clients, and make callers with a password log in again."""
+        for caller in list(self._callers):
+            caller.used_at = min(caller.used_at, now)
+            if now >= caller.retire_at:
+                self._retire(caller)
+            replaced = self._current.get(caller.credentials) is not caller
+            if not caller.uses and (replaced or now - caller.used_at >= IDLE_S):
+                self._remove(caller)
+
+    async def close(self) -> None:
+        for caller in list(self._callers):
+            self._remove(caller)
+        if self._closing:
+            await asyncio.wait(self._closing)
+
+    def _add(self, credentials: Credentials) -> Caller:
+        if credentials == ANONYMOUS and not self._options.serves_anonymous:
+            hint = "send 'Authorization: Bearer TOKEN', or a user and password with Basic authentication"
+            raise CorgiError("authentication-failed", "this gateway requires credentials", hint=hint)
+        if len(self._callers) >= self._options.callers_max:
+            self._evict()
+        loop = asyncio.get_running_loop()
+        caller = self._current[credentials] = Caller(credentials, loop.time())
+        self._callers[caller] = None
+        caller.connecting = loop.create_task(self._connect(caller))
+        caller.connecting.add_done_callback(lambda task: self._connected(caller, task))
+        return caller
+
+    async def _connect(self, caller: Caller) -> None:
+        options = self._options
+        caller.mq = await connect(
+            options.servers,
+            connect_timeout=min(CONNECT_TIMEOUT_S, options.timeout_s),
+            request_timeout=options.timeout_s,
+            publish_timeout=options.timeout_s,
+            prefetch_bytes=PREFETCH_BYTES,
+        )
+
+    def _connected(self, caller: Caller, task: asyncio.Task[None]) -> None:
+        if task.cancelled() or task.exception() is not None:
+            self._retire(caller)
+            self._callers.pop(caller, None)
+
+    def _evict(self) -> None:
+        idle = [caller for caller in self._callers if not caller.uses]
+        if not idle:
+            message = f"this gateway is serving its limit of {self._options.callers_max} users and tokens"
+            raise CorgiError("overloaded", message, hint="run more gateways, or raise --max-callers")
+        self._remove(min(idle, key=lambda caller: caller.used_at))
+
+    def _retire(self, caller: Caller) -> None:
+        if self._current.get(caller.credentials) is caller:
+            del self._current[caller.credentials]
+
+    def _remove(self, caller: Caller) -> None:
+        self._retire(caller)
+        del self._callers[caller]
+        task = asyncio.create_task(_close(caller))
+        self._closing.add(task)
+        task.add_done_callback(self._closing.discard)
+
+
+async def _close(caller: Caller) -> None:
+    caller.connecting.cancel()
+    await asyncio.wait([caller.connecting])
+    if hasattr(caller, "mq"):
+        with contextlib.suppress(CorgiError, TimeoutError):
+            async with asyncio.timeout(CLOSE_TIMEOUT_S):
+                await caller.mq.close()

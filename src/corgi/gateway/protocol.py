@@ -1,0 +1,67 @@
+"""Limits on HTTP connections that uvicorn does not have: on the size of a request's head, and on the wait for it."""
+
+from __future__ import annotations
+
+import asyncio
+
+import msgspec
+from uvicorn.protocols.http.httptools_impl import HttpToolsProtocol
+
+from corgi.base.errors import CorgiError
+from corgi.gateway.limits import HEAD_BYTES_MAX
+from corgi.gateway.problems import PROBLEM_JSON, problem_of
+
+ABORT = "corgi_abort"  # the key in scope["state"] of a function that drops the connection and its unsent output
+_PIECE_BYTES = HEAD_BYTES_MAX // 4
+
+
+class LimitedProtocol(HttpToolsProtocol):
+    """See the module."""
+
+    _head_bytes: int | None = 0  # None while a body is being received
+    _overdue = False  # the last call of `expire` found the connection without a request
+
+    def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
+        super().connection_made(transport)
+        self.app_state = {**self.app_state, ABORT: transport.abort}
+
+    def data_received(self, data: bytes) -> None:
+        # A head is fed in pieces, so that a large read does not count the body that follows it.
+        while self._head_bytes is not None and len(data) > _PIECE_BYTES and self.transport.get_protocol() is self:
+            self._feed(data[:_PIECE_BYTES])
+            data = data[_PIECE_BYTES:]
+        self._feed(data)
+
+    def on_headers_complete(self) -> None:
+        self._head_bytes, self._overdue = None, False
+        super().on_headers_complete()
+
+    def on_message_complete(self) -> None:
+        self._head_bytes = 0
+        super().on_message_complete()
+
+    def expire(self) -> None:
+        """Drop the connection if no request was in progress at any time since the previous call."""
+        idle = getattr(self.cycle, "response_complete", True)  # there is no cycle before the first request
+        if idle and self._overdue:
+            self.transport.abort()
+        self._overdue = idle
+
+    def _feed(self, data: bytes) -> None:
+        if self.transport.is_closing():
+            return
+        if self._head_bytes is not None:
+            self._head_bytes += len(data)
+        super().data_received(data)
+        if self._head_bytes is not None and self._head_bytes > HEAD_BYTES_MAX:
+            message = f"the request line and headers exceed the limit of {HEAD_BYTES_MAX} bytes"
+            self._refuse(b"413 Content Too Large", CorgiError("request-too-large", message))
+
+    def send_400_response(self, msg: str) -> None:
+        self._refuse(b"400 Bad Request", CorgiError("invalid-argument", "the request is not valid HTTP"))
+
+    def _refuse(self, status: bytes, error: CorgiError) -> None:
+        body = msgspec.json.encode(problem_of(error))
+        head = b"HTTP/1.1 %b\r\ncontent-type: %b\r\ncontent-length: %d\r\nconnection: close\r\n\r\n"
+        self.transport.write(head % (status, PROBLEM_JSON.encode(), len(body)) + body)
+        self.transport.close()

@@ -1,0 +1,145 @@
+"""Running a gateway in an existing event loop, in any thread."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import errno
+import socket
+from collections.abc import AsyncIterator, Iterator
+from typing import NamedTuple
+
+import uvicorn
+
+from corgi.base.errors import CorgiError
+from corgi.gateway.app import create_app
+from corgi.gateway.context import Gateway
+from corgi.gateway.guard import Guard
+from corgi.gateway.limits import BODY_BYTES_MAX, HEAD_TIMEOUT_S
+from corgi.gateway.options import GatewayOptions
+from corgi.gateway.protocol import LimitedProtocol
+from corgi.server.address import Address
+
+BACKLOG = 4_096
+KEEP_ALIVE_S = 25  # of an idle connection
+SHUTDOWN_S = 5  # for requests in progress
+
+assert KEEP_ALIVE_S < HEAD_TIMEOUT_S
+
+
+class Running(NamedTuple):
+    """A gateway that accepts requests. ``url`` has no trailing slash."""
+
+    url: str
+    port: int
+    gateway: Gateway
+
+
+@contextlib.asynccontextmanager
+async def serve(options: GatewayOptions, *, sock: socket.socket | None = None) -> AsyncIterator[Running]:
+    """Serve until the block ends, then shut down gracefully. No signal handlers are installed.
+
+    Args:
+        options: The gateway's settings. The cluster need not be running.
+        sock: A bound socket to use in place of ``options.port``. It is closed at the end.
+
+    Raises:
+        CorgiError: `port-in-use`, or `invalid-configuration` for an unusable address or certificate.
+    """
+    gateway = Gateway(options)
+    with sock or listen(options.host, options.port) as listener:
+        app = create_app(gateway)
+        server = _Server(_config(Guard(app, gateway), options))
+        port = listener.getsockname()[1]
+
+        async def run() -> None:  # the lifespan must be entered and left by one task
+            async with app.lifespan():
+                await server.serve([listener])
+                await server.drop_connections()
+
+        serving = asyncio.create_task(run())
+        try:
+            await asyncio.wait([serving, server.listening], return_when=asyncio.FIRST_COMPLETED)
+            if serving.done():
+                serving.result()
+            scheme = "http" if options.certificate is None else "https"
+            yield Running(f"{scheme}://{Address(options.host, port)}", port, gateway)
+        finally:
+            gateway.stopping.set()
+            server.should_exit = True
+            await asyncio.wait([serving])
+        serving.result()
+
+
+def listen(host: str, port: int) -> socket.socket:
+    """Return a listening socket. Raises CorgiError "port-in-use" or "invalid-configuration"."""
+    try:
+        family = socket.AF_INET6 if ":" in host else socket.AF_INET
+        listener = socket.create_server((host, port), family=family, backlog=BACKLOG)
+    except (OSError, OverflowError, UnicodeError) as error:
+        if isinstance(error, OSError) and error.errno == errno.EADDRINUSE:
+            raise CorgiError("port-in-use", f"{Address(host, port)} is in use") from None
+        hint = "give an address of this machine as HOST:PORT"
+        raise CorgiError(
+            "invalid-configuration", f"cannot listen on {Address(host, port)}: {error}", hint=hint
+        ) from None
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)  # accepted sockets inherit it
+    return listener
+
+
+class _Server(uvicorn.Server):
+    def __init__(self, config: uvicorn.Config) -> None:
+        super().__init__(config)
+        self.listening: asyncio.Future[None] = asyncio.get_running_loop().create_future()
+        self._expire_at = 0.0
+
+    @contextlib.contextmanager
+    def capture_signals(self) -> Iterator[None]:
+        yield
+
+    async def startup(self, sockets: list[socket.socket] | None = None) -> None:
+        await super().startup(sockets)
+        self.listening.set_result(None)
+
+    async def on_tick(self, counter: int) -> bool:
+        now = asyncio.get_running_loop().time()
+        if now >= self._expire_at:
+            self._expire_at = now + HEAD_TIMEOUT_S
+            for connection in list(self.server_state.connections):
+                if isinstance(connection, LimitedProtocol):
+                    connection.expire()
+        return await super().on_tick(counter)
+
+    async def drop_connections(self) -> None:
+        """End what the graceful shutdown has left."""
+        for connection in list(self.server_state.connections):
+            connection.transport.abort()
+        if self.server_state.tasks:
+            await asyncio.wait(self.server_state.tasks)
+
+
+def _config(app: Guard, options: GatewayOptions) -> uvicorn.Config:
+    config = uvicorn.Config(
+        app,
+        interface="asgi3",
+        lifespan="off",
+        http=LimitedProtocol,
+        ws="websockets-sansio",
+        ws_max_size=BODY_BYTES_MAX,
+        ws_per_message_deflate=False,
+        ssl_certfile=options.certificate,
+        ssl_keyfile=options.private_key,
+        backlog=BACKLOG,
+        timeout_keep_alive=KEEP_ALIVE_S,
+        timeout_graceful_shutdown=SHUTDOWN_S,
+        proxy_headers=False,
+        server_header=False,
+        access_log=False,  # URLs can contain tokens
+        log_config=None,
+    )
+    try:
+        config.load()
+    except OSError as error:
+        message = f"cannot load the certificate {options.certificate} and its key: {error.strerror or error}"
+        raise CorgiError("invalid-configuration", message, hint="give a PEM certificate and its PEM key") from None
+    return config
