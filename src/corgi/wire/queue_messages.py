@@ -65,6 +65,8 @@ class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
         reopened: Settled offsets to process again.
         worker: The worker's name, for traces.
         reasons: Error texts, for traces. A reason for an offset in ``done`` marks it as dead-lettered.
+        holder: The ``Work.worker`` on whose behalf this is sent, from any connection. The messages that this worker
+            has in flight are released, and it is notified with ``Taken.settled``.
     """
 
     TYPE: ClassVar[int] = 35
@@ -78,6 +80,7 @@ class SettleMessages(WireMessage, frozen=True, array_like=True, gc=False):
     reopened: tuple[Offset, ...] = ()
     worker: str = ""
     reasons: tuple[tuple[Offset, str], ...] = ()
+    holder: str = ""
 
 
 class SettleMessagesReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -200,6 +203,7 @@ class Taken(WireMessage, frozen=True, array_like=True, gc=False):
 
     ``tries`` has (offset, failed attempts) for messages that have failed. ``orphans`` are those whose previous worker
     died. If this worker dies too, only the orphans that it reported as ``begun`` are charged another attempt.
+    ``settled`` lists messages of this worker that a request with ``SettleMessages.holder`` has released.
     """
 
     TYPE: ClassVar[int] = 246
@@ -207,6 +211,7 @@ class Taken(WireMessage, frozen=True, array_like=True, gc=False):
     lengths: tuple[int, ...]
     tries: tuple[tuple[Offset, int], ...] = ()
     orphans: tuple[Offset, ...] = ()
+    settled: tuple[Offset, ...] = ()
 
 
 class WorkEnded(WireMessage, frozen=True, array_like=True, gc=False):

@@ -155,6 +155,11 @@ class Dispatcher:
         queue = self._in_flight.get(Offset(offset))
         return "" if queue is None else self.worker_of(queue.name)
 
+    def taker_of(self, offset: int) -> Taker | None:
+        """Return the taker that has this message in flight."""
+        queue = self._in_flight.get(Offset(offset))
+        return None if queue is None else queue.worker
+
     def in_flight(self, end: Offset) -> list[Offset]:
         """Return the offsets before ``end`` that are in flight, in order."""
         return sorted([offset for offset in {*self._in_flight, *[claim[1] for claim in self._claims]} if offset < end])

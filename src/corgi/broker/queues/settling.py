@@ -31,7 +31,7 @@ from corgi.state.commands import guard_producer_at
 from corgi.state.outcomes import Outcome
 from corgi.state.settled import Settled, SettledKey, Settlement, can_reopen, encode_settlement, ranges_of, tries_max
 from corgi.wire.queue_bounds import DELAY_MS_MAX, REASON_MAX
-from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply
+from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply, Taken
 
 WARNING_INTERVAL_S = 60.0
 
@@ -137,7 +137,10 @@ class Settling(Service):
         def applied(outcome: Outcome) -> None:
             work = part.works.get(message.group)
             if work is not None and not part.ended and outcome.error in (OK, CHECKPOINT_MOVED):
-                self._release(work, client, message, applied=not outcome.error)
+                if message.holder:
+                    self._release_for_holder(work, message, applied=not outcome.error)
+                else:
+                    self._release(work, client, message, applied=not outcome.error)
             if outcome.error:
                 reply(outcome.error, outcome.detail)
             else:
@@ -176,7 +179,26 @@ class Settling(Service):
                 self._host.note("retry-table-full", part.group, text)
         return tuple(entries)
 
-    def _release(self, work: GroupConsumers, client: ClientSession, message: SettleMessages, *, applied: bool) -> None:
+    def _release_for_holder(self, work: GroupConsumers, message: SettleMessages, *, applied: bool) -> None:
+        """Release as if the named worker had sent the request, and notify it. Other workers keep their messages."""
+        offsets = (*message.done, *[offset for offset, _ in message.again])
+        takers = {offset: taker for offset in offsets if (taker := work.dispatch.taker_of(offset)) is not None}
+        others = {offset for offset, taker in takers.items() if taker.name != message.holder}
+        own = msgspec.structs.replace(
+            message,
+            done=tuple([offset for offset in message.done if offset not in others]),
+            again=tuple([entry for entry in message.again if entry[0] not in others]),
+        )
+        holders = {cast("Worker", taker): set(taker.out) for taker in takers.values() if taker.name == message.holder}
+        self._release(work, None, own, applied=applied)
+        for worker, before in holders.items():
+            if not (worker.ended or worker.client.closed):
+                released = tuple(sorted(before.difference(worker.out)))
+                worker.client.push(Taken(worker.attachment.number, (), settled=released), ())
+
+    def _release(
+        self, work: GroupConsumers, client: ClientSession | None, message: SettleMessages, *, applied: bool
+    ) -> None:
         """Update the dispatcher. A request that was not applied had results for a message that was settled before."""
         dispatch = work.dispatch
         dispatch.settled = self._led.settled(work.part, work.name)
