@@ -39,6 +39,7 @@ _WHERE = {
     "Receiver": "corgi.client.consume.receiver",
     "Settlement": "corgi.client.consume.received",
     "Subscription": "corgi.client.consume.subscription",
+    "TLS": "corgi.client.endpoint",
     "Timer": "corgi.client.timers",
     "TraceEvent": "corgi.client.trace.model",
     "TracePlace": "corgi.client.trace.model",
@@ -52,6 +53,7 @@ _WHERE = {
 }
 
 __all__ = [
+    "TLS",
     "Atomic",
     "AtomicReceipt",
     "Check",

@@ -14,6 +14,7 @@ from corgi.client.consume.runner import RunStatistics as RunStatistics
 from corgi.client.consume.subscription import Subscription as Subscription
 from corgi.client.corgi import Corgi as Corgi
 from corgi.client.corgi import connect as connect
+from corgi.client.endpoint import TLS as TLS
 from corgi.client.groups import GroupDescription as GroupDescription
 from corgi.client.groups import GroupSummary as GroupSummary
 from corgi.client.lateness import Lateness as Lateness

@@ -15,7 +15,7 @@ import pytest
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
 from corgi.cli import connection
-from corgi.cli.connection import addresses_of
+from corgi.cli.connection import endpoint_of
 from corgi.cli.exit_codes import Exit
 from corgi.cli.main import build, main
 from corgi.cli.sub import start_of
@@ -480,7 +480,7 @@ def test_without_a_name_it_is_the_cluster_of_dev_also_when_one_of_its_nodes_is_d
 ) -> None:
     """The tutorial kills the first node and goes on."""
     monkeypatch.delenv("CORGI_CLUSTER", raising=False)
-    assert addresses_of(None) == DEFAULT_SERVERS == "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"
+    assert endpoint_of(None).servers == DEFAULT_SERVERS == "127.0.0.1:7450,127.0.0.1:7451,127.0.0.1:7452"
 
 
 @pytest.fixture
@@ -502,14 +502,14 @@ def test_a_name_of_no_cluster_may_be_that_of_a_host(
 ) -> None:
     monkeypatch.setenv("CORGI_CLUSTERS", str(tmp_path / "clusters.toml"))
     hosts |= {"node-1", "node-2"}
-    assert addresses_of("node-1") == "node-1:7450"
-    assert addresses_of("node-1, node-2,node-3:7000") == "node-1:7450,node-2:7450,node-3:7000"
+    assert endpoint_of("node-1").servers == "node-1:7450"
+    assert endpoint_of("node-1, node-2,node-3:7000").servers == "node-1:7450,node-2:7450,node-3:7000"
     (tmp_path / "clusters.toml").write_text('node-1 = "127.0.0.1:1"\n')
-    assert addresses_of("node-1") == "127.0.0.1:1"
+    assert endpoint_of("node-1").servers == "127.0.0.1:1"
     (tmp_path / "clusters.toml").write_text('both = "node-1,node-2:7000"\nodd = ["node-1:7450"]\n')
-    assert addresses_of("both") == "node-1:7450,node-2:7000"
+    assert endpoint_of("both").servers == "node-1:7450,node-2:7000"
     with pytest.raises(CorgiError, match=r"odd in .* must be a string such as"):
-        addresses_of("odd")
+        endpoint_of("odd")
 
 
 def test_clusters_can_have_names(
@@ -518,14 +518,14 @@ def test_clusters_can_have_names(
     path = tmp_path / "clusters.toml"
     path.write_text('home = "127.0.0.1:1, 127.0.0.1:2"\n')
     monkeypatch.setenv("CORGI_CLUSTERS", str(path))
-    assert addresses_of("home") == "127.0.0.1:1,127.0.0.1:2"
+    assert endpoint_of("home").servers == "127.0.0.1:1,127.0.0.1:2"
     code, _, err = Shell(capsys)("status", "--cluster", "hoem")
     assert code == Exit.USAGE
     assert "no cluster named 'hoem', and it does not resolve" in err
     assert "known names are home" in err
     path.write_text("home = ")
     with pytest.raises(CorgiError, match="cannot be read"):
-        addresses_of("home")
+        endpoint_of("home")
 
 
 @pytest.mark.parametrize("cluster", ["", "h:0", "h:99999", ":1", "h:1,nonsense", "nonsense"])

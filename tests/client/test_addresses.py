@@ -7,7 +7,8 @@ from pathlib import Path
 import pytest
 
 import corgi
-from corgi.client.addresses import DEFAULT_SERVERS, SERVERS_NOT_GIVEN, addresses_of
+from corgi.client.addresses import DEFAULT_SERVERS, SERVERS_NOT_GIVEN
+from corgi.client.endpoint import resolve
 
 
 @pytest.fixture(autouse=True)
@@ -26,15 +27,15 @@ def test_the_variable_holds_addresses_or_a_name(
     monkeypatch.delenv("CORGI_CLUSTER", raising=False)
     if variable is not None:
         monkeypatch.setenv("CORGI_CLUSTER", variable)
-    assert ",".join(map(str, addresses_of(SERVERS_NOT_GIVEN))) == expected
-    assert ",".join(map(str, addresses_of(DEFAULT_SERVERS))) == DEFAULT_SERVERS, "an argument takes precedence"
+    assert resolve(SERVERS_NOT_GIVEN).servers == expected
+    assert resolve(DEFAULT_SERVERS).servers == DEFAULT_SERVERS, "an argument takes precedence"
 
 
 @pytest.mark.parametrize("variable", ["", "a:port", "broken"])
 def test_an_invalid_variable_is_named_in_the_error(monkeypatch: pytest.MonkeyPatch, variable: str) -> None:
     monkeypatch.setenv("CORGI_CLUSTER", variable)
     with pytest.raises(corgi.CorgiError, match="CORGI_CLUSTER: "):
-        addresses_of(SERVERS_NOT_GIVEN)
+        resolve(SERVERS_NOT_GIVEN)
 
 
 async def test_both_clients_connect_to_the_cluster_of_the_variable(

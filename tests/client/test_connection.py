@@ -15,8 +15,8 @@ import corgi
 from corgi import CorgiError
 from corgi.base.errors import BY_CODE
 from corgi.base.ids import NodeId, Offset, TopicId
+from corgi.client.addresses import parse_addresses
 from corgi.client.connection import Connection
-from corgi.client.corgi import addresses_of
 from corgi.client.shell import Shell
 from corgi.wire import messages as m
 from corgi.wire.catalog import REQUESTS
@@ -303,7 +303,7 @@ def test_a_client_ends_although_one_of_its_connections_was_only_just_made(
             made.set()
 
         monkeypatch.setattr(Shell, "opened", tell)
-        [address] = addresses_of(servers)
+        [address] = parse_addresses(servers)
         mq._shell.dial(address)
         async with asyncio.timeout(5):
             await made.wait()

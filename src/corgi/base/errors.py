@@ -25,6 +25,7 @@ Code = Literal[
     "member-epoch-over", "node-id-in-use",
     "spool-full",
     "request-too-large", "not-found", "method-not-allowed", "origin-refused", "unsupported-media-type",
+    "tls-failed", "tls-required", "certificate-refused", "node-removed",
 ]  # fmt: skip
 
 
@@ -150,6 +151,14 @@ _ROWS: tuple[ErrorKind, ...] = (
               "start the gateway with --allow-host or --allow-origin"),
     ErrorKind(113, "unsupported-media-type", False, "The gateway cannot read a request body of this type or encoding.",
               "send an uncompressed body of a type that /openapi.json lists"),
+    ErrorKind(81, "tls-failed", False, "The TLS handshake failed.",
+              "check the CA file, the host name and the expiry of the certificates; see docs/guides/operations/tls.md"),
+    ErrorKind(82, "tls-required", False, "The node accepts only TLS connections.",
+              "use a profile with TLS, pass --tls-ca FILE, or connect to corgis://HOST:PORT?ca=FILE"),
+    ErrorKind(83, "certificate-refused", False, "The certificate is valid, but does not belong to this node.",
+              "give each node its own certificate; see: corgi cluster tls"),
+    ErrorKind(84, "node-removed", False, "The node was removed from the cluster.",
+              "to add the machine again, empty its data folder and join with a new invitation: corgi node invite"),
 )  # fmt: skip
 
 BY_NUMBER: dict[int, ErrorKind] = {row.number: row for row in _ROWS}

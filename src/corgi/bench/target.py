@@ -14,6 +14,7 @@ from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import GROUPS_DEFAULT, SUSPICION_S
+from corgi.client.endpoint import resolve
 from corgi.server.local import LocalCluster, LocalOptions
 
 NODES = 3
@@ -40,7 +41,7 @@ class Target:
     def describe(self) -> dict[str, Any]:
         """Return the test conditions to report with a result."""
         if self.local is None:
-            return {"cluster": self.native}
+            return {"cluster": resolve(self.native).servers}
         where = self.local.options.folder
         return {"cluster": f"{len(self.local.nodes)} local processes", "file_system": file_system(where)}
 

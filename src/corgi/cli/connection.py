@@ -6,71 +6,69 @@ import contextlib
 import os
 import re
 import signal
-import tomllib
 from collections.abc import AsyncIterator, Coroutine
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
 from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
+from corgi.cli.connection_options import GIVEN
 from corgi.cli.exit_codes import TerminatedError
-from corgi.server.address import LOOPBACK, NATIVE_PORT, parse_address
+from corgi.server.address import NATIVE_PORT, parse_address
 
 if TYPE_CHECKING:
     from corgi.client.corgi import Corgi
+    from corgi.client.endpoint import Endpoint
+    from corgi.client.profiles import Settings
 
 T = TypeVar("T")
 CONNECT_S = 3.0
-CLUSTER_VARIABLE = "CORGI_CLUSTER"
-DEFAULT_CLUSTER = ",".join(f"{LOOPBACK}:{NATIVE_PORT + node}" for node in range(3))  # one may be down
 
 ClusterOption = Annotated[
     str | None,
     Parameter(
         name=("--cluster", "-c"),
         show_default=False,
-        help=f"HOST[:PORT],… or a name in clusters.toml. Default: {CLUSTER_VARIABLE}, then the `corgi dev` cluster.",
+        help="HOST[:PORT],…, a URL or a profile name. For --profile, TLS and credentials, see: corgi --help",
     ),
 ]
 
 
-def addresses_of(cluster: str | None) -> str:
-    """Resolve ``--cluster`` to ``host:port,…``. A name in clusters.toml takes precedence over a host name.
+def endpoint_of(cluster: str | None) -> Endpoint:
+    """Resolve ``--cluster``, the other connection options and the environment.
 
-    Raises CorgiError "invalid-argument" for an unknown name; it never falls back to the default cluster.
+    Options override variables, which override the profile. Raises CorgiError "invalid-argument" for an unknown name; it
+    never falls back to the default cluster.
     """
-    selected = cluster if cluster is not None else os.environ.get(CLUSTER_VARIABLE, DEFAULT_CLUSTER)
-    parts = [part.strip() for part in selected.split(",") if part.strip()]
+    from corgi.client import endpoint
+    from corgi.client.profiles import load_profile
+
+    options = dict(GIVEN.get())
+    profile = options.pop("profile", None)
+    if profile is None and cluster is None:
+        profile = os.environ.get(endpoint.PROFILE_VARIABLE)
+        cluster = os.environ.get(endpoint.CLUSTER_VARIABLE) if profile is None else None
+    layers = [] if profile is None else [load_profile(profile)]
+    layers.append(endpoint.environment_settings())
+    if cluster is not None and "://" in cluster:
+        layers.append(endpoint.parse_servers(cluster))
+    elif cluster is not None:
+        layers.insert(-1, _selected(cluster))
+    return endpoint.build_endpoint(endpoint.merge([*layers, options]))
+
+
+def _selected(cluster: str) -> Settings:
+    """Resolve addresses or a name. A name in clusters.toml takes precedence over a host name."""
+    from corgi.client.profiles import find_cluster, known_names_hint
+
+    parts = [part.strip() for part in cluster.split(",") if part.strip()]
     if not parts:
         raise CorgiError("invalid-argument", "the cluster address is empty", hint="use --cluster HOST:PORT")
-    if len(parts) == 1 and ":" not in selected:
-        return _named(parts[0])
-    return ",".join(_address(part, "--cluster") for part in parts)
-
-
-def _named(name: str) -> str:
-    from corgi.client.addresses import clusters_file
-    from corgi.server.config import text_of
-
-    path = clusters_file()
-    known: dict[str, object] = {}
-    if path.exists():
-        try:
-            known = tomllib.loads(text_of(path.read_bytes()))
-        except (OSError, ValueError) as error:
-            raise CorgiError("invalid-configuration", f"{path} cannot be read: {error}") from None
-    addresses = known.get(name)
-    if addresses is not None:
-        parts = [part.strip() for part in addresses.split(",")] if isinstance(addresses, str) else []
-        if not any(parts):
-            message = f'{name} in {path} must be a string such as "10.0.0.1:7450,10.0.0.2:7450"'
-            raise CorgiError("invalid-configuration", message)
-        return ",".join(_address(part, f"{name} in {path}") for part in parts if part)
-    return _host(name, f"known names are {', '.join(sorted(known))}" if known else f"define the name in {path}")
-
-
-def _address(part: str, source: str) -> str:
-    return str(parse_address(part, what=source)) if ":" in part else _host(part)
+    if "@" in cluster:
+        raise CorgiError("invalid-argument", "credentials in --cluster need a URL: corgis://USER:PASSWORD@HOST:PORT")
+    if len(parts) == 1 and ":" not in cluster:
+        return find_cluster(parts[0]) or {"servers": _host(parts[0], known_names_hint())}
+    return {"servers": ",".join(str(parse_address(p, what="--cluster")) if ":" in p else _host(p) for p in parts)}
 
 
 def _host(name: str, hint: str = "") -> str:
@@ -91,11 +89,11 @@ async def connected(cluster: str | None, **options: Any) -> AsyncIterator[Corgi]
 
     Fails immediately if every address refuses the connection. Adds a spelling suggestion to "unknown-topic" errors.
     """
-    from corgi.client import corgi
     from corgi.client.core.options import ClientOptions
+    from corgi.client.corgi import Connecting
 
-    seeds = corgi.addresses_of(addresses_of(cluster))
-    async with corgi.Connecting(ClientOptions(connect_timeout_s=CONNECT_S, patient=False, **options), seeds) as mq:
+    settings = ClientOptions(connect_timeout_s=CONNECT_S, patient=False, **options)
+    async with Connecting(settings, endpoint_of(cluster)) as mq:
         try:
             yield mq
         except CorgiError as error:

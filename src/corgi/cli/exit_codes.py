@@ -35,6 +35,9 @@ _EXIT_OF_CODE = {
     "log-damaged": Exit.UNHEALTHY,
     "unsafe-listener": Exit.DENIED,
     "producer-fenced": Exit.DENIED,
+    "tls-failed": Exit.DENIED,
+    "tls-required": Exit.DENIED,
+    "certificate-refused": Exit.DENIED,
     "unreachable": Exit.UNREACHABLE,
 }
 

@@ -14,6 +14,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, TextIO
 
 from corgi.base.errors import CorgiError
+from corgi.cli import connection_options
 from corgi.cli.exit_codes import INTERRUPTED, TERMINATED, Exit, TerminatedError, exit_of
 from corgi.cli.terminal import discard_output, print_error, printable, say
 
@@ -66,16 +67,18 @@ Commands:
 {commands}
 
 Use COMMAND --help for examples, and --output json for scripts. Data goes to stdout, messages to stderr.
-Select a cluster with --cluster HOST:PORT,… or CORGI_CLUSTER. The default is the `corgi dev` cluster.
-Exit codes: 0 ok, 1 failure, 2 usage, 3 unhealthy, 4 denied, 5 unreachable."""
+Exit codes: 0 ok, 1 failure, 2 usage, 3 unhealthy, 4 denied, 5 unreachable.
+
+Connection options of every client command (default: the `corgi dev` cluster):
+{options}"""
 
 
 def main(arguments: Sequence[str] | None = None) -> int:
     """Run one command and return its exit code."""
-    words = _command_first(list(sys.argv[1:] if arguments is None else arguments))
+    early, words = _command_first(list(sys.argv[1:] if arguments is None else arguments))
     _prepare_streams()
     try:
-        code = _run(words)
+        code = _run(words, early)
         sys.stdout.flush()
     except BrokenPipeError:
         discard_output(sys.stdout)
@@ -111,20 +114,24 @@ def build(first: str = "") -> App:
     return app
 
 
-def _command_first(words: list[str]) -> list[str]:
-    """Move global options that precede the command to the end, or to just before "--"."""
+def _command_first(words: list[str]) -> tuple[list[str], list[str]]:
+    """Return the connection options that precede the command, and the other words.
+
+    --cluster and --output move from before the command to the end, or to just before "--".
+    """
+    moved: list[str] = []
     early: list[str] = []
-    while words and words[0].partition("=")[0] in _COMMON:
-        taken = 1 if "=" in words[0] else 2
-        early += words[:taken]
-        words = words[taken:]
+    while words and (flag := words[0].partition("=")[0]) in (*_COMMON, *connection_options.FLAGS):
+        count = connection_options.word_count(words[0])
+        (moved if flag in _COMMON else early).extend(words[:count])
+        words = words[count:]
     if not words:
-        return early
+        return early, moved
     end = words.index("--") if "--" in words else len(words)
-    return [*words[:end], *early, *words[end:]]
+    return early, [*words[:end], *moved, *words[end:]]
 
 
-def _run(words: list[str]) -> int:
+def _run(words: list[str], early: list[str]) -> int:
     if not words or words[0] in ("--help", "-h", "help"):
         return _print_help(sys.stdout if words else sys.stderr)
     if words in (["--version"], ["version"]):
@@ -139,7 +146,9 @@ def _run(words: list[str]) -> int:
     from cyclopts import CycloptsError
 
     try:
-        result = build(words[0])(words)
+        app = build(words[0])
+        with connection_options.taken(app, words, early) as words:
+            result = app(words)
     except CycloptsError as error:
         print_error(_usage_error(error, words))
         return Exit.USAGE
@@ -191,7 +200,7 @@ def _unknown_command(word: str) -> CorgiError:
 def _print_help(stream: TextIO) -> int:
     """Print the top-level help without importing cyclopts or rich, which keeps it fast."""
     commands = "\n".join(f"  {name:<11} {summary}" for name, (_, summary) in COMMANDS.items())
-    stream.write(_ABOUT.format(commands=commands) + "\n")
+    stream.write(_ABOUT.format(commands=commands, options=connection_options.HELP) + "\n")
     return Exit.OK if stream is sys.stdout else Exit.USAGE
 
 
@@ -212,7 +221,7 @@ def _first(error: Exception) -> Exception:
 
 def _report(error: Exception, words: Sequence[str]) -> Exit:
     if isinstance(error, CorgiError):
-        if error.code == "invalid-argument" and error.hint == error.kind.hint and words[0] in COMMANDS:
+        if error.code == "invalid-argument" and error.hint == error.kind.hint and words and words[0] in COMMANDS:
             error = CorgiError(error.code, error.message, hint=_help_hint(words))
         print_error(error)
         return exit_of(error)

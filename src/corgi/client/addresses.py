@@ -1,11 +1,8 @@
-"""Node addresses as ``connect`` accepts them, and the default from the environment."""
+"""Node addresses as ``connect`` accepts them."""
 
 from __future__ import annotations
 
-import os
-import tomllib
 from collections.abc import Sequence
-from pathlib import Path
 from typing import Final
 from urllib.parse import urlsplit
 
@@ -16,18 +13,19 @@ from corgi.client.defaults import DefaultText
 DEFAULT_PORT = 7450
 DEFAULT_SERVERS = ",".join(f"127.0.0.1:{DEFAULT_PORT + node}" for node in range(3))  # those of `corgi dev`
 SCHEME = "corgi"
-CLUSTER_VARIABLE = "CORGI_CLUSTER"
-CLUSTERS_VARIABLE = "CORGI_CLUSTERS"
 SERVERS_NOT_GIVEN: Final[str] = DefaultText(DEFAULT_SERVERS)
 
 
-def addresses_of(servers: str | Sequence[str]) -> list[Address]:
-    """Parse the ``servers`` argument of ``connect``. Raises "invalid-argument" or "invalid-configuration"."""
-    if servers is SERVERS_NOT_GIVEN and (configured := os.environ.get(CLUSTER_VARIABLE)) is not None:
-        try:
-            return addresses_of(_named_cluster(configured.strip()) or configured)
-        except CorgiError as error:
-            raise CorgiError(error.code, f"{CLUSTER_VARIABLE}: {error.message}", hint=error.hint) from None
+def parse_addresses(servers: object) -> list[Address]:
+    """Parse ``host:port,host:port``, or a list of addresses. Raises CorgiError "invalid-argument"."""
+    found = [_address(text) for text in split_addresses(servers)]
+    if not found:
+        raise CorgiError("invalid-argument", "no node address was given", hint='list them as "host:port,host:port"')
+    return found
+
+
+def split_addresses(servers: object) -> list[str]:
+    """Return the non-empty entries of a comma-separated string or a list. Raises CorgiError "invalid-argument"."""
     texts: object = servers.split(",") if isinstance(servers, str) else servers
     if not isinstance(texts, Sequence) or not all(isinstance(text, str) for text in texts):
         raise CorgiError(
@@ -35,33 +33,13 @@ def addresses_of(servers: str | Sequence[str]) -> list[Address]:
             f"servers must be a string or a list of strings, not {servers!r}",
             hint='connect("host:port,host:port"), or connect() for the cluster of `corgi dev`',
         )
-    found = [_address(text.strip()) for text in texts if text.strip()]
-    if not found:
-        raise CorgiError("invalid-argument", "no node address was given", hint='list them as "host:port,host:port"')
-    return found
-
-
-def clusters_file() -> Path:
-    """Return the file that maps cluster names to addresses."""
-    if given := os.environ.get(CLUSTERS_VARIABLE):
-        return Path(given)
-    return Path(os.environ.get("XDG_CONFIG_HOME") or "~/.config").expanduser() / "corgi" / "clusters.toml"
-
-
-def _named_cluster(name: str) -> str | None:
-    """Return the addresses that the clusters file lists under this name, if it does."""
-    if ":" in name or "," in name or not (path := clusters_file()).exists():
-        return None
-    try:
-        addresses = tomllib.loads(path.read_text(encoding="utf-8-sig")).get(name)
-    except (OSError, ValueError) as error:
-        raise CorgiError("invalid-configuration", f"{path} cannot be read: {error}") from None
-    if addresses is not None and not (isinstance(addresses, str) and addresses.strip()):
-        raise CorgiError("invalid-configuration", f'{name} in {path} must be a string such as "10.0.0.1:7450"')
-    return addresses
+    return [text.strip() for text in texts if text.strip()]
 
 
 def _address(text: str) -> Address:
+    if "@" in text or "?" in text:  # not quoted, because it may contain a password or token
+        what = f"an address must be host:port; credentials need one URL that starts with {SCHEME}:// or {SCHEME}s://"
+        raise CorgiError("invalid-argument", what)
     try:
         parts = urlsplit(text if "//" in text else f"//{text}")
         host, port = parts.hostname, parts.port
@@ -69,7 +47,6 @@ def _address(text: str) -> Address:
             host.encode("idna")
     except ValueError as error:
         raise CorgiError("invalid-argument", f"{text!r} is not an address: {error}") from None
-    extras = parts.username or parts.path.strip("/") or parts.query or parts.fragment
-    if not host or extras or parts.scheme not in ("", SCHEME):
+    if not host or parts.path.strip("/") or parts.fragment or parts.scheme not in ("", SCHEME):
         raise CorgiError("invalid-argument", f"an address must be host:port or {SCHEME}://host:port, not {text!r}")
     return Address(host, DEFAULT_PORT if port is None else port)

@@ -127,6 +127,10 @@ class Connection(asyncio.BufferedProtocol):
         self._shell.fail(fault)
         self.close()
 
+    def tls_failed(self, error: CorgiError) -> None:
+        """Record why the TLS layer is closing the connection."""
+        self._error = error
+
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._session.get_buffer(sizehint)
 

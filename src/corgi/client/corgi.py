@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Collection, Generator, Sequence
+from dataclasses import replace
 from datetime import datetime
+from os import PathLike
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Self, TypeVar, overload
 
@@ -11,7 +13,6 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.client.addresses import DEFAULT_SERVERS as DEFAULT_SERVERS  # noqa: PLC0414 - re-exported
 from corgi.client.addresses import SERVERS_NOT_GIVEN
-from corgi.client.addresses import addresses_of as addresses_of  # noqa: PLC0414 - re-exported
 from corgi.client.arguments import (
     Compression,
     Duration,
@@ -19,8 +20,9 @@ from corgi.client.arguments import (
 )
 from corgi.client.codecs import Codec, Format, codec_for
 from corgi.client.consume.api import ConsumerApi
-from corgi.client.core.links import Address
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES, ClientOptions
+from corgi.client.encryption import Encryption
+from corgi.client.endpoint import TLS, Endpoint, resolve
 from corgi.client.groups import GroupDescription, Groups
 from corgi.client.lateness import Lateness, lateness
 from corgi.client.nodes import Nodes
@@ -52,9 +54,9 @@ class Corgi(ConsumerApi, TransactionApi):
         nodes: Cluster membership.
     """
 
-    def __init__(self, shell: Shell, seeds: Sequence[Address] = ()) -> None:
+    def __init__(self, shell: Shell, endpoint: Endpoint) -> None:
         super().__init__(shell)
-        self._seeds = seeds
+        self._endpoint = endpoint
         self.groups = Groups(shell, self.topics)
         self.queues = Queues(shell)
         self.nodes = Nodes(shell)
@@ -183,7 +185,12 @@ class Corgi(ConsumerApi, TransactionApi):
     @property
     def servers(self) -> str:
         """The addresses that this client was given, in the form that `connect` accepts."""
-        return ",".join(str(address) for address in self._seeds)
+        return self._endpoint.servers
+
+    @property
+    def endpoint(self) -> Endpoint:
+        """The addresses, TLS settings and credentials of this client. Its `url()` opens an equivalent connection."""
+        return self._endpoint
 
     async def status(self) -> list[StatusReply]:
         """Return the status of each connected node, ordered by node id. Nodes that time out are omitted."""
@@ -235,9 +242,9 @@ CLIENT_NAME_MAX = 100
 class Connecting:
     """The result of `connect`. Use it as `async with ... as mq` or `mq = await ...`."""
 
-    def __init__(self, options: ClientOptions, seeds: Sequence[Address], name: str = "") -> None:
-        self._options = options
-        self._seeds = seeds
+    def __init__(self, options: ClientOptions, endpoint: Endpoint, name: str = "") -> None:
+        self._options = replace(options, user=endpoint.user, password=endpoint.password, token=endpoint.token)
+        self._endpoint = endpoint
         self._name = name
         self._mq: Corgi | None = None
 
@@ -254,14 +261,21 @@ class Connecting:
             )
 
     async def _connect(self) -> Corgi:
-        shell = Shell(self._options, self._seeds, process_name=self._name)
+        shell = self._make_shell()
         try:
             await shell.start()
             await shell.close_with_loop()
         except BaseException:
             await shell.close()
             raise
-        return Corgi(shell, self._seeds)
+        return Corgi(shell, self._endpoint)
+
+    def _make_shell(self) -> Shell:
+        endpoint = self._endpoint
+        if endpoint.tls is None:
+            return Shell(self._options, endpoint.addresses, process_name=self._name)
+        encrypt = Encryption(endpoint.tls).wrap
+        return Shell(self._options, endpoint.addresses, process_name=self._name, encrypt=encrypt)
 
     def __await__(self) -> Generator[Any, None, Corgi]:
         return self._connect().__await__()
@@ -278,8 +292,13 @@ class Connecting:
 
 
 def connect(
-    servers: str | Sequence[str] = SERVERS_NOT_GIVEN,
+    servers: str | Sequence[str] | None = SERVERS_NOT_GIVEN,
     *,
+    profile: str | PathLike[str] | None = None,
+    tls: bool | TLS | None = None,
+    user: str | None = None,
+    password: str | None = None,
+    token: str | None = None,
     compression: Compression = "none",
     publish_timeout: Duration = "30s",
     request_timeout: Duration = "10s",
@@ -293,9 +312,16 @@ def connect(
     """Connect to a cluster: `async with corgi.connect() as mq`, or `mq = await corgi.connect()`.
 
     Args:
-        servers: Some of the cluster's nodes, as `"host:port,host:port"`, `"corgi://host:port"` or a list. If
-            omitted, the environment variable `CORGI_CLUSTER` is used, which holds addresses or a name from
-            `clusters.toml`. Without it, the client connects to the cluster of `corgi dev`.
+        servers: Some of the cluster's nodes, as `"host:port,host:port"` or a list, or as a URL:
+            `"corgi://user:password@host:port,host:port"`, or `"corgis://host:port?ca=FILE"` for TLS. Without
+            `servers` and `profile`, the settings come from the environment (`CORGI_PROFILE`, `CORGI_CLUSTER` and
+            others), and the default is the cluster of `corgi dev`.
+        profile: The name of a profile in `clusters.toml`, or the path of a profile file. The other arguments
+            override its settings.
+        tls: `True` to use TLS with the operating system's CAs, or a `corgi.TLS` with certificate files.
+        user: The user to log in as, with `password`.
+        password: The user's password.
+        token: An access token, in place of `user` and `password`.
         compression: The codec for published batches: `"none"`, `"lz4"`, `"zstd"`, `"gzip"` or `"snappy"`.
         publish_timeout: The time limit of a publish, including retries.
         request_timeout: The time limit of every other request.
@@ -310,7 +336,8 @@ def connect(
         An awaitable and asynchronous context manager that yields the `Corgi` client.
 
     Raises:
-        CorgiError: `invalid-argument`. When awaited or entered, `unreachable` or `wrong-cluster`.
+        CorgiError: `invalid-argument`. When awaited or entered, `unreachable`, `wrong-cluster`, `tls-failed`,
+            `tls-required` or `authentication-failed`. An unusable profile or certificate is `invalid-configuration`.
     """
     options = ClientOptions(
         compression=compression,
@@ -323,7 +350,8 @@ def connect(
         cluster=cluster,
     )
     check_client_name(name)
-    return Connecting(options, addresses_of(servers), name)
+    endpoint = resolve(servers, profile=profile, tls=tls, user=user, password=password, token=token)
+    return Connecting(options, endpoint, name)
 
 
 def check_client_name(name: object) -> None:

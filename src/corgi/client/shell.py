@@ -55,16 +55,19 @@ class Shell:
         token: Callable[[], str] = lambda: secrets.token_hex(8),
         wall: Callable[[], float] = time.time,
         process_name: str = "",
+        encrypt: Callable[[Connection, str], asyncio.BaseProtocol] = lambda connection, _: connection,
     ) -> None:
         """``token`` returns a unique name, and ``wall`` the Unix time for record timestamps.
 
         ``process_name`` identifies this process to operators. It defaults to the host name and process id.
+        ``encrypt`` returns the protocol that carries a connection to a host.
         """
         self.loop = asyncio.get_running_loop()
         self.options = options
         self.chance = chance
         self.token = token
         self.wall = wall
+        self._encrypt = encrypt
         name = process_name or f"{socket.gethostname()}-{os.getpid()}"
         self.process_name = name.encode(errors="replace").decode()  # a host name may contain any bytes
         self.dirty: dict[Connection, None] = {}  # links with pending output
@@ -220,9 +223,10 @@ class Shell:
     async def _dial(self, address: Address) -> None:
         connection = Connection(self, address, self._scratch)
         try:
+            protocol = self._encrypt(connection, address.host)
             async with asyncio.timeout(self.options.connect_timeout_s):
                 try:
-                    await self.loop.create_connection(lambda: connection, address.host, address.port)
+                    await self.loop.create_connection(lambda: protocol, address.host, address.port)
                 except asyncio.CancelledError:
                     if connection in self._connections:
                         connection.abandon()

@@ -9,7 +9,8 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal, NamedTuple
 from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.connection import addresses_of, run
+from corgi.cli.connection import endpoint_of, run
+from corgi.cli.connection_options import GIVEN
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import print_json, print_table
 from corgi.cli.terminal import say
@@ -82,7 +83,7 @@ def compare(
 
     check_repeat(repeat)
     runs: list[dict[str, Any]] = []
-    with target(TargetOptions(addresses_of(cluster) if cluster else "", folder)) as cluster_under_test:
+    with target(TargetOptions(_given(cluster), folder)) as cluster_under_test:
         described = cluster_under_test.describe()
         for number in range(repeat):
             runs += [{axis: kind, **run(measure(cluster_under_test, kind))} for kind in kinds]
@@ -128,7 +129,7 @@ def report(
     from corgi.bench.target import TargetOptions, median_of, target
 
     check_repeat(repeat)
-    where = TargetOptions(addresses_of(cluster) if cluster else "", folder, suspicion_ms=suspicion_ms)
+    where = TargetOptions(_given(cluster), folder, suspicion_ms=suspicion_ms)
     runs: list[dict[str, Any]] = []
     with target(where) as cluster_under_test:
         described = cluster_under_test.describe()
@@ -177,3 +178,8 @@ def flat(figures: dict[str, Any], prefix: str = "") -> list[tuple[str, object]]:
 def format_options(options: dict[str, Any]) -> str:
     """Format options as one line."""
     return " ".join(f"{key}={value}" for key, value in options.items())
+
+
+def _given(cluster: str | None) -> str:
+    """Return the URL of the cluster that the command line names, or "" to start a local one."""
+    return endpoint_of(cluster).url() if cluster or GIVEN.get() else ""

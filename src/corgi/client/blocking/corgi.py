@@ -17,6 +17,7 @@ from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from datetime import datetime
 from functools import partial
+from os import PathLike
 from types import TracebackType
 from typing import Any, Generic, Self, TypeVar, Unpack, overload
 
@@ -35,6 +36,7 @@ from corgi.client.consume.replay import ReplayFrom, ReplayTo
 from corgi.client.consume.runner import BlockingHandler, RunStatistics
 from corgi.client.consume.threads import ExitRequest, future_safe
 from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES
+from corgi.client.endpoint import TLS, Endpoint
 from corgi.client.groups import GroupDescription
 from corgi.client.lateness import Lateness
 from corgi.client.messages import Message, Receipt
@@ -466,6 +468,10 @@ class Corgi:
     def servers(self) -> str:
         return self._mq.servers
 
+    @property
+    def endpoint(self) -> Endpoint:
+        return self._mq.endpoint
+
     def status(self) -> list[StatusReply]:
         return self._thread.call(self._mq.status)
 
@@ -491,8 +497,13 @@ class Corgi:
 
 
 def connect(
-    servers: str | Sequence[str] = SERVERS_NOT_GIVEN,
+    servers: str | Sequence[str] | None = SERVERS_NOT_GIVEN,
     *,
+    profile: str | PathLike[str] | None = None,
+    tls: bool | TLS | None = None,
+    user: str | None = None,
+    password: str | None = None,
+    token: str | None = None,
     compression: Compression = "none",
     publish_timeout: Duration = "30s",
     request_timeout: Duration = "10s",
@@ -506,6 +517,11 @@ def connect(
     """Like `corgi.connect`, but return a connected synchronous client. Use it with `with`, or call `close()`."""
     connecting = asynchronous.connect(
         servers,
+        profile=profile,
+        tls=tls,
+        user=user,
+        password=password,
+        token=token,
         compression=compression,
         publish_timeout=publish_timeout,
         request_timeout=request_timeout,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from corgi.base.compression import CODECS
 from corgi.base.errors import CorgiError
@@ -45,6 +45,9 @@ class ClientOptions:
     prefetch_bytes: int = PREFETCH_BYTES  # per subscription, shared by all its partitions
     software: str = "corgi-python"
     cluster: str = ""  # expected cluster id, 32 hex digits; empty accepts any
+    user: str = ""  # with ``password``; the three credentials are empty if unset
+    password: str = field(default="", repr=False)
+    token: str = field(default="", repr=False)
 
     def __post_init__(self) -> None:
         """Validate the options. Raises CorgiError "invalid-argument"."""
