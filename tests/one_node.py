@@ -10,6 +10,7 @@ from typing import Any
 from corgi.base.command import Buffer, CommandKind, encode_append, encode_command, encode_value
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot, TopicId, make_origin
+from corgi.base.levels import Level, require
 from corgi.base.limits import SUSPICION_S
 from corgi.base.ports import Message
 from corgi.base.records import Record, decode_batch, encode_batch
@@ -192,7 +193,8 @@ class OneNode:
         self.replica_sets = SimpleNamespace(change=lambda *change: self.set_changes.append(change))
         self.repairs = SimpleNamespace(wanted=0, lost=[], lost_ranges=list)
         self.disk_space = SimpleNamespace(is_full=lambda _: False, full=False)
-        self.levels = FeatureLevels(self, self, None)  # type: ignore[arg-type]
+        self.recorded_level = self.options.level
+        self.levels = FeatureLevels(self, self, None, bool)  # type: ignore[arg-type]
         self.detector = FailureDetector(self.options.node, self.options.members, SUSPICION_S, self)
         self.random = random.Random(1)
         self.steps = Steps(self.later)
@@ -223,6 +225,9 @@ class OneNode:
 
     def status(self) -> StatusReply:
         return status_reply(self, self.time - START_S, self.requests.counters())  # type: ignore[arg-type]
+
+    def require_level(self, active: Level, needed: Level, feature: str) -> None:
+        require(active, self.recorded_level, needed, feature)
 
     def note(self, name: str, group: GroupId, detail: str = "") -> None:
         """What happened is of no interest here."""

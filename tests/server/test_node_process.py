@@ -1,5 +1,7 @@
 """A node as an operator starts it: what it refuses, in words and exit codes, and how it ends."""
 
+import contextlib
+import http.client
 import json
 import os
 import re
@@ -13,6 +15,8 @@ from pathlib import Path
 import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
+import corgi
+from corgi.base import levels
 from corgi.cli.main import main
 from corgi.server.example import new_cluster_id
 from corgi.server.metric_catalog import METRICS
@@ -234,3 +238,39 @@ def test_numbers_can_be_scraped(tmp_path: Path, port: int) -> None:
         }
         assert scraped == {name: info for name, info in METRICS.items() if name not in CONDITIONAL_METRICS}
         assert node.end() == 0
+
+
+def test_a_new_node_is_ready_for_systemd_and_probes_with_all_features(
+    tmp_path: Path, port: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def get(path: str) -> tuple[int, str]:
+        with contextlib.closing(http.client.HTTPConnection("127.0.0.1", probes.ports[0], timeout=PATIENCE_S)) as client:
+            client.request("GET", path)
+            response = client.getresponse()
+            return response.status, response.read().decode()
+
+    def notified(state: str) -> None:
+        while state not in systemd.recv(1024).decode().splitlines():
+            pass
+
+    name = f"corgi-test-{os.getpid()}"
+    monkeypatch.setenv("NOTIFY_SOCKET", f"@{name}")
+    monkeypatch.setenv("WATCHDOG_USEC", "400000")
+    with reserve_free(1) as probes, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(f"\0{name}")
+        systemd.settimeout(PATIENCE_S)
+        flags = ("--bootstrap-if-empty", "--metrics-listen", f"127.0.0.1:{probes.ports[0]}")
+        for _ in ("bootstrap", "restart"):
+            with Running(tmp_path / "node", port, *flags) as node:
+                with corgi.connect_sync(f"127.0.0.1:{port}") as mq:
+                    assert mq.status()[0].counters["feature_level"] == levels.NEWEST
+                    assert "only 0 of 1 replicas" in mq.nodes.safe_to_stop(1).reasons[0]
+                notified("READY=1")
+                notified("WATCHDOG=1")
+                assert get("/livez") == get("/readyz") == (200, "ok\n")
+                assert get("/safe-to-stop")[0] == 503
+                assert main(["node", "safe-to-stop", "1", "-c", f"127.0.0.1:{port}"]) == 3
+                assert main(["node", "safe-to-stop", "2", "-c", f"127.0.0.1:{port}"]) == 2
+                node.process.terminate()
+                notified("STOPPING=1")
+                assert node.process.wait(PATIENCE_S) == 0

@@ -11,6 +11,8 @@ from __future__ import annotations
 
 from typing import NewType
 
+from corgi.base.errors import CorgiError
+
 Level = NewType("Level", int)
 
 FIRST = Level(1)  # release 0.1.0
@@ -44,3 +46,24 @@ assert list(PEER_VERSIONS) == list(range(FIRST, NEWEST + 1))
 def of_peer(version: int) -> Level:
     """Return the highest level known both here and to a peer that speaks protocol versions up to ``version``."""
     return max(level for level, needed in PEER_VERSIONS.items() if needed <= version)
+
+
+def not_active(feature: str, needed: Level) -> CorgiError:
+    """Return the error for a feature above the cluster's level. Its message has the remedy, as hints are not sent."""
+    return CorgiError(
+        "unsupported-version",
+        f"feature level {needed} is required for {feature}; once all nodes are upgraded, activate it with: "
+        "corgi cluster level --raise",
+    )
+
+
+def require(active: Level, recorded: Level, needed: Level, feature: str) -> None:
+    """Check that a feature can be used at the ``active`` level, on a node that has ``recorded`` a level.
+
+    Raises CorgiError "unsettled", which clients retry, while the level is being activated, else "unsupported-version".
+    """
+    if active >= needed:
+        return
+    if recorded >= needed:
+        raise CorgiError("unsettled", f"feature level {needed}, which is required for {feature}, is being activated")
+    raise not_active(feature, needed)

@@ -8,7 +8,9 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable
 
+from corgi.base import levels
 from corgi.base.ids import GroupId, NodeId, make_origin
+from corgi.base.levels import Level
 from corgi.base.ports import (
     Clock,
     Network,
@@ -41,6 +43,7 @@ class NodeContext:
         self.incarnations: dict[NodeId, bytes] = {}  # the disk id that each peer gave when it connected
         self.durable_to = 0  # position of the last synced record of a group; NODE records do not count
         self.spread = options.first_replicas != options.members  # groups are not, or were not always, on all nodes
+        self.recorded_level = options.level  # the feature level in the data folder; the groups follow it
         self.started = False
         self.stopping = False
         self.stopped = False
@@ -58,6 +61,10 @@ class NodeContext:
         """Run the timers of the Paxos groups no later than ``when`` (monotonic seconds)."""
         if when < self._wake:
             self._wake = when
+
+    def require_level(self, active: Level, needed: Level, feature: str) -> None:
+        """Raise the errors of ``levels.require`` unless the ``active`` level of a group allows the feature."""
+        levels.require(active, self.recorded_level, needed, feature)
 
     def count(self, name: str, by: int = 1) -> None:
         """Add to a counter."""

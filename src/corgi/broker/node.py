@@ -188,7 +188,7 @@ class Node(NodeContext):
             self.peer_lost,
         )
         self.meta_sync: MetaSync = MetaSync(self, detector, self.applier, self.roster)
-        self.levels = FeatureLevels(self, self.submitter, self.roster)
+        self.levels = FeatureLevels(self, self.submitter, self.roster, self.peer_disks.has_met)
         self.gossip = GossipDriver(
             self, detector, self.disk_space, self.peer_disks, local_groups, identity, self.roster
         )

@@ -166,7 +166,7 @@ def _stdin_named(words: list[str]) -> list[str]:
 
 
 def _help_hint(words: Sequence[str]) -> str:
-    grouped = words[0] in _GROUPS and len(words) > 1 and words[1].isalpha()
+    grouped = words[0] in _GROUPS and len(words) > 1 and words[1].replace("-", "").isalpha() and words[1][0] != "-"
     return f"see: corgi {' '.join(words[: 2 if grouped else 1])} --help"
 
 

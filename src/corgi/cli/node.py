@@ -15,6 +15,7 @@ from corgi.cli.terminal import say
 
 if TYPE_CHECKING:
     from corgi.client.nodes import ClusterNode
+    from corgi.client.stop_check import StopCheck
 
 POLL_S = 0.2
 
@@ -55,6 +56,50 @@ def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> i
         [(one.node, one.address, one.label, _state(one), one.groups, one.leads, _moving(one)) for one in nodes],
     )
     return Exit.OK
+
+
+@app.command(name="safe-to-stop", help_epilogue="")
+def safe_to_stop(
+    node: int, /, *more: int, wait: str = "", cluster: ClusterOption = None, output: OutputOption = "table"
+) -> int:
+    """Check whether nodes can be stopped without making data unavailable.
+
+    Each of their Paxos groups must keep a majority of replicas that are
+    reachable, voting and caught up. The exit code is 0 if so, and 3 if not.
+
+    Example: corgi node safe-to-stop 2 --wait 5m && systemctl restart corgi
+
+    JSON: {"safe", "reasons": [text]}
+
+    Parameters
+    ----------
+    node
+        The node id, as shown by corgi node list.
+    more
+        Further nodes that would be stopped at the same time.
+    wait
+        How long to wait for it to become safe, such as 90s or 5m.
+    """
+    from corgi.client.arguments import seconds
+
+    until = time.monotonic() + (seconds(wait, "--wait") if wait else 0)
+
+    async def work() -> StopCheck:
+        import asyncio
+
+        async with connected(cluster) as mq:
+            while not (check := await mq.nodes.safe_to_stop(node, *more)) and time.monotonic() < until:  # noqa: ASYNC110 - polling
+                await asyncio.sleep(POLL_S)
+            return check
+
+    check = run(work())
+    if output == "json":
+        print_json({"safe": check.safe, "reasons": check.reasons})
+    else:
+        print(f"it is {'safe' if check else 'not safe'} to stop node {', '.join(map(str, (node, *more)))}")
+        for reason in check.reasons:
+            say(reason)
+    return Exit.OK if check else Exit.UNHEALTHY
 
 
 def _state(node: ClusterNode) -> str:

@@ -55,10 +55,10 @@ def _show(document: dict[str, Any]) -> None:
         leads = ",".join(map(str, node["leads"])) if node["leads"] and node["reachable"] else "-"
         lag = "-" if node["lag"] is None else node["lag"]
         sizes = [format_bytes(node["disk_bytes"]), format_bytes(node["live_bytes"])]
-        rows.append(
-            (node["node"], node["address"], node["label"], state, format_duration(node["uptime_s"]), leads, lag, *sizes)
-        )
-    print_table((">node", "address", "label", "state", ">uptime", "leads groups", ">lag", ">log", ">live"), rows)
+        identity = (node["node"], node["address"], node["label"], node["software"].removeprefix("corgi ") or "-")
+        rows.append((*identity, state, format_duration(node["uptime_s"]), leads, lag, *sizes))
+    columns = (">node", "address", "label", "release", "state", ">uptime", "leads groups", ">lag", ">log", ">live")
+    print_table(columns, rows)
     print()
     groups = [
         (

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Protocol
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.formatting import format_bytes, plural
+from corgi.base.stop_check import LAG_SLOTS_MAX
 
 if TYPE_CHECKING:
     from corgi.base.ids import NodeId
@@ -25,7 +26,6 @@ LINKS_S = 1.0  # to connect to nodes that were not given as seeds
 PLAN_S = 3.0  # the plan needs a majority; the rest of the report does not
 POLL_S = 0.02
 SPOOL = ("messages", "bytes", "full", "dropped_messages", "unreadable_bytes")
-LAG_MAX = 1000  # slots; a larger replication lag is reported as a problem
 
 
 class Cluster(Protocol):
@@ -57,6 +57,9 @@ def survey(
     groups = _groups(nodes, replies, plan)
     reports = [_node(node, by_node.get(node.node), groups) for node in nodes]
     problems = _problems(reports) + _group_problems(reports, groups, replies)
+    level = survey_level(nodes, replies)
+    if level["level"] == levels.FIRST and all(row["noted"] == levels.NEWEST for row in level["nodes"]):
+        problems.append(f"the cluster is starting: feature level {levels.NEWEST} is being activated")
     problems += [
         f"nodes {', '.join(map(str, group['differing']))} diverged in Paxos group {group['group']}: "
         "keep their data folders and report this bug"
@@ -72,7 +75,7 @@ def survey(
         "groups": groups,
         "moves": msgspec.to_builtins(plan.moves) if plan else [],
         "paused": any(reply.counters.get("moves_paused") for reply in replies),
-        "feature_level": survey_level(nodes, replies),
+        "feature_level": level,
     }
 
 
@@ -248,7 +251,7 @@ def _problems(nodes: list[dict[str, Any]]) -> list[str]:
         for lost in damage["lost_ranges"]:
             where = f"topic {lost['topic_id']} partition {lost['partition']}"
             problems.append(f"{name} lost offsets {lost['first']} to {lost['last']} of {where}")
-        if node["lag"] > LAG_MAX:
+        if node["lag"] > LAG_SLOTS_MAX:
             problems.append(f"{name} lags by {node['lag']} slots in a Paxos group")
         cut = [str(peer["node"]) for peer in node["peers"] if not peer["connected"]]
         gone = {str(other["node"]) for other in nodes if not other["reachable"]}

@@ -15,7 +15,8 @@ from corgi.base.limits import MOVED_VALUE_BYTES, NODES_MAX
 from corgi.base.replica_sets import REPLICAS_MAX
 from corgi.client.arguments import Duration, between, seconds
 from corgi.client.shell import Shell
-from corgi.client.topics import ask_each_node, ask_for
+from corgi.client.stop_check import StopCheck, check_stop
+from corgi.client.topics import Topics, ask_each_node, ask_for
 from corgi.wire.messages import Status, StatusReply
 from corgi.wire.node_messages import (
     DrainNode,
@@ -147,6 +148,32 @@ class Nodes:
         if all(one.leaving or one.node in drain for one in reply.nodes):
             raise CorgiError("invalid-argument", "no node would remain", hint="drain fewer nodes")
         return _plan(reply, await ask_each_node(self._shell, Status(), StatusReply) if reply.moves else ())
+
+    async def safe_to_stop(self, *nodes: int) -> StopCheck:
+        """Check whether these nodes can be stopped together without making any data unavailable.
+
+        Each of their Paxos groups must keep a majority of replicas that are reachable, voting and caught up. The
+        answer reserves nothing, so stop one set of nodes at a time.
+
+        Raises:
+            CorgiError: "invalid-argument" if no node is given, or if a node does not exist.
+        """
+        if not nodes:
+            raise CorgiError("invalid-argument", "name at least one node", hint="see: corgi node list")
+        stopping = set(map(_node, nodes))
+        members = await self._linked_members()
+        if strangers := stopping - members:
+            raise CorgiError("invalid-argument", f"there is no node {min(strangers)}", hint="see: corgi node list")
+        return check_stop(stopping, members, await ask_each_node(self._shell, Status(), StatusReply))
+
+    async def _linked_members(self) -> set[int]:
+        """Return the ids of all nodes, after a short wait for connections to them."""
+        topics = Topics(self._shell)
+        for _ in range(LINK_POLLS):
+            if all(one.connected for one in await topics.nodes()):
+                break
+            await asyncio.sleep(LINK_POLL_S)
+        return {one.node for one in await topics.nodes()}
 
     async def set_replicas(self, replicas: int) -> None:
         """Set the replication factor of the Paxos groups. Returns without waiting for the moves.

@@ -43,6 +43,8 @@ from corgi.wire.receiver import Scratch
 
 LATE_S = 0.020  # a timer this late indicates a stall, so pending input is read first
 RECOVERY_SLICE_S = 0.004  # recovery yields to the event loop after this long
+FOUNDING_S = 5.0
+FOUNDING_POLL_S = 0.005
 STOP_S = 3.5  # time limit of a graceful shutdown
 
 logger = logging.getLogger("corgi.node")
@@ -202,6 +204,17 @@ class Driver:
             await self._close()
             raise
         return self.port
+
+    @property
+    def running(self) -> bool:
+        """Whether the node has recovered from its log, and has neither failed nor closed."""
+        return self._started and self.failure is None and self.listener is not None
+
+    async def wait_until_founded(self, timeout_s: float = FOUNDING_S) -> None:
+        """In a new cluster, wait until all features are active. That needs a majority; a timeout is not an error."""
+        deadline = self._loop.time() + timeout_s
+        while self.running and self.node.levels.founding and self._loop.time() < deadline:  # noqa: ASYNC110 - no event
+            await asyncio.sleep(FOUNDING_POLL_S)
 
     async def wait(self) -> None:
         """Wait until the node stops. If it failed, raise the CorgiError that stopped it."""

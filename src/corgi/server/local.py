@@ -112,7 +112,7 @@ class LocalCluster:
         return {"native": self.native, "kafka": self.kafka, "cluster": self.cluster_id, "nodes": nodes}
 
     def start(self) -> None:
-        """Start all nodes, and return once they listen and every group has a leader.
+        """Start all nodes, and return once they listen and every group has a leader and, if new, all features.
 
         Raises the error of the first node that fails, or "data-folder-in-use". This blocks, and must not be called from
         a thread that runs an event loop.
@@ -124,7 +124,7 @@ class LocalCluster:
             self.ports_known()
             self._write_files()
             self.start_nodes(self.nodes)
-            asyncio.run(_wait_until_led(self.native))
+            asyncio.run(_wait_until_led(self.native, new=not self._made))
             if self._made:
                 self._ask(self._wait_until_known)
             self._note_made()
@@ -475,15 +475,17 @@ async def wait_until_settled(mq: Corgi, timeout_s: float) -> None:
         await asyncio.sleep(MOVES_POLL_S)
 
 
-async def _wait_until_led(native: str) -> None:
-    """Wait until some node reports itself as the leader of each group."""
+async def _wait_until_led(native: str, *, new: bool = False) -> None:
+    """Wait until each group has a leader and, in a ``new`` cluster, the feature level is active."""
     try:
         async with asyncio.timeout(LEADERS_TIMEOUT_S), connect(native) as mq:
             while True:
                 replies = await mq.status()
                 groups = {group.group for reply in replies for group in reply.groups}
                 led = {group.group for reply in replies for group in reply.groups if group.leader == reply.node}
-                if groups and led == groups:
+                counters = [reply.counters for reply in replies]
+                rising = any(one.get("feature_level", 0) < one.get("feature_level_noted", 0) for one in counters)
+                if groups and led == groups and not (new and rising):
                     return
                 await asyncio.sleep(POLL_S)
     except TimeoutError:

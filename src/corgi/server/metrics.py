@@ -1,4 +1,4 @@
-"""The Prometheus endpoint (GET /metrics).
+"""The HTTP listener of a node: Prometheus metrics (GET /metrics) and the health probes.
 
 A scrape is served on the node's event loop, so it sees a consistent state, and takes well under a millisecond. This
 module is imported only if ``metrics_listen`` is set. Each connection serves one request. Slow clients, oversized
@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
 from prometheus_client import CollectorRegistry, generate_latest
@@ -24,7 +24,9 @@ from corgi.server.metric_catalog import METRICS
 REQUEST_BYTES_MAX = 8192
 REQUEST_S = 5.0
 CONNECTIONS_MAX = 16  # concurrent
-_REASONS = {200: "OK", 400: "Bad Request", 404: "Not Found", 405: "Method Not Allowed"}
+_REASONS = {200: "OK", 400: "Bad Request", 404: "Not Found", 405: "Method Not Allowed", 503: "Service Unavailable"}
+
+Probe = Callable[[], list[str]]  # returns the reasons why the check fails
 
 
 class Sample(NamedTuple):
@@ -56,9 +58,10 @@ class NodeCollector(Collector):
 
 
 class MetricsServer:
-    """The HTTP listener for metrics."""
+    """The HTTP listener for metrics. ``probes`` are further paths, which never need authentication."""
 
-    def __init__(self, samples: Callable[[], Iterable[Sample]]) -> None:
+    def __init__(self, samples: Callable[[], Iterable[Sample]], *, probes: Mapping[str, Probe] = {}) -> None:
+        self._probes = {path.encode(): probe for path, probe in probes.items()}
         self._registry = CollectorRegistry()
         self._registry.register(NodeCollector(samples))
         self._server: asyncio.Server | None = None
@@ -102,8 +105,13 @@ class MetricsServer:
             return _response(400, b"expected an HTTP/1 request\n")
         if method not in (b"GET", b"HEAD"):
             return _response(405, b"only GET\n")
-        if path.partition(b"?")[0] != b"/metrics":
-            return _response(404, b"there is only /metrics\n")
+        path = path.partition(b"?")[0]
+        if path in self._probes:
+            reasons = self._probes[path]()
+            text = "\n".join(reasons or ["ok"]) + "\n"
+            return _response(503 if reasons else 200, text.encode(), head_only=method == b"HEAD")
+        if path != b"/metrics":
+            return _response(404, b"there is only " + b", ".join([b"/metrics", *self._probes]) + b"\n")
         body = generate_latest(self._registry)
         return _response(200, body, CONTENT_TYPE_LATEST, head_only=method == b"HEAD")
 

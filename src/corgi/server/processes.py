@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import select
 import signal
 import socket
@@ -31,6 +32,7 @@ from corgi.server.child import ChildSpec, Report
 from corgi.server.config import ServerConfig, check
 from corgi.server.joining import Entry, check_newcomer, join, own_member, remembered
 from corgi.server.kafka_listeners import parse_listeners
+from corgi.server.notify import Notifier, without_notifications
 from corgi.server.run import KILL_AFTER_S, Ready
 
 PROCESSES_MAX = 64
@@ -108,7 +110,8 @@ def run_processes(
     logs.configure(first.log_level, first.log_format)
     if machine.is_node(machine.count):
         logs.warning("not-started", message=f"{machine.folder(machine.count)} also holds a node: raise --processes")
-    children = _Children(on_ready, stop_with_stdin=stop_with_stdin)
+    notifier = Notifier(os.environ)
+    children = _Children(on_ready, notifier, stop_with_stdin=stop_with_stdin)
 
     def start(index: int, mode: Mode) -> None:
         children.start(ChildSpec(machine.config(index), mode, software, accept_loss))
@@ -119,6 +122,7 @@ def run_processes(
             while children.running:
                 children.supervise()
         finally:
+            notifier.stopping()
             children.stop(first.stop_timeout_ms / 1000 + KILL_AFTER_S)
     return 0
 
@@ -180,6 +184,7 @@ class _Child:
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             bufsize=0,
+            env=without_notifications(os.environ),
             start_new_session=True,  # Ctrl-C goes only to the parent, which forwards it once
         )
         assert self.process.stdin is not None
@@ -204,7 +209,8 @@ class _Child:
 
 
 class _Children:
-    def __init__(self, on_ready: Ready | None, *, stop_with_stdin: bool) -> None:
+    def __init__(self, on_ready: Ready | None, notifier: Notifier, *, stop_with_stdin: bool) -> None:
+        self._notifier = notifier
         self._on_ready = on_ready
         self._stdin = [sys.stdin.buffer] if stop_with_stdin else []
         self.running: list[_Child] = []
@@ -219,6 +225,7 @@ class _Children:
 
     def supervise(self) -> None:
         """Restart due children and briefly poll for their reports. Raises KeyboardInterrupt when stdin closes."""
+        self._notifier.tick()
         for child in self.running:
             if child.process is None and time.monotonic() >= child.start_at:
                 child.spawn()
@@ -248,6 +255,8 @@ class _Children:
         node = child.order.config.node
         if report.ready is not None:
             child.listened = True
+            if not self.starting:  # processes that have yet to join would make systemd wait for other machines
+                self._notifier.ready(f"{len(self.running)} node processes are listening")
             if self._on_ready is not None:
                 self._on_ready(report.ready)
         elif child.listened:

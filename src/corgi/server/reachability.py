@@ -24,6 +24,13 @@ async def alone(config: ServerConfig) -> str:
     return ", ".join(f"node {member.node} at {member.address}: {why}" for member, why in results)
 
 
+async def majority_listens(config: ServerConfig) -> bool:
+    """Return whether this node and the members that accept connections form a majority."""
+    others = [member for member in config.everyone if member.node != config.node]
+    errors = await asyncio.gather(*[_connect_error(member.peer_address) for member in others])
+    return 2 * (1 + errors.count("")) > len(config.everyone)
+
+
 async def was_removed(node: int, cluster: bytes, others: Iterable[Address]) -> bool:
     """Return whether the cluster has removed ``node``. It asks as a client, since peers refuse a removed node."""
     from corgi.client.corgi import connect

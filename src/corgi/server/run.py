@@ -20,6 +20,8 @@ import uvloop
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
+from corgi.broker.node import Node
+from corgi.broker.probes import unready_reasons, unsafe_to_stop_reasons
 from corgi.runtime.client_limit import raise_file_limit
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.drive import Driver
@@ -29,7 +31,8 @@ from corgi.server.address import Address
 from corgi.server.assemble import Loss, Mode, assemble, open_folder, peer_addresses
 from corgi.server.config import ServerConfig
 from corgi.server.kafka_listeners import parse_listeners
-from corgi.server.reachability import alone, was_removed
+from corgi.server.notify import Notifier
+from corgi.server.reachability import alone, majority_listens, was_removed
 
 WARNING_EVENTS = frozenset(
     {"unhandled-messages-deleted", "retry-table-full", "queue-state-rebuilt", "key-index-damaged"}
@@ -56,7 +59,8 @@ def run_node(
     """Run a node until it is stopped or removed from the cluster, then return 0.
 
     Args:
-        on_ready: Called once the node listens, with {"node", "pid", "native", "kafka", "cluster", "dir"}.
+        on_ready: Called once the node listens and, if it completes the majority of a new cluster, all features are
+            active. Its argument is {"node", "pid", "native", "kafka", "cluster", "dir"}.
         stop_with_stdin: Stop when stdin closes, which means that the parent process has exited.
         disk: Log settings, for tests.
         accept_loss: The data loss that the operator accepts.
@@ -102,6 +106,7 @@ class _NodeProcess:
         self._accept_loss = accept_loss
         self._stop = asyncio.Event()
         self._started = False
+        self._notifier = Notifier(os.environ)
 
     async def run(self) -> int:
         config, folder = self._config, self._folder
@@ -113,41 +118,52 @@ class _NodeProcess:
         with self._signals():
             serving = asyncio.create_task(self._serve(driver))
             stop_requested = asyncio.create_task(self._stop.wait())
+            notifying = asyncio.create_task(self._notify_progress())
             try:
                 await asyncio.wait({serving, stop_requested}, return_when=asyncio.FIRST_COMPLETED)
                 if not serving.done():
                     logs.info("stopping", node=config.node)
+                    self._notifier.stopping()
                     await self._end(driver, serving)
                 await serving
             finally:
                 stop_requested.cancel()
+                notifying.cancel()
                 await driver.stop(0.0)
         logs.info("stopped", node=config.node)
         return 0
 
     async def _serve(self, driver: Driver) -> None:
-        """Start the node and wait until it stops."""
+        """Start the node and wait until it stops. The probes answer already while it reads its log."""
         config = self._config
         began = time.monotonic()
-        try:
-            await driver.start(peer_addresses(config))
-        except CorgiError as error:
-            logs.error("not-started", node=config.node, code=error.code, message=error.message)
-            raise
-        self._started = True
-        with _event_log(driver):
-            async with contextlib.AsyncExitStack() as stack:
+        async with contextlib.AsyncExitStack() as stack:
+            try:
                 if config.metrics_listen:
                     await stack.enter_async_context(_metrics(driver, config))
-                _settle_memory()
-                took_s = time.monotonic() - began
-                logs.info("listening", node=config.node, address=config.listen, recovery_s=round(took_s, 4))
-                self._warn_of_listeners()
+                await driver.start(peer_addresses(config))
+            except CorgiError as error:
+                logs.error("not-started", node=config.node, code=error.code, message=error.message)
+                raise
+            self._started = True
+            stack.enter_context(_event_log(driver))
+            _settle_memory()
+            took_s = time.monotonic() - began
+            logs.info("listening", node=config.node, address=config.listen, recovery_s=round(took_s, 4))
+            self._warn_of_listeners()
+            stack.callback(asyncio.create_task(self._warn_if_alone(driver)).cancel)
+            stack.callback(asyncio.create_task(self._stop_if_removed(driver)).cancel)
+            if driver.node.levels.founding and await majority_listens(config):
+                await driver.wait_until_founded()
+            if driver.failure is None and not self._stop.is_set():
                 self._report_ready()
-                looking = asyncio.create_task(self._warn_if_alone(driver))
-                stack.callback(looking.cancel)
-                stack.callback(asyncio.create_task(self._stop_if_removed(driver)).cancel)
-                await driver.wait()
+            await driver.wait()
+
+    async def _notify_progress(self) -> None:
+        """Keep systemd's watchdog from firing for as long as the event loop runs."""
+        while self._notifier.enabled:
+            self._notifier.tick()
+            await asyncio.sleep(self._notifier.tick_s)
 
     async def _warn_if_alone(self, driver: Driver) -> None:
         """Warn if no peer becomes reachable shortly after the start, allowing for nodes that start a little later."""
@@ -196,6 +212,7 @@ class _NodeProcess:
             logs.warning("no-kafka-listener", node=self._config.node, message=what)
 
     def _report_ready(self) -> None:
+        self._notifier.ready(f"node {self._config.node} is listening on {self._config.listen}")
         if self._on_ready is not None:
             config, folder = self._config, self._folder
             self._on_ready(
@@ -260,7 +277,11 @@ async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
     from corgi.server.metrics import MetricsServer
     from corgi.server.samples import samples
 
-    server = MetricsServer(lambda: samples(driver))
+    def probe(reasons: Callable[[Node], list[str]]) -> Callable[[], list[str]]:
+        return lambda: reasons(driver.node) if driver.running else ["the node is starting or has stopped"]
+
+    probes = {"/livez": list, "/readyz": probe(unready_reasons), "/safe-to-stop": probe(unsafe_to_stop_reasons)}
+    server = MetricsServer(lambda: samples(driver) if driver.running else (), probes=probes)
     await server.listen(parse_address(config.metrics_listen, what="metrics_listen"))
     try:
         yield

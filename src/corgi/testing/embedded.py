@@ -72,8 +72,8 @@ class Broker:
                 kafka_listen={KAFKA: (LOOPBACK, 0)} if self._kafka else {},
             )
             port = await self._driver.start()
+            await self._driver.wait_until_founded()
         except BaseException:
-            self._driver = None
             await self.stop()
             raise
         self.servers = f"{LOOPBACK}:{port}"

@@ -24,7 +24,7 @@ class World:
 
     def __init__(self, **config: str) -> None:
         self.node = OneNode()
-        self.node.levels.noted = levels.NEWEST
+        self.node.recorded_level = levels.NEWEST
         for group in self.node.groups:
             self.node.apply(group, [self.node.command(CommandKind.FEATURE_LEVEL, encode_feature_level(levels.NEWEST))])
         self.topic = self.node.create("t", 1, config={"delays": "true", **config})

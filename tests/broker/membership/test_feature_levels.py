@@ -160,3 +160,32 @@ def test_a_node_that_hosts_no_group_learns_the_level_of_each() -> None:
     outsider.levels.raise_now(())
     cluster.run(3.0)
     assert outsider.levels.gauges()["feature_level"] == outsider.meta.level == levels.NEWEST
+
+
+def bootstrapped(*members: NodeId) -> Cluster:
+    """A new cluster of three, of which only ``members`` have been started."""
+    cluster = Cluster()
+    for member in cluster.members:
+        cluster.kill(member)
+        cluster.levels[member] = (levels.NEWEST, frozenset())
+    for member in members:
+        cluster.start(member, wiped=True)
+    return cluster
+
+
+@pytest.mark.parametrize("members", [(ONE, TWO, THREE), (ONE, THREE)])
+def test_a_new_cluster_has_all_features_as_soon_as_it_has_a_majority(members: tuple[NodeId, ...]) -> None:
+    cluster = bootstrapped(*members)
+    assert cluster.nodes[ONE].levels.founding
+    cluster.run(0.8)
+    assert applied(cluster) == {levels.NEWEST}
+    assert not cluster.nodes[ONE].levels.founding
+
+
+def test_a_missing_level_names_the_remedy_unless_it_is_being_activated() -> None:
+    with pytest.raises(CorgiError, match=r"for schedules.*corgi cluster level --raise") as refused:
+        Cluster().nodes[ONE].require_level(levels.FIRST, levels.NEWEST, "schedules")
+    assert not refused.value.retryable
+    with pytest.raises(CorgiError, match="being activated") as refused:
+        bootstrapped(ONE).nodes[ONE].require_level(levels.FIRST, levels.NEWEST, "schedules")
+    assert refused.value.retryable

@@ -131,8 +131,8 @@ class GroupChanges:
                 units += [(number, (topic, partition, slice_), offset) for slice_ in range(max(group.slices, 1))]
         if any(self._host.groups[number].level < levels.LARGE_RETRY_TABLES for number, _, _ in sets):
             if any(key.topic in settling for _, key, _ in sets):
-                text = f"resetting a consumer group of queues needs feature level {levels.LARGE_RETRY_TABLES}"
-                raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
+                lowest = min(self._host.groups[number].level for number, _, _ in sets)
+                self._host.require_level(lowest, levels.LARGE_RETRY_TABLES, "resetting a consumer group of queues")
             sets = []
         if not group.bar([unit for _, unit, _ in units]):
             raise CorgiError("unsettled", f"partitions of {name!r} are being assigned")

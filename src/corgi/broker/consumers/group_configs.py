@@ -164,11 +164,7 @@ class GroupConfigs(Service):
 
     def require_level_3(self, name: str, feature: str) -> None:
         """Raise "unsupported-version" unless the group may use ``feature``; "unsettled" if it soon may."""
-        if self._host.groups[self._home(name)].level >= levels.GROUP_SETTINGS:
-            return
-        if self._target_level() >= levels.GROUP_SETTINGS:
-            raise CorgiError("unsettled", f"the cluster is being raised to the feature level that {feature} needs")
-        raise CorgiError("unsupported-version", f"{feature} needs feature level 3; see: corgi cluster level")
+        levels.require(self._host.groups[self._home(name)].level, self._target_level(), levels.GROUP_SETTINGS, feature)
 
     def _command(self, name: str, changes: Changes, records: Mapping[str, ShareRecord]) -> bytes | None:
         """Return the command that stores the changes, or None if they change nothing. Raises CorgiError."""

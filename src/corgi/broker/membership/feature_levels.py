@@ -8,6 +8,9 @@
 Step 3 also runs for a level below the newest, which nodes of an older release may have started. The operator can name a
 permanently lost member as gone, so that it is not awaited for this level.
 
+A new cluster starts at step 3, since bootstrapping records the newest level. It does not wait for a founding member
+that has never connected: step 2 already refuses that member if it runs an older release.
+
 Invariant: a level's record is proposed only when no member can go back to a release that does not support it.
 """
 
@@ -34,19 +37,32 @@ RESEND_S = 4.0
 class FeatureLevels:
     """``noted`` is the level recorded in this node's folder. ``gone`` are the members that it does not wait for."""
 
-    def __init__(self, ctx: NodeContext, submitter: Submitter, roster: Roster) -> None:
+    def __init__(
+        self, ctx: NodeContext, submitter: Submitter, roster: Roster, has_met: Callable[[NodeId], bool]
+    ) -> None:
         self._ctx = ctx
         self._submitter = submitter
         self._roster = roster
+        self._has_met = has_met  # whether the peer has ever connected, also before a restart
         self._knows: dict[NodeId, Level] = {}  # the highest level that each connected peer supports
         self._noted: dict[NodeId, Level] = {}  # the level that each peer last reported as recorded
-        self._wanted = self.noted = ctx.options.level
+        self._wanted = ctx.options.level
         self._wanted_gone = self.gone = frozenset(ctx.options.gone)
         self._complete_since = ctx.clock.now()  # since when all members support the newest level
         self._check_at = 0.0
         self._resend_at = 0.0
         self._proposed: set[GroupId] = set()
         self.note: Callable[[Level, frozenset[NodeId]], None] = lambda level, gone: None  # writes the folder durably
+
+    @property
+    def noted(self) -> Level:
+        return self._ctx.recorded_level
+
+    @property
+    def founding(self) -> bool:
+        """Whether this node belongs to a new cluster whose groups have not all reached the newest level yet."""
+        ctx = self._ctx
+        return ctx.options.level == levels.NEWEST and any(group.level == levels.FIRST for group in ctx.groups)
 
     def peer_connected(self, peer: NodeId, version: int) -> None:
         self._knows[peer] = levels.of_peer(version)
@@ -67,10 +83,10 @@ class FeatureLevels:
         self._want(Level(message.level), message.gone)
 
     def advance(self, now: float) -> None:
-        """Take the next step, about once a second."""
+        """Take the next step, about once a second, or with every heartbeat in a new cluster."""
         if now < self._check_at:
             return
-        self._check_at = now + CHECK_S
+        self._check_at = now if self.founding else now + CHECK_S
         if (self._wanted, self._wanted_gone) != (self.noted, self.gone):
             self._record_level()
         elif self.noted < levels.NEWEST:
@@ -85,7 +101,8 @@ class FeatureLevels:
 
     def _all_reported_level(self) -> bool:
         """Return whether all members have reported the level, or group 0 already has it. Later joiners adopt it."""
-        reported = (self._noted.get(peer, levels.FIRST) for peer in self._peers(self.gone))
+        awaited = filter(self._has_met, self._peers(self.gone)) if self.founding else self._peers(self.gone)
+        reported = (self._noted.get(peer, levels.FIRST) for peer in awaited)
         return self._ctx.meta.level >= self.noted or all(level >= self.noted for level in reported)
 
     def awaited(self, gone: Iterable[NodeId]) -> list[NodeId]:
@@ -101,8 +118,8 @@ class FeatureLevels:
             names = ", ".join(map(str, awaited))
             raise CorgiError(
                 "unsupported-version",
-                f"node {names} runs a release that does not support feature level {levels.NEWEST}, or is unreachable",
-                hint="upgrade or start the node; if it is permanently lost, name it with --gone",
+                f"node {names} runs a release that does not support feature level {levels.NEWEST}, or is unreachable: "
+                "upgrade or start it, or name it with --gone if it is permanently lost",
             )
         self._want(levels.NEWEST, gone)
         return self.noted
@@ -143,7 +160,7 @@ class FeatureLevels:
         except CorgiError as error:  # retried by the next ``advance``
             self._ctx.note("feature-level-not-noted", GroupId(0), error.message)
             return
-        self.noted, self.gone = self._wanted, self._wanted_gone
+        self._ctx.recorded_level, self.gone = self._wanted, self._wanted_gone
         self._ctx.note("feature-level-noted", GroupId(0), str(self.noted))
         self._broadcast()
 

@@ -45,7 +45,7 @@ class ReplicaSets:
         if not replica.leading:
             raise CorgiError("not-leader", f"this node does not lead group {number}")
         if state.level < levels.REPLICA_SETS:
-            raise CorgiError("unsupported-version", f"changing replica sets needs feature level {levels.REPLICA_SETS}")
+            raise levels.not_active("changing replica sets", levels.REPLICA_SETS)
         self._check(group, nodes)
         body = encode_change(state.replica_set, replica.members.nodes, nodes)
         proposals = group.proposals

@@ -58,6 +58,10 @@ class PeerDisks:
         if peer not in self.of:
             self.of[peer] = self._found.pop(peer, PeerDisk(self._ctx.options.all_groups))
 
+    def has_met(self, peer: NodeId) -> bool:
+        """Return whether the peer has ever connected to this node."""
+        return peer in self._ctx.incarnations or (peer in self.of and bool(self.of[peer].incarnation))
+
     def forget(self, peer: NodeId) -> None:
         """Drop a node that was removed from the cluster."""
         self.of.pop(peer, None)

@@ -127,9 +127,7 @@ class Traces(Service):
 
     def record(self, client: ClientSession, correlation: int, request: t.RecordTrace) -> None:
         group = self._router.to_write(request.topic, request.partition).group
-        if self._host.groups[group].level < levels.TRACE_NOTES:
-            text = f"recording failed attempts needs feature level {levels.TRACE_NOTES}"
-            raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
+        self._host.require_level(self._host.groups[group].level, levels.TRACE_NOTES, "recording failed attempts")
 
         def applied(outcome: Outcome) -> None:
             _reply(client, correlation, t.RecordTraceReply(outcome.error, outcome.detail))

@@ -13,6 +13,7 @@ from corgi.client.groups import GroupDescription, GroupSummary, ResetTo
 from corgi.client.messages import Message, NodeDescription, TopicDescription
 from corgi.client.nodes import INVITE_S, ClusterNode, Plan
 from corgi.client.queues import QueueDescription, QueueList, QueueRates
+from corgi.client.stop_check import StopCheck
 from corgi.client.timers import Timer as AsyncTimer
 from corgi.client.topics import TopicSettings
 
@@ -148,6 +149,9 @@ class Nodes:
 
     def plan(self, *, drain: Sequence[int] = ()) -> Plan:
         return self._thread.call(lambda: self._nodes.plan(drain=drain))
+
+    def safe_to_stop(self, *nodes: int) -> StopCheck:
+        return self._thread.call(lambda: self._nodes.safe_to_stop(*nodes))
 
     def set_replicas(self, replicas: int) -> None:
         self._thread.call(lambda: self._nodes.set_replicas(replicas))

@@ -1,0 +1,36 @@
+"""The rule for whether nodes can be stopped without making a Paxos group unavailable.
+
+A node applies it to its peers' heartbeats (``broker/probes``), and the SDK to the nodes' status replies.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Mapping
+
+LAG_SLOTS_MAX = 1000  # a replica that is further behind does not count as caught up
+
+UNREACHABLE = "is unreachable"
+CATCHING_UP = "is catching up"
+
+
+def stop_blockers(
+    stopping: Collection[int], replicas: Mapping[int, Collection[int]], trouble: Callable[[int, int], str]
+) -> list[str]:
+    """Return why stopping the nodes is unsafe, or nothing if each of their groups keeps a healthy majority.
+
+    Args:
+        stopping: The nodes to stop.
+        replicas: The voters of each Paxos group.
+        trouble: Given a node and a group, returns why that replica cannot be relied on, or "".
+    """
+    affected: dict[str, list[int]] = {}
+    for group, nodes in sorted(replicas.items()):
+        staying = [node for node in sorted(nodes) if node not in stopping]
+        troubles = [f"node {node} {why}" for node in staying if (why := trouble(node, group))]
+        healthy = len(staying) - len(troubles)
+        if len(staying) < len(nodes) and 2 * healthy <= len(nodes):
+            cause = f" ({'; '.join(troubles)})" if troubles else ""
+            affected.setdefault(f"only {healthy} of {len(nodes)} replicas would remain{cause}", []).append(group)
+    return [
+        f"Paxos group {', '.join(map(str, groups))} would have no majority: {why}" for why, groups in affected.items()
+    ]

@@ -1,0 +1,77 @@
+"""A node's own answers to the readiness and safe-to-stop probes, from its state and its peers' last heartbeats.
+
+The answers are served without authentication, so they name only node ids and Paxos groups.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from corgi.base.ids import GroupId, NodeId
+from corgi.base.stop_check import CATCHING_UP, LAG_SLOTS_MAX, UNREACHABLE, stop_blockers
+from corgi.broker.node import Node
+from corgi.broker.replication.group import Group
+
+
+def unready_reasons(node: Node) -> list[str]:
+    """Return why the node should not receive clients yet, or nothing if it is ready.
+
+    One group with a majority is enough. Otherwise a partial outage would take healthy nodes out of service.
+    """
+    if node.stopping:
+        return ["the node is stopping"]
+    groups = _groups_in_use(node)
+    if not _has_majority(node, groups):
+        return ["the node cannot reach a majority"]
+    if not node.identity.voting:
+        return ["the node is recovering from its peers and does not vote yet"]
+    if node.levels.founding:
+        return ["the new cluster is activating its feature level"]
+    lacking = node.backfill.lacking()
+    behind = [g.id for g in groups if g.id in lacking or _newest(node, g) - g.machine.applied > LAG_SLOTS_MAX]
+    return [f"the node is catching up in Paxos group {', '.join(map(str, behind))}"] if behind else []
+
+
+def unsafe_to_stop_reasons(node: Node) -> list[str]:
+    """Return why stopping this node would make a Paxos group unavailable, or nothing if it would not."""
+    groups = _groups_in_use(node)
+    newest = {group.id: _newest(node, group) for group in groups}
+
+    def trouble(peer: int, group: int) -> str:
+        return _trouble(node, NodeId(peer), GroupId(group), newest[GroupId(group)])
+
+    return stop_blockers({node.options.node}, {group.id: group.replica.replicas for group in groups}, trouble)
+
+
+def _groups_in_use(node: Node) -> list[Group]:
+    """Return the groups in which this node votes. Memory groups count only if there is a memory topic."""
+    is_memory = node.options.is_memory
+    memory_used = any(is_memory(topic.first) for topic in node.meta.topics.by_id.values())
+    return [group for group in node.groups if group.held and (memory_used or not is_memory(group.id))]
+
+
+def _has_majority(node: Node, groups: Sequence[Group]) -> bool:
+    linked = {peer for peer in node.detector.peers if node.detector.linked(peer)}
+    if not groups:
+        return bool(linked)
+    sets = (group.replica.replicas for group in groups)
+    return any(2 * (1 + len(linked.intersection(nodes))) > len(nodes) for nodes in sets)
+
+
+def _newest(node: Node, group: Group) -> int:
+    """Return the highest slot that any replica has reported as chosen."""
+    views = (node.detector.peers.get(peer) for peer in group.replica.replicas)
+    reported = [view.leads[group.id].prefix for view in views if view is not None and group.id in view.leads]
+    return max([group.replica.prefix, *reported])
+
+
+def _trouble(node: Node, peer: NodeId, group: GroupId, newest: int) -> str:
+    view = node.detector.peers.get(peer)
+    if view is None or not node.detector.linked(peer) or not view.has_heartbeat:
+        return UNREACHABLE
+    if view.full or (view.memory_barred if node.options.is_memory(group) else view.barred):
+        return "is stopping, recovering or out of disk space"
+    lead = view.leads.get(group)
+    if lead is None or lead.learner or group in view.lacking or newest - lead.prefix > LAG_SLOTS_MAX:
+        return CATCHING_UP
+    return ""

@@ -1,0 +1,89 @@
+"""Readiness and the safe-to-stop check. A node and the SDK must give the same verdict."""
+
+from __future__ import annotations
+
+from corgi.base.ids import NodeId
+from corgi.base.stop_check import LAG_SLOTS_MAX
+from corgi.broker.probes import unready_reasons, unsafe_to_stop_reasons
+from corgi.client.stop_check import StopCheck, check_stop
+from memory_cluster import Cluster
+
+ONE, TWO, THREE = NodeId(1), NodeId(2), NodeId(3)
+
+
+def started(nodes: int = 3) -> Cluster:
+    cluster = Cluster(nodes)
+    cluster.run(1.0)
+    return cluster
+
+
+def sdk_check(cluster: Cluster, *stopping: int) -> StopCheck:
+    return check_stop(stopping, cluster.members, [node.status() for node in cluster.nodes.values()])
+
+
+def is_safe(cluster: Cluster, node: NodeId) -> bool:
+    safe = not unsafe_to_stop_reasons(cluster.nodes[node])
+    assert sdk_check(cluster, node).safe == safe
+    return safe
+
+
+def test_one_of_three_healthy_nodes_can_stop_but_not_two() -> None:
+    cluster = started()
+    assert all(is_safe(cluster, node) and not unready_reasons(cluster.nodes[node]) for node in cluster.members)
+    assert sdk_check(cluster, ONE, TWO).reasons == (
+        "Paxos group 0, 1 would have no majority: only 1 of 3 replicas would remain",
+    )
+
+
+def test_no_other_node_can_stop_while_one_is_down() -> None:
+    cluster = started()
+    cluster.kill(THREE)
+    cluster.run(1.0)
+    assert not is_safe(cluster, ONE)
+    assert "node 3 is unreachable" in unsafe_to_stop_reasons(cluster.nodes[ONE])[0]
+    assert sdk_check(cluster, THREE)
+    assert not unready_reasons(cluster.nodes[ONE])
+    cluster.start(THREE)
+    cluster.run(1.0)
+    assert is_safe(cluster, ONE)
+
+
+def test_five_replicas_allow_a_second_node_to_stop() -> None:
+    cluster = started(5)
+    cluster.kill(THREE)
+    cluster.run(1.0)
+    assert is_safe(cluster, ONE)
+    assert not sdk_check(cluster, ONE, TWO)
+
+
+def test_a_node_that_recovers_from_a_lost_disk_is_not_ready_and_does_not_count() -> None:
+    cluster = started()
+    cluster.kill(THREE)
+    cluster.filter = lambda sender, _, message: sender != THREE or type(message).__name__ != "Rejoin"
+    cluster.start(THREE, wiped=True, recovering=True)
+    cluster.run(1.0)
+    assert "does not vote" in unready_reasons(cluster.nodes[THREE])[0]
+    assert not is_safe(cluster, ONE)
+    assert is_safe(cluster, THREE)
+
+
+def test_a_lagging_replica_is_not_ready_and_does_not_count() -> None:
+    cluster = started()
+    cluster.filter = lambda _, to, message: to != THREE or "Heartbeat" in type(message).__name__
+    for _ in range(LAG_SLOTS_MAX + 2):
+        cluster.submit(ONE, b"")
+        cluster.settle()
+    cluster.run(0.2)
+    assert "catching up" in unready_reasons(cluster.nodes[THREE])[0]
+    assert not is_safe(cluster, TWO)
+
+
+def test_an_isolated_or_stopping_node_is_not_ready() -> None:
+    cluster = started()
+    cluster.partition(ONE, TWO)
+    cluster.partition(ONE, THREE)
+    cluster.run(1.0)
+    assert unready_reasons(cluster.nodes[ONE]) == ["the node cannot reach a majority"]
+    assert not is_safe(cluster, TWO)
+    cluster.nodes[TWO].stop()
+    assert unready_reasons(cluster.nodes[TWO]) == ["the node is stopping"]
