@@ -31,6 +31,7 @@ LONG = (
     "test_sqlalchemy",
     "test_runner_contract",
     "test_pull_receiver",
+    "test_key_lookups",
     "test_dev",
     "test_node_process",
     "test_local_cluster",

@@ -154,7 +154,7 @@ def test_a_failed_session_takes_nothing_and_tells_once() -> None:
 
 
 def test_an_unknown_request_is_refused_and_the_next_one_served() -> None:
-    for kind in (0, 120, 63, 64, 128, 250, 255):
+    for kind in (0, 127, 64, 128, 250, 255):
         message = refusal(Pair(), Frame(kind, 7, memoryview(b"\x90"), memoryview(b"")))
         assert BY_NUMBER[message.error].code == "unsupported-version"
     with pytest.raises(CorgiError, match="unsupported-version"):

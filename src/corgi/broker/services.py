@@ -22,6 +22,7 @@ from corgi.broker.delays.requests import TIMER, TIMERS, DelayRequests
 from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.election.liveness import LivenessChecks
 from corgi.broker.election.timekeeper import Timekeeper
+from corgi.broker.key_index.lookups import KeyLookups
 from corgi.broker.key_index.service import KeyIndexes
 from corgi.broker.membership.feature_levels import FeatureLevels
 from corgi.broker.membership.moves import ReplicaMover
@@ -203,6 +204,7 @@ class Services:
             FindTogetherService(node, self.router, self.producer_names, node.values.read),
             self.traces,
             self.key_indexes,
+            KeyLookups(node, self.router, self.key_indexes, self.delivering),
             self.queue_files,
             self.led_partitions,
             self.queues,

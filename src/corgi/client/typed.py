@@ -133,6 +133,11 @@ class Topic(Generic[V]):
         """Like `Corgi.queue`. A message with an invalid value is dead-lettered."""
         return self._mq.open_queue(self.name, key, group, self.decoded, options)
 
+    async def get(self, key: str | bytes, *, after: int = -1, wait: Duration | None = None) -> Message[V] | None:
+        """Like `Corgi.get`, with a decoded value."""
+        message = await self._mq.get(self.name, key, after=after, wait=wait)
+        return None if message is None else self.decoded(message)
+
     def receiver(self, *, group: str, **options: Unpack[ReceiverOptions]) -> Receiver[V]:
         """Like `Corgi.receiver`, with decoded values. A message with an invalid value is dead-lettered."""
         return self._mq.open_receiver(self.name, group, self.decoded, options)

@@ -17,6 +17,7 @@ from corgi.wire.delay_bounds import DELAY_CHECKS
 from corgi.wire.delay_messages import PublishLater
 from corgi.wire.group_bounds import GROUP_CHECKS, check_results
 from corgi.wire.group_messages import Commit
+from corgi.wire.lookup_messages import LookUpKey, check_lookup
 from corgi.wire.node_bounds import NODE_CHECKS
 from corgi.wire.queue_bounds import QUEUE_CHECKS
 from corgi.wire.queue_messages import SettleMessages
@@ -159,6 +160,7 @@ _CHECKS: dict[type[m.WireMessage], Callable[[Any], None]] = {
     m.DeleteTopic: _delete_topic,
     m.ListOffsets: _list_offsets,
     m.DeleteRecords: _delete_records,
+    LookUpKey: check_lookup,
     **GROUP_CHECKS,
     **TRANSACTION_CHECKS,
     **QUEUE_CHECKS,

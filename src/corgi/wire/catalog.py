@@ -9,6 +9,7 @@ from corgi.wire import node_messages as n
 from corgi.wire import queue_messages as q
 from corgi.wire import trace_messages as r
 from corgi.wire import transaction_messages as t
+from corgi.wire.lookup_messages import LookUpKey, LookUpKeyReply
 from corgi.wire.spool_messages import Spool, SpoolReply
 
 REQUESTS: dict[int, type[m.WireMessage]] = {
@@ -23,6 +24,7 @@ REQUESTS: dict[int, type[m.WireMessage]] = {
         q.Work, q.SettleMessages, q.StopWork, q.StillWorking, q.FindQueues,
         q.FindHotQueues,
         d.PublishLater, d.CancelTimer, d.ListTimers, Spool,
+        LookUpKey,
         r.FindTogether, r.FindMessages, r.TraceMessages, r.RecordTrace,
         n.ListNodes, n.InviteNode, n.JoinCluster, n.DrainNode, n.RemoveNode, n.SetReplicas, n.PauseMoves,
     )
@@ -41,6 +43,7 @@ REPLIES: dict[int, type[m.WireMessage]] = {
         q.WorkReply, q.SettleMessagesReply, q.StopWorkReply, q.StillWorkingReply, q.FindQueuesReply, q.Taken,
         q.WorkEnded, q.FindHotQueuesReply,
         d.PublishLaterReply, d.CancelTimerReply, d.ListTimersReply, SpoolReply,
+        LookUpKeyReply,
         r.FindTogetherReply, r.FindMessagesReply, r.TraceMessagesReply, r.RecordTraceReply,
         n.ListNodesReply, n.JoinClusterReply, n.NodesReply,
     )

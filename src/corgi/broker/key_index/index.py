@@ -72,6 +72,10 @@ class KeyIndex:
                 offset = run.end
         return Offset(offset if offset < self.tail.first else max(offset, self.tail.end))
 
+    def names_of_key(self, key: bytes) -> list[int]:
+        """Return the hashes under which the messages of a key are indexed."""
+        return [self.hash_of(key)]
+
     def hole_from(self, offset: int) -> tuple[Offset, Offset] | None:
         """Return the first range at or after ``offset`` that lies before the memtable and that no run covers."""
         first = self.covered_to(offset)

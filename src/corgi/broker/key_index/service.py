@@ -1,4 +1,4 @@
-"""The key indexes of all queue partitions that this node hosts.
+"""The key indexes of all queue partitions that this node hosts, and of compacted partitions that are read by key.
 
 An index is derived state. If one of its files is damaged, the index is reopened without that run. If its own code
 fails, it is discarded and rebuilt from the log. The node keeps running in both cases.
@@ -30,6 +30,7 @@ from corgi.state.settled import Settled
 SOON_S = 0.01
 TICK_S = 0.25
 CHECK_S = 1.0  # between periodic checks of one index
+UNUSED_S = 3_600.0  # the index of a compacted partition is deleted this long after the last lookup
 CHECKS_AT_ONCE = 200
 MEMTABLES_POSTINGS_MAX = 1 << 20  # of all partitions together: 16 MiB
 SEARCH_STEP = 4_096
@@ -42,12 +43,15 @@ class KeyIndexes(Service):
     Attributes:
         when_dropped: Receive each index that must not be used any more.
         when_ticked: Receive the time, every TICK_S while there is an index.
+        when_appended: Receive each indexed partition that has changed.
     """
 
     def __init__(self, host: ServiceHost, delivering: DeliveryService) -> None:
         self.indexers: dict[PartitionLog, Indexer] = {}
         self.when_dropped: list[Callable[[KeyIndex], None]] = []
         self.when_ticked: list[Callable[[float], None]] = []
+        self.when_appended: list[Callable[[PartitionLog], None]] = []
+        self._looked_up_at: dict[PartitionLog, float] = {}  # for partitions without queues
         self._host = host
         self._seed = int.from_bytes(host.options.incarnation[:8], "little")
         self._environment = Environment(
@@ -103,6 +107,13 @@ class KeyIndexes(Service):
             return None
         return (self.indexers.get(log) or self._start(group, log, ())).index
 
+    def for_lookup(self, group: GroupId, log: PartitionLog) -> KeyIndex | None:
+        """Like ``of``, for any partition. One without queues is indexed from now on, until it is no longer read."""
+        index = self.of(group, log)
+        if index is not None and not has_queues(log.config):
+            self._looked_up_at[log] = self._host.clock.now()
+        return index
+
     def sets_of(self, group: GroupId, log: PartitionLog) -> Collection[Settled]:
         """Return the settled sets of a partition's consumer groups."""
         hosted = self._host.groups[group]
@@ -121,6 +132,7 @@ class KeyIndexes(Service):
     def _drop(self, indexer: Indexer, deleted: Sequence[Run]) -> None:
         index = indexer.index
         del self.indexers[index.log]
+        self._looked_up_at.pop(index.log, None)
         indexer.close()
         index.replace(list(deleted))
         for dropped in self.when_dropped:
@@ -150,6 +162,8 @@ class KeyIndexes(Service):
             indexer = None
         if indexer is not None:
             indexer.wake()
+            for appended in self.when_appended:
+                appended(log)
         elif has_queues(log.config):
             self.of(group, log)
 
@@ -215,7 +229,9 @@ class KeyIndexes(Service):
     def _check(self, indexer: Indexer) -> None:
         log = indexer.index.log
         if self.indexers.get(log) is indexer:
-            if not log.open:
+            now = self._host.clock.now()
+            unused = not has_queues(log.config) and now - self._looked_up_at.setdefault(log, now) > UNUSED_S
+            if unused or not log.open:
                 self._drop(indexer, indexer.index.runs)
             else:
                 indexer.retry()

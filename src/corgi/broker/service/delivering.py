@@ -34,7 +34,7 @@ class DeliveryService(Service):
         for log in group.machine.take_appended():
             pushes.appended(log)
             polls.appended(log)
-            if "queues" in log.config:  # plain topics do not pay for the call
+            if "queues" in log.config or "cleanup" in log.config:  # plain topics do not pay for the call
                 self.when_appended(group.id, log)
 
     def client_closed(self, client: ClientSession) -> None:

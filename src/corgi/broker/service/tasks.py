@@ -45,8 +45,10 @@ class Task:
         failed: Callable[[Exception], None],
         *,
         urgent: bool = False,
+        client: ClientSession | None = None,
     ) -> None:
-        self.client: ClientSession = NoClient()
+        """A task with a ``client`` pauses while that client does not read, and stops running when it disconnects."""
+        self.client: ClientSession = NoClient() if client is None else client
         self.queued = False
         self.urgent = urgent
         self.done = False

@@ -182,6 +182,9 @@ class Topic(Generic[V]):
         reader = self._thread.call_sync(lambda: self._topic.queue(key, group=group, **options))
         return QueueReader(self._thread, reader)
 
+    def get(self, key: str | bytes, *, after: int = -1, wait: Duration | None = None) -> Message[V] | None:
+        return self._thread.call(lambda: self._topic.get(key, after=after, wait=wait))
+
     def receiver(self, *, group: str, **options: Unpack[ReceiverOptions]) -> Receiver[V]:
         return Receiver(self._thread, self._thread.call_sync(lambda: self._topic.receiver(group=group, **options)))
 
@@ -312,6 +315,16 @@ class Corgi:
     ) -> Receiver[bytes]:
         """Like `corgi.Corgi.receiver`, but wait until it is ready."""
         return Receiver(self._thread, self._thread.call_sync(lambda: self._mq.receiver(topics, group=group, **options)))
+
+    def get(
+        self, topic: str, key: str | bytes, *, after: int = -1, wait: Duration | None = None
+    ) -> Message[bytes] | None:
+        return self._thread.call(lambda: self._mq.get(topic, key, after=after, wait=wait))
+
+    def history(
+        self, topic: str, key: str | bytes, *, after: int = -1, limit: int = 1000, wait: Duration | None = None
+    ) -> list[Message[bytes]]:
+        return self._thread.call(lambda: self._mq.history(topic, key, after=after, limit=limit, wait=wait))
 
     def run(
         self,

@@ -11,6 +11,7 @@ from corgi.client.arguments import (
     Duration,
     Read,
     StartAt,
+    between,
     committed,
     partition_numbers,
     start_at,
@@ -38,8 +39,9 @@ from corgi.client.consume.runner import BlockingHandler, Handler, RunStatistics
 from corgi.client.consume.store import LocalStatistics, Store
 from corgi.client.consume.subscription import Subscription
 from corgi.client.core.subscriber import Start
+from corgi.client.lookups import look_up
 from corgi.client.messages import Message
-from corgi.client.publish.publishing import Key, Publisher
+from corgi.client.publish.publishing import Key, Publisher, as_bytes
 from corgi.client.shell import Shell
 from corgi.client.topics import Topics
 
@@ -179,6 +181,36 @@ class ConsumerApi(Publisher):
             session_timeout=session_timeout, deliver_exhausted=deliver_exhausted,
         )  # fmt: skip
         return self.open_receiver(topics, group, None, options)
+
+    async def get(
+        self, topic: str, key: str | bytes, *, after: int = -1, wait: Duration | None = None
+    ) -> Message[bytes] | None:
+        """Return the newest message of a key. It reflects every publish that was acknowledged before the call.
+
+        Args:
+            topic: A compacted topic, or a topic with queues.
+            key: The key.
+            after: Ignore messages up to this offset. With `wait`, this waits for the next change.
+            wait: How long to wait if the key has no value.
+
+        Returns:
+            The message, or None if the key has none, or if its newest message has no value.
+
+        Raises:
+            CorgiError: `unknown-topic`, or `invalid-argument` for a topic of another kind.
+        """
+        return next(iter(await look_up(self._shell, topic, as_bytes(key, "key"), after, 0, wait)), None)
+
+    async def history(
+        self, topic: str, key: str | bytes, *, after: int = -1, limit: int = 1000, wait: Duration | None = None
+    ) -> list[Message[bytes]]:
+        """Return the stored messages of a key, oldest first. The other arguments and the errors are those of `get`.
+
+        Args:
+            limit: The maximum number of messages. To continue, pass the last one's offset as `after`.
+        """
+        limit = between(limit, "limit", 1, 1_000_000)
+        return await look_up(self._shell, topic, as_bytes(key, "key"), after, limit, wait)
 
     def replay(
         self,

@@ -84,6 +84,8 @@ class RequestTracker:
         self._chance = chance
         self._waiting: dict[PendingRequest, None] = {}  # not yet sent, or awaiting a retry
         self._out: dict[PendingRequest, None] = {}
+        self._hedged: dict[PendingRequest, None] = {}  # those of ``_out`` that may be sent again
+        self._timeout_at = inf  # no request times out earlier; thousands of long polls must not be scanned each time
         self._refusal: CorgiError | None = None  # set once the client is closed or has failed
 
     def ask(
@@ -108,6 +110,7 @@ class RequestTracker:
             done(ask, self._refusal.copy(), memoryview(b""))
         else:
             self._waiting[ask] = None
+            self._timeout_at = min(self._timeout_at, deadline)
 
     def flush(self, now: float) -> None:
         """Send the requests that are due and have a link."""
@@ -122,6 +125,8 @@ class RequestTracker:
                 continue
             del self._waiting[ask]
             self._out[ask] = None
+            if isinstance(ask.message, _HEDGED):
+                self._hedged[ask] = None
             ask.node = node
             ask.sent_at = now
             ask.term = self._routing.term(ask.group)
@@ -129,19 +134,21 @@ class RequestTracker:
 
     def advance(self, now: float) -> None:
         """Fail requests that are past their deadline, and resend those whose leader was replaced."""
-        for ask in [ask for ask in (*self._waiting, *self._out) if ask.deadline <= now]:
-            self._finish(ask, self._timeout_error(ask), memoryview(b""))
-        for ask in [ask for ask in self._out if self._hedge_at(ask) <= now]:
+        if now >= self._timeout_at:
+            for ask in [ask for ask in (*self._waiting, *self._out) if ask.deadline <= now]:
+                self._finish(ask, self._timeout_error(ask), memoryview(b""))
+            self._timeout_at = min([ask.deadline for ask in (*self._waiting, *self._out)], default=inf)
+        for ask in [ask for ask in self._hedged if self._hedge_at(ask) <= now]:
             ask.repeated = True
-            del self._out[ask]
+            del self._out[ask], self._hedged[ask]
             self._waiting[ask] = None
 
     def next_deadline(self, now: float) -> float | None:
         """Return the next retry or timeout. Retries that are already due are waiting for a link and need no timer."""
-        times = [ask.retry_at for ask in self._waiting if ask.retry_at > now]
-        times += [ask.deadline for ask in self._waiting]
-        times += [min(ask.deadline, self._hedge_at(ask)) for ask in self._out]
-        return min(times, default=None)
+        if not self._waiting and not self._out:
+            return None
+        retries = [ask.retry_at for ask in self._waiting if ask.retry_at > now]
+        return min([self._timeout_at, *retries, *map(self._hedge_at, self._hedged)])
 
     def close(self, error: CorgiError) -> None:
         """Fail all pending and future requests with ``error``."""
@@ -151,7 +158,7 @@ class RequestTracker:
 
     def _hedge_at(self, ask: PendingRequest) -> float:
         """Return when to send the request to the new leader; infinity if there is no reason to."""
-        if not self._routing.replaced(ask.group, ask.node, ask.term) or not isinstance(ask.message, _HEDGED):
+        if not self._routing.replaced(ask.group, ask.node, ask.term):
             return inf
         link = self._routing.links.get(ask.node)
         return inf if link is None else max(ask.sent_at, link.heard_at()) + self._options.hedge_s
@@ -171,11 +178,15 @@ class RequestTracker:
         ask.last_error = error
         ask.retry_at = 0.0 if lost else self._clock.now() + ask.backoff.next()
         del self._out[ask]
+        self._hedged.pop(ask, None)
         self._waiting[ask] = None
 
     def _finish(self, ask: PendingRequest, answer: Answer, payload: memoryview) -> None:
         self._waiting.pop(ask, None)
         self._out.pop(ask, None)
+        self._hedged.pop(ask, None)
+        if not self._waiting and not self._out:
+            self._timeout_at = inf
         ask.done(ask, answer, payload)
 
     def _timeout_error(self, ask: PendingRequest) -> CorgiError:

@@ -1,0 +1,139 @@
+"""Reads the committed messages of one key from a partition, through its key index."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, parse_header
+from corgi.base.compiled_codec import DecodedRecord
+from corgi.base.errors import CorgiError
+from corgi.base.ids import GroupId, Offset
+from corgi.base.limits import MIB
+from corgi.base.records import read_batch
+from corgi.broker.key_index.index import UNREADABLE, KeyIndex
+from corgi.broker.key_index.indexer import RECORD_COST
+from corgi.broker.service.tasks import WAIT, Steps, Task
+from corgi.delivery.values import Values
+from corgi.state.index import Entry, PartitionLog
+from corgi.wire.lookup_messages import KeyRecord
+
+REPLY_BYTES_MAX = MIB  # unless a single message is larger
+POSTINGS_STEP = 4_096
+FIRST_WINDOW = 4_096  # offsets at the end of the log in which the newest message is searched first
+LOOKUP_COST = 8_192
+
+# The records by offset of the batch that was decoded last. One batch often answers many waiting requests.
+LastBatch = dict[tuple[PartitionLog, Entry], dict[int, DecodedRecord]]
+
+
+class KeySearch:
+    """One search. Its steps may raise ``DamagedRun`` or CorgiError.
+
+    The index may still list messages that compaction has removed, so every posting is checked against the log.
+    """
+
+    def __init__(
+        self, index: KeyIndex, group: GroupId, values: Values, last: LastBatch, task: Task, key: bytes
+    ) -> None:
+        self.more = False  # the size limit ended the search
+        self._index = index
+        self._log = index.log
+        self._group = group
+        self._values = values
+        self._last = last
+        self._task = task
+        self._key = key
+        self._names = index.names_of_key(key)
+
+    def newest(self, first: int, end: int) -> Steps[list[KeyRecord]]:
+        """Return the last message from ``first`` to before ``end``, unless it is a tombstone."""
+        window = FIRST_WINDOW
+        while end > (first := max(first, self._log.start)):
+            start = position = max(first, end - window)
+            offsets: list[int] = []
+            while position < end:
+                found, position = self._find(position, end, POSTINGS_STEP)
+                offsets += found
+                if len(offsets) > POSTINGS_STEP:
+                    del offsets[:-POSTINGS_STEP]
+                    start = offsets[0]
+                yield LOOKUP_COST + len(found) * RECORD_COST
+            while offsets:
+                if records := (yield from self._read([offsets.pop()])):
+                    return [] if records[0].value is None else records
+            end, window = start, window * 64
+        yield from self._check_complete()
+        return []
+
+    def oldest(self, first: int, end: int, limit: int) -> Steps[list[KeyRecord]]:
+        """Return up to ``limit`` messages from ``first`` to before ``end``, including tombstones."""
+        records: list[KeyRecord] = []
+        size = 0
+        while (first := max(first, self._log.start)) < end and len(records) < limit:
+            offsets, first = self._find(first, end, min(limit - len(records), POSTINGS_STEP))
+            yield LOOKUP_COST + len(offsets) * RECORD_COST
+            while offsets:
+                entry = self._entry_of(offsets[0])
+                count = 1 if entry is None else sum([one < entry.base_offset + entry.records for one in offsets])
+                for record in (yield from self._read(offsets[:count])):
+                    if size >= REPLY_BYTES_MAX:
+                        self.more = True
+                        return records
+                    size += len(record.value or b"") + sum([len(a) + len(b or b"") + 8 for a, b in record.headers])
+                    records.append(record)
+                del offsets[:count]
+        return records
+
+    def _find(self, first: int, end: int, limit: int) -> tuple[list[int], int]:
+        """Like ``KeyIndex.find``, for all names of the key. It has one for each priority."""
+        results = [self._index.find(name, first, end, limit) for name in self._names]
+        stop = min([position for _, position in results])
+        found = sorted([offset for offsets, _ in results for offset in offsets if offset < stop])
+        return found[:limit], found[limit] if len(found) > limit else stop
+
+    def _check_complete(self) -> Steps[None]:
+        """Raise "record-lost" instead of reporting that a key is absent, if it may be in a lost batch."""
+        if self._index.find(UNREADABLE, self._log.start, self._log.end, 1)[0]:
+            raise CorgiError("record-lost", "the key was not found, but some messages of its partition are lost")
+        yield LOOKUP_COST
+
+    def _entry_of(self, offset: int) -> Entry | None:
+        log = self._log
+        i = log.find(Offset(offset))
+        stored = log.open and offset >= log.start and i < log.count and log.entry(i).base_offset <= offset
+        return log.entry(i) if stored else None
+
+    def _read(self, offsets: Sequence[int]) -> Steps[list[KeyRecord]]:
+        """Return the visible messages of the key among these offsets, which belong to one batch."""
+        while True:
+            entry = self._entry_of(offsets[-1])  # compaction may move the batch during a read
+            if entry is None:
+                return []
+            value = self._values.get(self._group, entry.slot, self._task, urgent=False, held=False)
+            if value is not None:
+                break
+            yield WAIT
+        if isinstance(value, CorgiError):
+            raise value
+        batch = memoryview(value)[entry.at : entry.at + entry.length]
+        header, transactions = parse_header(batch), self._log.transactions
+        if (
+            header.attributes & ATTRIBUTE_TRANSACTIONAL
+            and transactions is not None
+            and transactions.hides(header.producer_id, entry.base_offset)
+        ):
+            return []
+        cost, records = LOOKUP_COST, self._last.get((self._log, entry))
+        if records is None:
+            shift = entry.base_offset - header.base_offset
+            self._last.clear()
+            records = self._last[self._log, entry] = {
+                one.offset + shift: one for one in read_batch(batch, checked=True)
+            }
+            cost += entry.length + entry.records * RECORD_COST
+        yield cost
+        return [
+            KeyRecord(offset, record.timestamp, record.value, tuple(record.headers))
+            for offset in offsets
+            if (record := records.get(offset)) is not None and record.key == self._key and offset >= self._log.start
+        ]

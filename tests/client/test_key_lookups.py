@@ -1,0 +1,122 @@
+"""mq.get and mq.history against a running broker."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+import corgi
+from corgi.broker.key_index import key_search, lookups
+
+KINDS = [{"cleanup": "compact"}, {"queues": True}]
+
+
+@pytest.fixture
+async def mq(servers):
+    async with corgi.connect(servers) as client:
+        yield client
+
+
+async def pending(mq):
+    return (await mq.status())[0].counters["key_lookups_pending"]
+
+
+async def until_pending(mq, count):
+    while await pending(mq) != count:
+        pass
+
+
+@pytest.mark.parametrize("settings", KINDS)
+async def test_get_returns_the_newest_value_of_a_key(mq, name, settings):
+    await mq.topics.create(name, partitions=3, **settings)
+    await mq.publish(name, b"early", key="old", headers={"h": b"v"})
+    await mq.publish_many(name, [(f"k{n % 7}", b"%d" % n) for n in range(30_000)])
+    assert [(await mq.get(name, f"k{n}")).value for n in (0, 4)] == [b"29995", b"29999"]
+    old = await mq.get(name, "old")
+    assert (old.key, old.value, old.header("h"), old.offset) == (b"old", b"early", b"v", 0)
+    assert await mq.get(name, "absent") is None
+    assert await mq.get(name, "old", after=old.offset) is None
+    await mq.publish(name, None, key="old")
+    assert await mq.get(name, "old") is None
+    assert [message.value for message in await mq.history(name, "old")] == [b"early", None]
+
+
+@pytest.mark.parametrize("settings", KINDS)
+async def test_many_waiting_calls_each_get_their_own_key(mq, name, settings):
+    await mq.topics.create(name, **settings)
+    waiting = asyncio.gather(*[mq.get(name, f"task-{n}", wait="1m") for n in range(2_000)])
+    await until_pending(mq, 2_000)
+    await mq.publish(name, None, key="task-0")  # a tombstone is not a value
+    await mq.publish_many(name, [(f"task-{n}", b"%d" % n) for n in range(2_000)])
+    assert [int(message.value) for message in await waiting] == list(range(2_000))
+    assert await pending(mq) == 0
+
+
+async def test_a_wait_ends_with_none_and_after_waits_for_a_change(mq, name):
+    await mq.topics.create(name, cleanup="compact")
+    assert await mq.get(name, "k", wait="20ms") is None
+    first = await mq.publish(name, b"started", key="k")
+    change = asyncio.ensure_future(mq.history(name, "k", after=first.offset, wait="1m"))
+    await until_pending(mq, 1)
+    await mq.publish(name, b"done", key="k")
+    assert [message.value for message in await change] == [b"done"]
+
+
+async def test_history_continues_over_replies_that_reach_the_size_limit(mq, name, monkeypatch):
+    monkeypatch.setattr(key_search, "REPLY_BYTES_MAX", 100)
+    await mq.topics.create(name, queues=True)
+    await mq.publish_many(name, [(f"k{n % 2}", b"%040d" % n) for n in range(100)])
+    assert [int(message.value) for message in await mq.history(name, "k0")] == list(range(0, 100, 2))
+    assert [message.offset for message in await mq.history(name, "k1", after=10, limit=7)] == list(range(11, 25, 2))
+
+
+async def test_deleted_messages_are_not_found(mq, name):
+    await mq.topics.create(name, queues=True)
+    await mq.publish_many(name, [("a", b"1"), ("b", b"2")])
+    assert await mq.get(name, "a") is not None
+    await mq.topics.trim(name, {0: 1})
+    assert (await mq.get(name, "a"), (await mq.get(name, "b")).value) == (None, b"2")
+
+
+async def test_only_committed_transactions_are_visible(mq, name):
+    await mq.topics.create(name, cleanup="compact")
+    await mq.publish(name, b"plain", key="k")
+    for commit, expected in ((False, b"plain"), (True, b"prepared")):
+        prepared = await mq.prepare(name, b"prepared", key="k", producer=name)
+        assert (await mq.get(name, "k")).value == b"plain"
+        await (prepared.commit() if commit else prepared.rollback())
+        assert (await mq.get(name, "k")).value == expected
+
+
+async def test_waiting_ends_when_the_topic_is_deleted_or_the_client_leaves(mq, name, servers):
+    await mq.topics.create(name, cleanup="compact")
+    async with corgi.connect(servers) as other:
+        left = asyncio.ensure_future(other.get(name, "k", wait="1m"))
+        await until_pending(mq, 1)
+    with pytest.raises(corgi.CorgiError, match="closed"):
+        await left
+    await until_pending(mq, 0)
+    waiting = asyncio.ensure_future(mq.get(name, "k", wait="1m"))
+    await until_pending(mq, 1)
+    await mq.topics.delete(name)
+    with pytest.raises(corgi.CorgiError) as error:
+        await waiting
+    assert error.value.code == "unknown-topic"
+
+
+async def test_calls_beyond_the_limit_wait_for_their_turn(mq, name, monkeypatch):
+    monkeypatch.setattr(lookups, "LOOKUPS_PER_CLIENT", 3)
+    await mq.topics.create(name, queues=True)
+    await mq.publish(name, b"v", key="k")
+    assert {message.value for message in await asyncio.gather(*[mq.get(name, "k") for _ in range(10)])} == {b"v"}
+
+
+def test_the_synchronous_client_and_typed_topics(servers, name):
+    with corgi.connect_sync(servers) as mq:
+        mq.topics.create(name, cleanup="compact")
+        mq.topics.create(f"{name}-plain")
+        mq.publish(name, b"7", key="k")
+        assert (mq.topic(name, int).get("k").value, mq.history(name, b"k")[0].value) == (7, b"7")
+        with pytest.raises(corgi.CorgiError, match="cleanup=compact or queues=true"):
+            mq.get(f"{name}-plain", "k")
