@@ -28,6 +28,7 @@ LONG = (
     "test_clients",
     "test_measurements",
     "test_warm_cluster",
+    "test_other_platforms",
     "test_sqlalchemy",
     "test_runner_contract",
     "test_pull_receiver",

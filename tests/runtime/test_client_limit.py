@@ -22,8 +22,9 @@ from corgi.base.ids import NodeId
 from corgi.log.record import DATA_FROM, LogIdentity
 from corgi.paxos.messages import PeerHello
 from corgi.runtime import client_limit as limit_module
-from corgi.runtime.client_limit import ClientLimit, raise_file_limit
+from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.net import Listener
+from corgi.runtime.platform import raise_file_limit
 from corgi.runtime.preparer import Preparer
 from corgi.runtime.segments import segment_numbers
 from corgi.runtime.turn import Turn

@@ -472,7 +472,7 @@ async def test_a_sync_that_fails_in_the_start_is_noted(tmp_path: Path, monkeypat
     noted = Noted()
     driver = noted.driver(tmp_path)
     with monkeypatch.context() as patch:
-        patch.setattr("corgi.runtime.disk.os.fsync", failing)
+        patch.setattr("os.fsync", failing)
         with pytest.raises(CorgiError, match="the disk says no") as caught:
             await driver.start()
     assert caught.value.code == "disk-failed"

@@ -16,10 +16,10 @@ from corgi.base.limits import MIB, NODES_MAX
 from corgi.broker.options import NodeOptions
 from corgi.paxos.messages import PEER_VERSION, Accept, Commit, Gossip, Heartbeat, HeartbeatReply, PeerHello, PeerMessage
 from corgi.runtime import peers as peers_module
-from corgi.runtime.client_limit import raise_file_limit
 from corgi.runtime.handshake import BEAT, DATA, check_hello, make_hello
 from corgi.runtime.net import Listener
 from corgi.runtime.peers import SILENT_WATCHES, PeerEnd, Peers
+from corgi.runtime.platform import raise_file_limit
 from corgi.runtime.turn import Turn
 from corgi.wire.frame import encode_frame
 from corgi.wire.messages import ErrorReply

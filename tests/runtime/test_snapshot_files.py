@@ -152,7 +152,7 @@ async def test_a_snapshot_is_durable_before_it_has_its_name_and_then_so_is_that(
     written: asyncio.Future[CorgiError | None] = loop.create_future()
     files.write(name, [b"x"], written.set_result)
     assert await written is None
-    monkeypatch.setattr("corgi.runtime.snapshots.os.fsync", watched)
+    monkeypatch.setattr("os.fsync", watched)
     committed: asyncio.Future[CorgiError | None] = loop.create_future()
     files.commit(name, committed.set_result)
     assert await committed is None

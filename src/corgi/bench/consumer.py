@@ -14,11 +14,10 @@ import os
 import sys
 import time
 
-import uvloop
-
 from corgi.bench.histogram import Histogram
 from corgi.bench.values import read_stamp
 from corgi.client.corgi import connect
+from corgi.runtime import platform
 
 
 async def consume(servers: str, topic: str, records: int, skipped: int, *, answer: bool) -> dict[str, object]:
@@ -50,7 +49,7 @@ async def consume(servers: str, topic: str, records: int, skipped: int, *, answe
 def main(arguments: list[str]) -> None:
     servers, topic, records, skipped, answer = arguments
     work = consume(servers, topic, int(records), int(skipped), answer=answer == "1")
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=platform.new_event_loop) as runner:
         os.write(1, json.dumps(runner.run(work)).encode() + b"\n")
 
 

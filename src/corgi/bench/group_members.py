@@ -16,10 +16,9 @@ import sys
 import time
 from typing import Any
 
-import uvloop
-
 from corgi.bench.values import read_stamp
 from corgi.client.corgi import connect
+from corgi.runtime import platform
 
 
 class Members:
@@ -97,7 +96,7 @@ async def serve(servers: str, topic: str, group: str) -> None:
 
 
 def main(arguments: list[str]) -> None:
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=platform.new_event_loop) as runner:
         runner.run(serve(*arguments))
 
 

@@ -26,6 +26,7 @@ from corgi.bench.target import check_count
 from corgi.bench.values import SIZE_MIN, make_values
 from corgi.bench.warm_cluster import WarmCluster
 from corgi.client.corgi import Corgi, connect
+from corgi.runtime import platform
 from corgi.server.local import LocalCluster, LocalOptions, wait_until_settled
 
 REPLICAS = 3
@@ -310,7 +311,7 @@ def _compared(by_nodes: Mapping[int, float]) -> dict[str, float]:
 
 def _cpu_s(local: LocalCluster) -> float:
     """Return the user plus system CPU time of all nodes."""
-    stats = [Path(f"/proc/{node.pid}/stat").read_bytes().rpartition(b")")[2].split() for node in local.nodes]
+    stats = [platform.process_file(node.pid, "stat").rpartition(")")[2].split() for node in local.nodes]
     return sum(int(stat[11]) + int(stat[12]) for stat in stats) / os.sysconf("SC_CLK_TCK")
 
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 from corgi.base.errors import CorgiError
@@ -17,6 +16,7 @@ from corgi.base.limits import MIB
 from corgi.bench.target import Target, check_count, fresh_topic
 from corgi.bench.values import SIZE_MIN, make_values
 from corgi.client.corgi import Corgi, connect
+from corgi.runtime import platform
 from corgi.server.local import LocalCluster
 
 CHUNK = 50_000  # records generated at a time
@@ -83,7 +83,7 @@ async def _publish(mq: Corgi, topic: str, count: int, size: int, *, seed: int) -
 
 
 def _resident(pid: int, field: str = "VmRSS:") -> int:
-    for line in Path(f"/proc/{pid}/status").read_text(encoding="ascii").splitlines():
+    for line in platform.process_file(pid, "status").splitlines():
         if line.startswith(field):
             return int(line.split()[1]) * 1024
     return 0

@@ -16,6 +16,7 @@ from corgi.bench.memory import peak_resident_bytes
 from corgi.bench.target import Target, check_count, fresh_topic
 from corgi.client.consume.delivered import Delivered
 from corgi.client.corgi import Corgi, connect
+from corgi.runtime import platform
 from corgi.server.local import LocalCluster
 
 GROUP = "bench"
@@ -233,8 +234,8 @@ async def _sparse(mq: Corgi, local: LocalCluster, options: IsolationOptions) -> 
 def _evict_page_cache(local: LocalCluster) -> None:
     for path in local.options.folder.rglob("*"):
         with suppress(OSError), path.open("rb") as file:
-            os.fdatasync(file.fileno())
-            os.posix_fadvise(file.fileno(), 0, 0, os.POSIX_FADV_DONTNEED)
+            platform.sync_data(file.fileno())
+            platform.advise(file.fileno(), 0, 0, "DONTNEED")
 
 
 async def _retries(mq: Corgi, local: LocalCluster, options: IsolationOptions) -> dict[str, Any]:

@@ -10,7 +10,6 @@ import asyncio
 import os
 import time
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, cast
 
 from corgi.base.errors import CorgiError, error_from_number
@@ -19,6 +18,7 @@ from corgi.bench.histogram import Histogram
 from corgi.bench.target import Target, check_count, fresh_topic
 from corgi.bench.values import SIZE_MIN, make_values
 from corgi.client.corgi import connect
+from corgi.runtime import platform
 from corgi.wire.client_session import CallerSession
 from corgi.wire.messages import ErrorReply, Metadata, MetadataReply, Produce, ProduceReply, WireMessage
 from corgi.wire.receiver import Scratch
@@ -216,6 +216,6 @@ def _cpu_s(target: Target) -> dict[int, float]:
     tick = os.sysconf("SC_CLK_TCK")
     found = {}
     for node in target.local.nodes if target.local is not None else ():
-        stat = Path(f"/proc/{node.pid}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
+        stat = platform.process_file(node.pid, "stat").rpartition(")")[2].split()
         found[node.node] = (int(stat[11]) + int(stat[12])) / tick
     return found

@@ -11,9 +11,8 @@ import asyncio
 import os
 import sys
 
-import uvloop
-
 from corgi.client.corgi import connect
+from corgi.runtime import platform
 
 PREFETCH_BYTES = 64 * 1024
 
@@ -31,7 +30,7 @@ async def consume(servers: str, topic: str, pause_s: float) -> None:
 
 def main(arguments: list[str]) -> None:
     servers, topic, pause_s = arguments
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=platform.new_event_loop) as runner:
         runner.run(consume(servers, topic, float(pause_s)))
 
 

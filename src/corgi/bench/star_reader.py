@@ -7,13 +7,13 @@ It writes a line at the first message, and another with the seconds that it took
 
 from __future__ import annotations
 
+import asyncio
 import os
 import sys
 import time
 
-import uvloop
-
 from corgi.client.corgi import connect
+from corgi.runtime import platform
 
 
 async def read(servers: str, topic: str, key: str, group: str, count: int) -> None:
@@ -32,4 +32,5 @@ async def read(servers: str, topic: str, key: str, group: str, count: int) -> No
 
 if __name__ == "__main__":
     servers, topic, key, group, count = sys.argv[1:]
-    uvloop.run(read(servers, topic, key, group, int(count)))
+    with asyncio.Runner(loop_factory=platform.new_event_loop) as runner:
+        runner.run(read(servers, topic, key, group, int(count)))

@@ -15,6 +15,7 @@ from typing import Any
 from corgi.base.errors import CorgiError
 from corgi.base.limits import GROUPS_DEFAULT, SUSPICION_S
 from corgi.client.endpoint import resolve
+from corgi.runtime import platform
 from corgi.server.local import LocalCluster, LocalOptions
 
 NODES = 3
@@ -72,7 +73,8 @@ def fresh_topic() -> str:
 def file_system(path: Path) -> str:
     """Return the type of the file system that holds ``path``. Syncs on tmpfs would give misleading results."""
     best, kind = "", "unknown"
-    for line in Path("/proc/mounts").read_text(encoding="utf-8").splitlines():
+    mounts = platform.PROC / "mounts"
+    for line in mounts.read_text(encoding="utf-8").splitlines() if mounts.exists() else ():
         _, mount, what, *_ = line.split(" ")
         mount = mount.encode().decode("unicode_escape")
         if path.resolve().is_relative_to(mount) and len(mount) >= len(best):

@@ -16,13 +16,12 @@ import os
 import sys
 from pathlib import Path
 
-import uvloop
-
 from corgi.chaos.clients import ROLES
 from corgi.chaos.namespace import enter
 from corgi.chaos.recorder import Recorder
 from corgi.chaos.work import Job
 from corgi.chaos.workers import Worker
+from corgi.runtime import platform
 
 
 async def work(part: Path, roles: list[tuple[str, Job]]) -> None:
@@ -48,7 +47,7 @@ def main(arguments: list[str]) -> None:
     if namespace:
         enter(namespace)
     roles = [(role, Job(**json.loads(job))) for role, job in zip(rest[::2], rest[1::2], strict=True)]
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=platform.new_event_loop) as runner:
         runner.run(work(Path(part), roles))
 
 

@@ -13,9 +13,8 @@ import json
 import os
 import sys
 
-import uvloop
-
 from corgi.chaos.links import Link
+from corgi.runtime import platform
 
 
 async def serve(targets: list[tuple[str, int]]) -> None:
@@ -39,7 +38,7 @@ async def serve(targets: list[tuple[str, int]]) -> None:
 
 def main(arguments: list[str]) -> None:
     (targets,) = arguments
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=platform.new_event_loop) as runner:
         runner.run(serve([(str(host), int(port)) for host, port in json.loads(targets)]))
 
 

@@ -116,13 +116,13 @@ async def _with_near_topic(mq: Corgi, error: CorgiError) -> CorgiError:
 
 
 def run(work: Coroutine[Any, Any, T], *, until_terminated: bool = False) -> T:
-    """Run a command's coroutine on uvloop.
+    """Run a command's coroutine, on uvloop if it is installed.
 
     With ``until_terminated``, SIGTERM cancels the coroutine, and TerminatedError is raised after it has shut down.
     """
     import asyncio
 
-    import uvloop
+    from corgi.runtime.platform import new_event_loop
 
     terminated = False
 
@@ -135,10 +135,11 @@ def run(work: Coroutine[Any, Any, T], *, until_terminated: bool = False) -> T:
             terminated = True
             task.cancel()
 
-        asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminate)
+        with contextlib.suppress(NotImplementedError):  # Windows
+            asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, terminate)
         return await work
 
-    with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+    with asyncio.Runner(loop_factory=new_event_loop) as runner:
         try:
             return runner.run(terminable() if until_terminated else work)
         except asyncio.CancelledError:

@@ -9,16 +9,14 @@ Invariant: with the client limit reached, FILES_KEPT files can still be opened.
 
 from __future__ import annotations
 
-import contextlib
 import errno
 import logging
-import os
-import resource
 from collections.abc import Sized
 from typing import Protocol
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FILES_KEPT, NEWCOMERS_MAX, PEERS_KEPT
+from corgi.runtime import platform
 
 NO_FILES = frozenset({errno.EMFILE, errno.ENFILE})  # transient, and not a disk fault
 FILES_RETRY_S = 0.05
@@ -33,21 +31,14 @@ class Abortable(Protocol):
     def abort(self) -> None: ...
 
 
-def raise_file_limit() -> None:
-    """Raise the soft limit on open files to the hard limit."""
-    _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
-    with contextlib.suppress(OSError, ValueError):  # keep the current limit
-        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))
-
-
 class ClientLimit:
     """Counts the clients of all of a node's listeners against one limit."""
 
     def __init__(self, files: int | None = None) -> None:
         """``files`` overrides the process's limit on open files."""
-        self.files = resource.getrlimit(resource.RLIMIT_NOFILE)[0] if files is None else files
+        self.files = platform.file_limit() if files is None else files
         self.peers: Sized = ()  # each has two links
-        self._free = self.files - len(os.listdir("/proc/self/fd"))
+        self._free = self.files - platform.open_files()
         self._clients: set[Abortable] = set()
         self._newcomers: dict[Abortable, None] = {}  # unidentified or refused connections, oldest first
         self._warned = False

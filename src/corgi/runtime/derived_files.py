@@ -16,6 +16,7 @@ from typing import TypeVar
 from corgi.base import lazy_numpy
 from corgi.base.errors import CorgiError
 from corgi.base.ports import Stored
+from corgi.runtime import platform
 from corgi.runtime.folder import DERIVED
 from corgi.runtime.segments import NO_SPACE, write_fully
 from corgi.runtime.store import DeliverLocal
@@ -89,7 +90,7 @@ class DerivedFolder:
     def _fetch(self, name: str, offset: int, length: int) -> bytes:
         try:
             with (self._folder / name).open("rb", buffering=0) as file:
-                os.posix_fadvise(file.fileno(), offset + length, 4 * length, os.POSIX_FADV_WILLNEED)
+                platform.advise(file.fileno(), offset + length, 4 * length, "WILLNEED")
                 return os.pread(file.fileno(), length, offset)
         except OSError:
             return b""

@@ -26,6 +26,7 @@ from corgi.base.ports import Hole, LogRecord
 from corgi.log.record import DATA_FROM, LogIdentity
 from corgi.log.recovery import Scan
 from corgi.log.writer import BATCH_BYTES_MAX, CLOSE_AFTER_S, Journal, LogEnd, WriteBatch
+from corgi.runtime import platform
 from corgi.runtime.client_limit import FILES_RETRY_S, NO_FILES
 from corgi.runtime.durable import UNFINISHED, make_folder, sync_folder
 from corgi.runtime.preparer import FillOptions, Preparer
@@ -472,7 +473,7 @@ class DiskLog:
             fd = os.open(segment_path(self._folder, segment), os.O_RDWR)
             try:
                 action(fd, start, stop)
-                os.fsync(fd)
+                platform.sync_file(fd)
             finally:
                 os.close(fd)
 

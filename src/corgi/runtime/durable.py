@@ -10,6 +10,8 @@ import contextlib
 import os
 from pathlib import Path
 
+from corgi.runtime import platform
+
 UNFINISHED = ".new"  # suffix of a file that is being written
 
 
@@ -17,13 +19,14 @@ def sync_folder(folder: Path) -> None:
     """Make the entries of ``folder`` durable."""
     fd = os.open(folder, os.O_RDONLY | os.O_DIRECTORY)
     try:
-        os.fsync(fd)
+        platform.sync_file(fd)
     finally:
         os.close(fd)
 
 
 def make_folder(folder: Path) -> None:
     """Create a folder if necessary, and sync its ancestors up to the mount point. Raises OSError."""
+    platform.require_node_support()
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     at = folder.resolve()
     while not at.is_mount():
@@ -39,7 +42,7 @@ def replace_file(path: Path, content: bytes) -> None:
     try:
         with open(fd, "wb", closefd=False) as file:
             file.write(content)
-        os.fsync(fd)
+        platform.sync_file(fd)
     finally:
         os.close(fd)
     beside.rename(path)

@@ -7,7 +7,6 @@ not vote. ``node.json`` is replaced atomically, so a crash leaves either the old
 
 from __future__ import annotations
 
-import fcntl
 import json
 import os
 import shutil
@@ -24,8 +23,9 @@ from corgi.base.ids import NodeId, next_boot
 from corgi.base.levels import Level
 from corgi.base.limits import SEGMENT_BYTES
 from corgi.log.record import DATA_FROM, LogIdentity
-from corgi.runtime.boot_id import kernel_boot_id
+from corgi.runtime import platform
 from corgi.runtime.durable import UNFINISHED, make_folder, replace_file
+from corgi.runtime.platform import kernel_boot_id
 from corgi.runtime.segments import NO_SPACE, make_segment, segment_numbers, segment_path
 
 FORMAT_OF_FIRST_LEVEL = 1  # readable by release 0.1.0
@@ -408,13 +408,17 @@ def lock_folder(path: Path) -> int:
 
     Raises CorgiError "data-folder-in-use".
     """
+    platform.require_node_support()
     try:
         fd = os.open(path / LOCK, os.O_RDWR | os.O_CREAT, 0o600)
     except OSError as error:
         raise _unusable(path, error) from error
     try:
-        fcntl.flock(fd, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        platform.lock(fd)
     except OSError as error:
+        if not isinstance(error, BlockingIOError):  # the file system has no locks
+            os.close(fd)
+            raise _unusable(path, error) from error
         holder = os.pread(fd, 32, 0).decode("ascii", "replace").strip() or "unknown"
         os.close(fd)
         what = f"the data folder {path} is in use by process {holder}"

@@ -20,6 +20,7 @@ from pathlib import Path
 
 from corgi.base.limits import KIB, MIB
 from corgi.log.record import DATA_FROM, LogIdentity
+from corgi.runtime import platform
 from corgi.runtime.client_limit import NO_FILES
 from corgi.runtime.segments import NO_SPACE, delete_segments, first_hole, make_segment, segment_path, write_zeros
 
@@ -204,7 +205,7 @@ class Preparer:
         fd = os.open(segment_path(self._folder, number), os.O_RDWR)
         try:
             write_zeros(fd, start, end)
-            os.fdatasync(fd)
+            platform.sync_data(fd)
         finally:
             os.close(fd)
 

@@ -21,6 +21,7 @@ from pathlib import Path
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Position
 from corgi.base.limits import KIB, MIB
+from corgi.runtime import platform
 from corgi.runtime.client_limit import FILES_RETRY_S, NO_FILES
 from corgi.runtime.page_cache import CachedSegments
 from corgi.runtime.segments import segment_path
@@ -260,7 +261,7 @@ class _Files:
         fd, ahead = self._take(number)
         end = offset + length
         if end > ahead or offset + AHEAD_BYTES < ahead:
-            os.posix_fadvise(fd, offset, length + AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
+            platform.advise(fd, offset, length + AHEAD_BYTES, "WILLNEED")
             ahead = end + AHEAD_BYTES
         self._keep(number, fd, ahead)
         return os.pread(fd, length, offset)
@@ -268,14 +269,14 @@ class _Files:
     def fetch(self, number: int, offset: int) -> None:
         """Request read-ahead from ``offset``."""
         fd, _ = self._take(number)
-        os.posix_fadvise(fd, offset, AHEAD_BYTES, os.POSIX_FADV_WILLNEED)
+        platform.advise(fd, offset, AHEAD_BYTES, "WILLNEED")
         self._keep(number, fd, offset + AHEAD_BYTES)
 
     def drop(self, number: int, offset: int, length: int) -> None:
         """Evict this range from the page cache, unless it is dirty."""
         fd = self._descriptor(number)
         try:
-            os.posix_fadvise(fd, offset, length, os.POSIX_FADV_DONTNEED)
+            platform.advise(fd, offset, length, "DONTNEED")
         finally:
             os.close(fd)
 

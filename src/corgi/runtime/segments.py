@@ -25,6 +25,7 @@ from corgi.log.record import (
     check_in_place,
     encode_segment_header,
 )
+from corgi.runtime import platform
 from corgi.runtime.durable import UNFINISHED, sync_folder
 
 SUFFIX = ".wal"
@@ -65,10 +66,10 @@ def make_segment(folder: Path, identity: LogIdentity, number: int, segment_bytes
     try:
         fd = os.open(unfinished, os.O_RDWR | os.O_CREAT | os.O_TRUNC, 0o600)
         try:
-            os.posix_fallocate(fd, 0, segment_bytes)
+            platform.allocate(fd, segment_bytes)
             write_fully(fd, [encode_segment_header(identity, number, segment_bytes, salt)], 0)
             write_zeros(fd, DATA_FROM, min(FIRST_FILL_BYTES, segment_bytes))
-            os.fsync(fd)
+            platform.sync_file(fd)
         finally:
             os.close(fd)
     except OSError:
@@ -157,7 +158,7 @@ def repair_record(
         return CorgiError("record-damaged", f"{where} cannot be written in place: {error}")
     try:
         write_fully(fd, [payload], offset)
-        os.fdatasync(fd)
+        platform.sync_data(fd)
     except OSError as error:
         return CorgiError("disk-failed", f"{where} cannot be written: {error}")
     finally:
@@ -180,7 +181,7 @@ def open_segments(folder: Path, first: int = 1) -> Iterator[tuple[int, Buffer]]:
             if size == 0:
                 yield number, b""
                 continue
-            os.posix_fadvise(fd, 0, size, os.POSIX_FADV_SEQUENTIAL)
+            platform.advise(fd, 0, size, "SEQUENTIAL")
             with mmap.mmap(-1, size) as content, memoryview(content) as view:
                 for start in range(0, size, MIB):
                     _read_skipping_bad_blocks(fd, view[start : start + MIB], start)

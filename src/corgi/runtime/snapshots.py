@@ -18,6 +18,7 @@ from corgi.base.errors import Code, CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.ports import SnapshotName, Stored
 from corgi.log.snapshot import name_of, stem
+from corgi.runtime import platform
 from corgi.runtime.durable import UNFINISHED, make_folder, sync_folder
 from corgi.runtime.segments import NO_SPACE, write_fully
 
@@ -137,7 +138,7 @@ class SnapshotFiles:
     def _commit(self, name: SnapshotName) -> None:
         fd, _ = self._open.pop(name)
         try:
-            os.fsync(fd)
+            platform.sync_file(fd)
         finally:
             os.close(fd)
         self._unfinished(name).rename(self._path(name))

@@ -16,6 +16,7 @@ from typing import TypeVar
 from corgi.base.errors import CorgiError
 from corgi.base.ports import SpoolName, Stored
 from corgi.log.spool import file_name, name_of
+from corgi.runtime import platform
 from corgi.runtime.durable import make_folder, sync_folder
 from corgi.runtime.segments import NO_SPACE, write_fully
 from corgi.runtime.store import DeliverLocal
@@ -93,7 +94,7 @@ class SpoolFolder:
         fd = os.open(self._folder / file_name(name), os.O_WRONLY | os.O_CREAT, 0o600)
         try:
             write_fully(fd, [data], offset)
-            os.fsync(fd)
+            platform.sync_file(fd)
             if not offset:
                 sync_folder(self._folder)
         except OSError:

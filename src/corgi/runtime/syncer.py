@@ -8,6 +8,8 @@ guarantees that only one write is in flight, and that nothing is synced after a 
 from __future__ import annotations
 
 import asyncio
+import errno
+import logging
 import os
 import queue
 import threading
@@ -16,8 +18,10 @@ from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from corgi.base.command import Buffer
+from corgi.runtime import platform
 from corgi.runtime.segments import write_fully
-from corgi.runtime.uring import SyncRing
+
+logger = logging.getLogger("corgi.sync")
 
 Done = Callable[[OSError | None, float | None], None]  # error, and the monotonic time when the sync returned, if known
 Written = Callable[[], None] | None
@@ -53,6 +57,10 @@ class UringSyncer:
 
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         """Raises OSError if io_uring is unavailable."""
+        if not platform.has_io_uring():
+            raise OSError(errno.ENOSYS, "this platform does not have it")
+        from corgi.runtime.uring import SyncRing
+
         self._loop = loop
         self._ring = SyncRing()
         self._done: Done | None = None
@@ -121,7 +129,7 @@ class ThreadSyncer:
                 if written is not None and not self._closed:
                     self._loop.call_soon_threadsafe(self._on_written, written)
                 if sync:
-                    os.fdatasync(fd)
+                    platform.sync_data(fd)
             except OSError as error:
                 failure = error
             if not self._closed:
@@ -137,8 +145,12 @@ class ThreadSyncer:
 
 
 def best_syncer(loop: asyncio.AbstractEventLoop) -> Syncer:
-    """Return the io_uring syncer if it is available, else the threaded one."""
+    """Return the io_uring syncer if it is available, else the threaded one, and log the choice."""
     try:
-        return UringSyncer(loop)
-    except OSError:
+        syncer = UringSyncer(loop)
+    except OSError as error:
+        why = error.strerror or error
+        logger.info("the log is synced with %s in a thread; io_uring is unavailable: %s", platform.sync_call(), why)
         return ThreadSyncer(loop)
+    logger.info("the log is synced with fdatasync through io_uring")
+    return syncer

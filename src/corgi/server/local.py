@@ -25,6 +25,7 @@ from typing import Any, Self, TypeVar
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FOUNDERS_MAX, GROUPS_DEFAULT, GROUPS_MAX, SUSPICION_S
 from corgi.client.corgi import Corgi, connect
+from corgi.runtime import platform
 from corgi.runtime.durable import replace_file
 from corgi.runtime.folder import lock_folder
 from corgi.server.address import LOOPBACK, Address, is_loopback
@@ -36,7 +37,6 @@ from corgi.server.local_node import (
     LocalNode,
     close_pipes,
     restarted_pid,
-    wait_or_kill,
     wait_until_ready,
 )
 from corgi.server.ports import Reservation, reserve_free, reserve_from
@@ -327,7 +327,7 @@ class LocalCluster:
                 process.wait()
             close_pipes(process)
         for pid in others:
-            wait_or_kill(pid)
+            platform.wait_or_kill(pid, STOP_TIMEOUT_S)
         for node in self.nodes:
             node.process = None
         for ports in self._reserved:

@@ -2,19 +2,15 @@
 
 from __future__ import annotations
 
-import contextlib
-import fcntl
-import os
 import re
-import select
 import selectors
-import signal
 import subprocess
 import time
 from dataclasses import dataclass, field
 from pathlib import Path
 
 from corgi.base.errors import BY_CODE, CorgiError
+from corgi.runtime import platform
 from corgi.runtime.folder import LOCK
 from corgi.server.address import LOOPBACK
 
@@ -77,23 +73,12 @@ def restarted_pid(node: LocalNode) -> int:
     try:
         with (node.folder / LOCK).open("rb") as lock:
             try:
-                fcntl.flock(lock, fcntl.LOCK_SH | fcntl.LOCK_NB)
+                platform.lock(lock.fileno(), shared=True)
             except BlockingIOError:
                 return int(lock.read(32))
     except (OSError, ValueError):  # the folder is gone, or is just being locked
         pass
     return 0
-
-
-def wait_or_kill(pid: int) -> None:
-    """Wait for a process that is not our child to exit after SIGTERM, and kill it if it does not."""
-    with contextlib.suppress(OSError):  # it has already exited
-        handle = os.pidfd_open(pid)
-        try:
-            if not select.select([handle], [], [], STOP_TIMEOUT_S)[0]:
-                signal.pidfd_send_signal(handle, signal.SIGKILL)
-        finally:
-            os.close(handle)
 
 
 def close_pipes(process: subprocess.Popen[str]) -> None:

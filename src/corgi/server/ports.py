@@ -2,7 +2,7 @@
 
 A reservation is a socket that is bound but never listens. On Linux, the node can bind the same port with SO_REUSEADDR
 and listen on it. When the node is killed, connections are refused immediately, and the port stays reserved for its
-restart.
+restart. BSD systems, including macOS, do not allow that, so there the ports are only checked and released again.
 """
 
 from __future__ import annotations
@@ -13,6 +13,7 @@ from types import TracebackType
 from typing import Self
 
 from corgi.base.errors import CorgiError
+from corgi.runtime import platform
 from corgi.server.address import LOOPBACK
 
 PORT_MAX = 65_535
@@ -25,6 +26,8 @@ class Reservation:
         self._sockets = list(sockets)
         inet = [sock for sock in sockets if sock.family == socket.AF_INET]
         self.ports: tuple[int, ...] = tuple(sock.getsockname()[1] for sock in inet)
+        if not platform.IS_LINUX:
+            self.release()
 
     def release(self) -> None:
         """Release the ports. Safe to call twice."""
@@ -53,7 +56,8 @@ def reserve_from(base: int, count: int) -> Reservation:
     port = base
     try:
         for port in range(base, base + count):
-            held.append(_lock(port))
+            if platform.IS_LINUX:
+                held.append(_lock(port))
             held.append(_bound(port))
     except OSError as error:
         for sock in held:

@@ -16,13 +16,11 @@ import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any
 
-import uvloop
-
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.broker.node import Node
 from corgi.broker.probes import unready_reasons, unsafe_to_stop_reasons
-from corgi.runtime.client_limit import raise_file_limit
+from corgi.runtime import platform
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.drive import Driver
 from corgi.runtime.folder import Folder, joined
@@ -75,13 +73,13 @@ def run_node(
             hint="start the other nodes; if this node's disk is lost, empty its folder and start with --rejoin",
         )
     logs.configure(config.log_level, config.log_format)
-    raise_file_limit()
+    platform.raise_file_limit()
     if stop_with_stdin:
         _watch_stdin(config.stop_timeout_ms / 1000 + KILL_AFTER_S)
     disk = disk or DiskOptions()
     with (
         open_folder(config, mode, disk.segment_bytes) as folder,
-        asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner,
+        asyncio.Runner(loop_factory=platform.new_event_loop) as runner,
     ):
         return runner.run(_NodeProcess(config, folder, software, on_ready, disk, accept_loss).run())
 
