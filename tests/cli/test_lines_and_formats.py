@@ -15,6 +15,7 @@ import pytest
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_MAX
+from corgi.cli.input_csv import CsvFormat
 from corgi.cli.input_files import CHUNK_BYTES
 from corgi.cli.input_lines import Record, key_reader, read_chunks
 from corgi.cli.message_format import PLACEHOLDERS, as_json, compile_format, harmless, iso
@@ -38,7 +39,12 @@ def records(text: bytes, **how: str) -> list[Record]:
 
 
 def lines(path: Path, quoted: str | None = None) -> list[bytes]:
-    return [line for chunk in read_chunks(str(path), quoted=quoted) for line in chunk if line]
+    return [
+        line
+        for chunk in read_chunks(str(path), csv=CsvFormat("1", quoted) if quoted else None)
+        for line in chunk
+        if line
+    ]
 
 
 @pytest.mark.parametrize(

@@ -17,6 +17,7 @@ from cyclopts import Parameter
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
+from corgi.cli.input_csv import CsvFormat
 from corgi.cli.input_files import STDIN, unreadable
 from corgi.cli.input_lines import KeyOf, key_reader, read_chunks
 from corgi.cli.output import OutputOption, print_json
@@ -85,9 +86,11 @@ def pub(
         The key of all messages. Messages with the same key stay in order.
     key_column
         The CSV column that holds the key: a name in the header line, which is not published, or a number from 1.
+        A name matches in any case. Spaces around an unquoted key, blank rows and repeated headers are dropped.
         Quoted fields may contain line breaks.
     separator
-        With --key-column, the column separator (default: a comma). Alone, the text between key and value.
+        With --key-column, the column separator. Default: the comma, semicolon, tab or | of the header line, or a
+        comma without a header. Alone, the text between key and value.
     partition
         Publish all messages to this partition, regardless of their key.
     header
@@ -112,7 +115,8 @@ def pub(
 
     async def work() -> None:
         async with connected(cluster, compression=compression) as mq:
-            await publisher.run(mq, read_chunks(file, quoted=None if key_column is None else separator or ","))
+            csv = None if key_column is None else CsvFormat(key_column, separator)
+            await publisher.run(mq, read_chunks(file, csv=csv))
 
     if file in STDIN and sys.stdin is not None and sys.stdin.isatty():
         say("type one message per line; press Ctrl-D to finish")
