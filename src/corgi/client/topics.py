@@ -187,7 +187,7 @@ class TopicSettings(TypedDict, total=False):
         availability: "consistent", or "available" to accept messages without a quorum.
         durability: "fsync" or "memory". Fixed at creation.
         delete_retention_ms: How long compaction keeps a tombstone.
-        min_compaction_lag_ms: The minimum age of a record before it is compacted.
+        min_compaction_lag_ms: The minimum age of a record before it is compacted, or deleted as settled.
         min_cleanable_dirty_ratio: The share of uncompacted bytes, from 0 to 1, that triggers compaction.
     """
 

@@ -120,6 +120,20 @@ def all_but(end: int, *stuck: int) -> list[int]:
     return [offset for offset in range(end) if offset not in stuck]
 
 
+def test_a_settled_message_stays_until_it_reaches_the_minimum_age() -> None:
+    world = World(min_compaction_lag_ms="8000")
+    world.publish(10, 10)
+    world.wait(4.0)
+    world.publish(10, 10)
+    world.ack("a", all_but(40, 12))
+    world.wait(2.0)
+    assert world.stored() == list(range(40))
+    world.wait(4.5)
+    assert world.stored() == [12, *range(20, 40)]
+    world.wait(4.0)
+    assert world.stored() == [12, *range(30, 40)], "the newest batch stays while an earlier message does"
+
+
 def test_a_message_is_deleted_when_every_declared_group_has_settled_it() -> None:
     world = World(cleanup_groups="a, b")
     world.publish(10, 10)

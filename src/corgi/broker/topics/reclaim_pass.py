@@ -70,16 +70,19 @@ class Progress:
 class ReclaimPass:
     """One pass. With ``drop_only`` it copies nothing, which is for a full disk.
 
-    ``unfinished`` is true afterwards if another pass is needed even if nothing more is settled.
+    It leaves the batches from the offset ``young`` on. ``unfinished`` is true afterwards if another pass is needed even
+    if nothing more is settled.
     """
 
-    def __init__(self, group: PaxosGroup, log: PartitionLog, progress: Progress, *, drop_only: bool = False) -> None:
+    def __init__(
+        self, group: PaxosGroup, log: PartitionLog, progress: Progress, young: Offset, *, drop_only: bool = False
+    ) -> None:
         self._group = group
         self._log = log
         self._progress = progress
         self._drop_only = drop_only
         self._version = log.cleaned.commands
-        self._end = min(decided_end(log), log.entry(log.count - 1).base_offset) if log.count else log.start
+        self._end = min(young, decided_end(log), log.entry(log.count - 1).base_offset) if log.count else log.start
         self._rewrites: list[Rewrite] = []
         self._size = 0
         self._value: tuple[Slot, Buffer | None] = (Slot(0), None)

@@ -29,7 +29,7 @@ from corgi.state.commands import PARTITIONS_PER_COMMAND, encode_log_start
 from corgi.state.index import PartitionLog
 from corgi.state.outcomes import Outcome
 from corgi.state.reclaim import settled_start
-from corgi.state.settings import cleanup_groups
+from corgi.state.settings import cleanup_groups, min_compaction_lag_ms
 
 SUBMIT_TIMEOUT_S = 10.0
 READ_TIMEOUT_S = 60.0  # a damaged value has to be fetched from a peer
@@ -127,7 +127,9 @@ class Reclaiming(Service):
             log = machine.partitions.get(key)
             if log is not None and log.count and cleanup_groups(log.config):
                 logs.append(log)
-                if (start := settled_start(machine, log)) > log.start:
+                young = self._first_young(term, log)
+                term.stale |= young < log.end  # it ages without any command being applied
+                if (start := min(young, settled_start(machine, log))) > log.start:
                     starts.append((*key, start))
             if not count % STEP:
                 yield
@@ -142,6 +144,15 @@ class Reclaiming(Service):
             self._waiting.extend((term, log) for log in logs)
             if self._running is None and self._next_pass():
                 yield from self._drive(None)
+
+    def _first_young(self, term: _Term, log: PartitionLog) -> Offset:
+        """Return the first offset that ``min_compaction_lag_ms`` still protects, or the end."""
+        lag_ms = min_compaction_lag_ms(log.config)
+        if not lag_ms:
+            return log.end
+        now_ms = self._host.wall_ms()
+        first = log.find_since(now_ms - lag_ms + 1, now_ms, term.group.machine.timeline)
+        return log.entry(first).base_offset if first < log.count else log.end
 
     def _trim(self, term: _Term, starts: list[tuple[TopicId, int, Offset]]) -> None:
         """Propose the new log starts, one command after the other."""
@@ -172,7 +183,9 @@ class Reclaiming(Service):
                 ended.term.disk_full = False
         if self._waiting:
             term, log = self._waiting.popleft()
-            plan = ReclaimPass(term.group, log, term.progress[log], drop_only=term.disk_full)
+            plan = ReclaimPass(
+                term.group, log, term.progress[log], self._first_young(term, log), drop_only=term.disk_full
+            )
             self._running = _Running(term, log, plan, plan.run())
         return self._running is not None
 
