@@ -30,6 +30,7 @@ LONG = (
     "test_warm_cluster",
     "test_other_platforms",
     "test_sqlalchemy",
+    "test_jobs",
     "test_runner_contract",
     "test_pull_receiver",
     "test_key_lookups",

@@ -1,0 +1,88 @@
+"""Operating system threads that also work after gevent has patched the standard library.
+
+The client's event loop must not run in a greenlet. A task that computes would stop its heartbeats, and every other
+greenlet would see a running event loop, which breaks ``asyncio.run`` and Django's ORM.
+"""
+
+from __future__ import annotations
+
+import _thread
+import asyncio
+import importlib
+import sys
+import threading
+from collections.abc import Callable
+from typing import Any, Protocol
+
+from corgi.base.errors import CorgiError
+
+
+class Waiter(Protocol):
+    """A single wake-up, from any thread, for the thread or greenlet that created it."""
+
+    def wake(self) -> None: ...
+
+    def wait(self, timeout_s: float | None) -> bool:
+        """Return whether `wake` was called before the timeout."""
+        ...
+
+
+def uses_gevent() -> bool:
+    """Return whether gevent has replaced threads with greenlets. Raises "invalid-configuration" under eventlet."""
+    eventlet = sys.modules.get("eventlet.patcher")
+    if eventlet is not None and eventlet.is_monkey_patched("thread"):
+        raise CorgiError("invalid-configuration", "eventlet is not supported", hint="use gevent or threads")
+    monkey = sys.modules.get("gevent.monkey")
+    return monkey is not None and bool(monkey.is_module_patched("socket") or monkey.is_module_patched("threading"))
+
+
+def start_thread(run: Callable[[], None], *, green: bool) -> None:
+    """Start a daemon thread of the operating system."""
+    if green:
+        sys.modules["gevent.monkey"].get_original("_thread", "start_new_thread")(run, ())
+    else:
+        threading.Thread(target=run, name="corgi-client", daemon=True).start()
+
+
+def new_event_loop(*, green: bool) -> asyncio.AbstractEventLoop:
+    """Return the fastest event loop for the calling thread. Only asyncio's own yields to that thread's greenlets."""
+    if green or sys.platform == "win32":
+        return asyncio.SelectorEventLoop()
+    loop: asyncio.AbstractEventLoop = importlib.import_module("uvloop").new_event_loop()
+    return loop
+
+
+class ThreadWaiter:
+    """A `Waiter` that blocks a thread. Signal handlers still run."""
+
+    __slots__ = ("_lock", "wake")
+
+    def __init__(self) -> None:
+        self._lock = _thread.allocate_lock()
+        self._lock.acquire()
+        self.wake: Callable[[], None] = self._lock.release
+
+    def wait(self, timeout_s: float | None) -> bool:
+        return self._lock.acquire(timeout=-1 if timeout_s is None else timeout_s)
+
+
+class GreenletWaiter:
+    """A `Waiter` that blocks only the calling greenlet."""
+
+    __slots__ = ("_event", "_watcher")
+
+    def __init__(self) -> None:
+        self._event: Any = importlib.import_module("gevent.event").Event()
+        self._watcher: Any = importlib.import_module("gevent").get_hub().loop.async_()
+        self._watcher.start(self._event.set)
+
+    def wake(self) -> None:
+        if (watcher := self._watcher) is not None:
+            watcher.send()
+
+    def wait(self, timeout_s: float | None) -> bool:
+        try:
+            return bool(self._event.wait(timeout_s))
+        finally:
+            watcher, self._watcher = self._watcher, None
+            watcher.stop()
