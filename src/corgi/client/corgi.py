@@ -24,6 +24,7 @@ from corgi.client.core.options import BATCH_BYTES, BUFFER_BYTES, PREFETCH_BYTES,
 from corgi.client.encryption import Encryption
 from corgi.client.endpoint import TLS, Endpoint, resolve
 from corgi.client.groups import GroupDescription, Groups
+from corgi.client.inspection import Inspector
 from corgi.client.lateness import Lateness, lateness
 from corgi.client.nodes import Nodes
 from corgi.client.queues import Queues
@@ -196,6 +197,10 @@ class Corgi(ConsumerApi, TransactionApi):
         """Return the status of each connected node, ordered by node id. Nodes that time out are omitted."""
         replies = await ask_each_node(self._shell, Status(), StatusReply)
         return sorted(replies, key=lambda reply: reply.node)
+
+    def open_inspector(self) -> Inspector:
+        """Return reads that are bounded in size and affect no consumer. Internal, for the console."""
+        return Inspector(self._shell)
 
     async def raise_level(self, gone: Sequence[int] = ()) -> int:
         """Raise the cluster to the newest feature level that all its nodes support.
