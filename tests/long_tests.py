@@ -39,6 +39,8 @@ LONG = (
     "test_local_cluster",
     "test_growing",
     "test_joining",
+    "test_tls_peers",
+    "test_tls_ports",
     "test_processes",
     "test_stored_data",
     "test_without_majority",

@@ -37,6 +37,7 @@ FILES_KEPT = (
     256  # reserved file descriptors: 82 for log readers, 64 for peer links, plus unidentified connections and others
 )
 PEERS_KEPT = 32  # peers covered by FILES_KEPT; links to further peers reduce the client limit
+CERTIFICATE_WARNING_S = 30 * 86_400  # a certificate's expiry is reported this long in advance
 NEWCOMERS_MAX = 64  # connections accepted above the client limit, since they may be peers
 GROUPS_DEFAULT = 8
 GROUPS_MAX = 1024

@@ -53,6 +53,8 @@ class NodeOptions:
     replace_after_s: float = 600.0  # after this much downtime, a node's replicas move to other nodes if possible
     move_bytes_per_s: int = 32 * MIB  # rate limit for copying the older values of groups that move here
     labels: Mapping[NodeId, str] = field(default_factory=dict)
+    certificate_names: Mapping[NodeId, str] = field(default_factory=dict)  # of members without the default name
+    joins_need_certificate: bool = False
     window_slots: int = WINDOW_SLOTS
     tail_bytes_max: int = TAIL_BYTES_MAX
     value_bytes_max: int = VALUE_BYTES_MAX  # merging stops here; a larger command becomes a value of its own

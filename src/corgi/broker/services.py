@@ -171,6 +171,7 @@ class Services:
             node.disk_space.is_full,
             lambda: self.spools.gauges()["spool_bytes"] > 0,
         )
+        self.node_requests = NodeRequests(node.status, node.levels.raise_now)
         membership = MembershipRequests(node, self.barriers, self.movers, node.incarnations, lambda: node.levels.noted)
         self.administration.groups_for = membership.groups_for
         self.traces = Traces(
@@ -219,7 +220,7 @@ class Services:
             DelayRequests(node, self.router, self.queries, lambda: node.levels.noted),
             Release(node, self.delivering.values),
             ProducerRequests(node, producers, self.producer_names),
-            NodeRequests(node.status, node.levels.raise_now),
+            self.node_requests,
             membership,
             self.movers,
         )

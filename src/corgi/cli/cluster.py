@@ -1,21 +1,28 @@
-"""``corgi cluster``: replica moves, the replication factor and the feature level."""
+"""``corgi cluster``: creating a cluster, TLS, replica moves, the replication factor and the feature level."""
 
 from __future__ import annotations
 
+import shlex
 import time
 from collections.abc import Sequence
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import App, Parameter
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
+from corgi.cli import cluster_tls
+from corgi.cli.cluster_tls import FOLDER, ExtraHostsOption, ValidOption, validity
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.feature_level import describe_level
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import format_bytes, format_duration, plural, say
 from corgi.client.health import linked_nodes, survey_level
+from corgi.server import systemd
+from corgi.server.address import KAFKA_PORT
+from corgi.server.machine_files import CONFIG_FOLDER, METRICS_PORT, Site
 
 if TYPE_CHECKING:
     from corgi.client.corgi import Corgi
@@ -27,8 +34,10 @@ POLL_S = 0.05
 
 app = App(
     name="cluster",
-    help="Manage replica moves, the replication factor and the feature level.",
+    help="Create a cluster; manage TLS, replica moves, replication and the feature level.",
     help_epilogue="""Examples:
+
+corgi cluster init --nodes a.example,b.example,c.example
 
 corgi cluster plan --drain 2
 
@@ -37,6 +46,77 @@ corgi cluster replicas 3
 corgi cluster level --raise""",
     help_format="plaintext",
 )
+app.command(cluster_tls.app)
+
+
+@app.command(help_epilogue="")
+def init(
+    *,
+    nodes: str,
+    folder: Annotated[Path, Parameter(name="--dir")] = FOLDER,
+    kafka_port: int = KAFKA_PORT,
+    metrics_port: int = METRICS_PORT,
+    extra_hosts: ExtraHostsOption = (),
+    valid: ValidOption = "365d",
+    data: str = systemd.DATA,
+    config_dir: str = CONFIG_FOLDER,
+    program: str = systemd.COMMAND[0],
+    output: OutputOption = "table",
+) -> int:
+    """Create the files of a new cluster that uses TLS and authentication.
+
+    Writes a CA, a profile for the user admin, and a folder per machine with its
+    configuration, certificate and systemd unit. No machine is contacted.
+
+    Example: corgi cluster init --nodes a.example,b.example,c.example
+
+    JSON: {"cluster", "nodes": [folder], "profile"}
+
+    Parameters
+    ----------
+    nodes
+        HOST[:PORT],… of the machines, as clients and the other machines reach them.
+    folder
+        The folder to create. It holds the CA's key: keep it private.
+    kafka_port
+        The port for Kafka clients; 0 disables it.
+    metrics_port
+        The port for metrics and health probes; 0 disables it.
+    data
+        The data folder on each machine.
+    config_dir
+        Where each machine's folder will be installed.
+    program
+        The path of the corgi command on the machines.
+    """
+    from corgi.server.cluster_folder import ADMIN
+    from corgi.server.example import new_cluster_id
+    from corgi.server.provisioning import check_host, create_cluster, parse_machine
+
+    machines = [parse_machine(part, what="--nodes") for part in nodes.split(",") if part.strip()]
+    if relative := [path for path in (data, config_dir, program) if not path.startswith("/")]:
+        raise CorgiError("invalid-argument", f"the paths on the machines must be absolute, not {relative[0]!r}")
+    site = Site(
+        cluster=new_cluster_id(),
+        servers=",".join(map(str, machines)),
+        extra_hosts=tuple(check_host(host, what="--extra-host") for host in extra_hosts),
+        data=data,
+        config_folder=config_dir,
+        program=program,
+        kafka_port=kafka_port,
+        metrics_port=metrics_port,
+    )
+    folders = create_cluster(folder, site, machines, validity(valid))
+    if output == "json":
+        print_json({"cluster": site.cluster, "nodes": list(map(str, folders)), "profile": str(folder / ADMIN)})
+        return Exit.OK
+    print("\n".join(map(str, folders)))
+    say(f"copy each folder to {config_dir} on its machine, and start its corgi.service")
+    say(f"then administer the cluster with: export CORGI_PROFILE={shlex.quote(str(folder.absolute() / ADMIN))}")
+    say(f"keep {folder / 'ca'} private and backed up: its key can create any identity in this cluster")
+    if len(machines) < 3:
+        say("warning: a cluster of fewer than three machines does not survive the loss of one")
+    return Exit.OK
 
 
 @app.command(help_epilogue="")

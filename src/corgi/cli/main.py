@@ -36,7 +36,7 @@ COMMANDS = {
     "dlq": ("corgi.cli.dlq:app", "List, replay, retry and drop dead letters."),
     "user": ("corgi.cli.user:app", "Create credentials for users of the Kafka listeners."),
     "node": ("corgi.cli.node:app", "List, invite, drain, remove and replace the nodes of a cluster."),
-    "cluster": ("corgi.cli.cluster:app", "Manage replica moves, the replication factor and the feature level."),
+    "cluster": ("corgi.cli.cluster:app", "Create a cluster; manage TLS, replica moves and the feature level."),
     "status": ("corgi.cli.status:status", "Show the health of the nodes and Paxos groups."),
     "bench": ("corgi.cli.bench.commands:app", "Measure throughput, latency, failover and memory."),
     "sim": ("corgi.cli.sim:sim", "Run clusters in the deterministic simulator."),

@@ -3,21 +3,29 @@
 from __future__ import annotations
 
 import time
+from collections.abc import Awaitable, Callable
+from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 from cyclopts import App, Parameter
 
 from corgi.base.errors import CorgiError
+from corgi.cli.cluster_tls import FOLDER, CaOption, open_cluster_folder
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import say
+from corgi.server.machine_files import CONFIG_FILE, CONFIG_FOLDER, UNIT_FILE
 
 if TYPE_CHECKING:
+    from corgi.client.corgi import Corgi
     from corgi.client.nodes import ClusterNode
     from corgi.client.stop_check import StopCheck
 
 POLL_S = 0.2
+
+HostOption = Annotated[str | None, Parameter(help="HOST[:PORT] of the new machine. Writes an invitation file.")]
+FileOption = Annotated[Path | None, Parameter(help="With --host: the file to write. Default: HOST.invite.")]
 
 app = App(
     name="node",
@@ -112,16 +120,28 @@ def _moving(node: ClusterNode) -> str:
 
 
 @app.command(help_epilogue="")
-def invite(*, count: int = 1, valid: str = "1h", cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Print a join token that lets new nodes join the cluster.
+def invite(
+    *,
+    host: HostOption = None,
+    ca: CaOption = FOLDER,
+    file: FileOption = None,
+    count: int = 1,
+    valid: str = "1h",
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Let a new node join: write an invitation file, or print a join token.
 
-    Example: corgi node invite
+    For a cluster with TLS, pass --host. The file holds the node's configuration,
+    certificate, key and join token; give it to corgi node join on the new machine.
 
-    Then, on the new machine, which is assigned an id and replicas automatically:
+    Example: corgi node invite --host d.example --ca corgi-cluster
+
+    Without --host, pass the token on the new machine:
 
     corgi server --join HOST:PORT --token TOKEN --listen HOST:PORT --data FOLDER
 
-    JSON: {"token"}
+    JSON: {"token"}, or {"file"} with --host
 
     Parameters
     ----------
@@ -130,24 +150,29 @@ def invite(*, count: int = 1, valid: str = "1h", cluster: ClusterOption = None, 
     valid
         How long the token is valid, such as 30m or 2d. At most 30 days.
     """
-
-    async def work() -> str:
-        async with connected(cluster) as mq:
-            return await mq.nodes.invite(valid=valid, count=count)
-
-    return _print_token(run(work()), output)
+    return _invite(lambda mq: mq.nodes.invite(valid=valid, count=count), host, ca, file, cluster, output)
 
 
 @app.command(help_epilogue="")
-def replace(node: int, /, *, valid: str = "1h", cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Print a join token for a node that replaces an existing one.
+def replace(
+    node: int,
+    /,
+    *,
+    host: HostOption = None,
+    ca: CaOption = FOLDER,
+    file: FileOption = None,
+    valid: str = "1h",
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Like invite, for a node that replaces an existing one.
 
     When the new node has joined, the old one is drained and removed, whether or
     not it is running. The new node inherits its label unless it sets --label.
 
-    Example: corgi node replace 2
+    Example: corgi node replace 2 --host d.example --ca corgi-cluster
 
-    JSON: {"token"}
+    JSON: {"token"}, or {"file"} with --host
 
     Parameters
     ----------
@@ -156,12 +181,88 @@ def replace(node: int, /, *, valid: str = "1h", cluster: ClusterOption = None, o
     valid
         How long the token is valid, such as 30m or 2d. At most 30 days.
     """
+    return _invite(lambda mq: mq.nodes.replace(node, valid=valid), host, ca, file, cluster, output, replaces=node)
 
-    async def work() -> str:
+
+@app.command(help_epilogue="")
+def join(
+    file: Path,
+    /,
+    *,
+    folder: Annotated[Path, Parameter(name="--dir")] = Path(CONFIG_FOLDER),
+    data: str | None = None,
+    label: str | None = None,
+    output: OutputOption = "table",
+) -> int:
+    """Join this machine to a cluster with an invitation file.
+
+    Unpacks the configuration, certificate and systemd unit, registers the node
+    with the cluster, and initializes its data folder. Then start the node. If the
+    command fails, it can be repeated.
+
+    Example: corgi node join d.example.invite
+
+    JSON: {"node", "config"}
+
+    Parameters
+    ----------
+    file
+        The file from corgi node invite --host.
+    folder
+        Where to write the node's files.
+    data
+        The data folder, if the node will be started with --data.
+    label
+        The failure domain (machine, rack or zone). Default: the host name, or the label of the replaced node.
+    """
+    from corgi.server.joining import join_by_invitation
+
+    node = join_by_invitation(file, folder, data, label)
+    if output == "json":
+        print_json({"node": node, "config": str(folder / CONFIG_FILE)})
+    else:
+        say(f"joined as node {node}; start {folder / UNIT_FILE}, or run: corgi server --config {folder / CONFIG_FILE}")
+    return Exit.OK
+
+
+def _invite(
+    create_token: Callable[[Corgi], Awaitable[str]],
+    host: str | None,
+    ca: Path,
+    file: Path | None,
+    cluster: str | None,
+    output: str,
+    *,
+    replaces: int = 0,
+) -> int:
+    async def token() -> str:
         async with connected(cluster) as mq:
-            return await mq.nodes.replace(node, valid=valid)
+            return await create_token(mq)
 
-    return _print_token(run(work()), output)
+    if host is None:
+        if file is not None or ca != FOLDER:
+            raise CorgiError("invalid-argument", "--ca and --file require --host", hint="add --host HOST")
+        return _print_token(run(token()), output)
+    from corgi.server.provisioning import parse_machine, write_invitation
+
+    machine, folder = parse_machine(host, what="--host"), open_cluster_folder(ca)
+    path = file or Path(f"{machine.host}.invite")
+
+    async def write() -> None:
+        async with connected(cluster) as mq:
+            if mq.cluster != folder.site.cluster:
+                what = f"{ca} belongs to cluster {folder.site.cluster}, not to {mq.cluster}"
+                raise CorgiError("wrong-cluster", what, hint="pass this cluster's folder with --ca")
+            seeds = ",".join(one.address for one in await mq.nodes.list() if one.node != replaces) or mq.servers
+            write_invitation(path, folder, machine, seeds, await create_token(mq), "" if replaces else machine.host)
+
+    run(write())
+    if output == "json":
+        print_json({"file": str(path)})
+    else:
+        print(path)
+        say(f"copy the file to {machine.host} over a secure channel, and run there: corgi node join {path.name}")
+    return Exit.OK
 
 
 def _print_token(token: str, output: str) -> int:

@@ -155,8 +155,11 @@ def _settings(values: dict[str, Any], entry: Entry, check_only: bool) -> ServerC
 def _checked(settings: ServerConfig, output: str, *, joins: bool) -> int:
     import asyncio
 
+    from corgi.server.assemble import check_certificate
     from corgi.server.reachability import alone
 
+    if not joins:
+        check_certificate(settings)
     if why := asyncio.run(alone(settings)):
         say(f"warning: none of the other nodes can be reached now: {why}")
     if output == "json":

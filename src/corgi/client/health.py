@@ -6,13 +6,15 @@ startup, so it imports the rest of the SDK only for types.
 
 from __future__ import annotations
 
+import math
 import time
 from collections.abc import Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
-from corgi.base.formatting import format_bytes, plural
+from corgi.base.formatting import format_bytes, format_duration, plural
+from corgi.base.limits import CERTIFICATE_WARNING_S
 from corgi.base.stop_check import LAG_SLOTS_MAX
 
 if TYPE_CHECKING:
@@ -70,7 +72,7 @@ def survey(
         "cluster": cluster,
         "healthy": not problems,
         "problems": problems,
-        "warnings": [warning for reply in replies for warning in _queue_warnings(reply)],
+        "warnings": [warning for reply in replies for warning in _queue_warnings(reply) + _tls_warnings(reply)],
         "nodes": reports,
         "groups": groups,
         "moves": msgspec.to_builtins(plan.moves) if plan else [],
@@ -296,6 +298,17 @@ def _without_majority(groups: list[dict[str, Any]], reachable: set[int]) -> list
         f"Paxos group {', '.join(numbers)} has no majority and is unavailable: start {count} of the nodes {away}"
         for (count, away), numbers in needs.items()
     ]
+
+
+def _tls_warnings(reply: StatusReply) -> list[str]:
+    warnings = []
+    left_s = reply.counters.get("tls_expires_at_s", math.inf) - time.time()
+    if left_s < CERTIFICATE_WARNING_S:
+        when = f"expires in {format_duration(left_s)}" if left_s > 0 else "has expired"
+        warnings.append(f"the certificate of node {reply.node} {when}: corgi cluster tls renew")
+    if reply.counters.get("tls_files_rejected"):
+        warnings.append(f"node {reply.node} rejected its changed certificate files: see corgi cluster tls")
+    return warnings
 
 
 def _queue_warnings(reply: StatusReply) -> list[str]:

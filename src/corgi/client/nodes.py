@@ -30,6 +30,7 @@ from corgi.wire.node_messages import (
     RemoveNode,
     SetReplicas,
 )
+from corgi.wire.tls_messages import DescribeTls, DescribeTlsReply
 
 INVITE_S = 3600.0
 LINK_POLLS, LINK_POLL_S = 50, 0.02  # polling for a link to a node that a new client has only just discovered
@@ -268,6 +269,11 @@ class Nodes:
             await asyncio.sleep(LINK_POLL_S)
         replies = await ask_each_node(self._shell, Status(), StatusReply)
         return next((round(one.counters.get("spool_bytes", 0)) for one in replies if one.node == node), None)
+
+    async def tls(self) -> tuple[DescribeTlsReply, ...]:
+        """Return the TLS mode, certificate and plaintext connections of each connected node, ordered by node id."""
+        replies = await ask_each_node(self._shell, DescribeTls(), DescribeTlsReply)
+        return tuple(sorted(replies, key=lambda reply: reply.node))
 
     async def join(self, request: JoinCluster) -> JoinClusterReply:
         """Add an invited node to the cluster. ``corgi server --join`` calls this."""

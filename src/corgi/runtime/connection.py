@@ -65,6 +65,9 @@ class FrameConnection(asyncio.BufferedProtocol):
         self.outbox = Outbox()
         self.receiver: Receiving = receiver or Receiver(scratch)
         self.remote = "?"
+        self.host = "?"
+        self.secure = False  # it uses TLS; final before the first frame, like ``certificate``
+        self.certificate = ""  # the name in the other side's verified certificate, if it presented one
         self.closed = False
         self.bytes_received = 0
         self.bytes_queued = 0
@@ -97,15 +100,20 @@ class FrameConnection(asyncio.BufferedProtocol):
             plug.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, KEEPALIVE_S)
         address = transport.get_extra_info("peername")
         self.remote = f"{address[0]}:{address[1]}" if address else "?"
+        self.host = address[0] if address else "?"
         if self._unwanted:
             self._transport.abort()
 
+    def secured(self, certificate: str) -> None:
+        """Record the end of the TLS handshake."""
+        self.secure, self.certificate = True, certificate
+
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._scratch.view if self._ending else self.receiver.get_buffer(sizehint)
+        return self._scratch.view if self._discards() else self.receiver.get_buffer(sizehint)
 
     def buffer_updated(self, nbytes: int) -> None:
         self.bytes_received += nbytes
-        if self._ending:
+        if self._discards():
             return
         if self._turn_number != self._turn.number:
             self._turn_number = self._turn.number
@@ -234,6 +242,10 @@ class FrameConnection(asyncio.BufferedProtocol):
     def ending(self) -> bool:
         """Whether ``close`` was called."""
         return self._ending
+
+    def _discards(self) -> bool:
+        """Return whether input is dropped. The TLS layer delivers all that it has read, also after a failure."""
+        return self._ending or self.receiver.failure is not None
 
     def _take(self, frames: list[Frame]) -> None:
         """Pass frames to the owner. If a hold is set, queue the rest."""

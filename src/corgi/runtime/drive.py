@@ -20,6 +20,7 @@ from corgi.base.errors import BY_CODE, CorgiError, InvariantError
 from corgi.base.ids import NodeId
 from corgi.base.levels import Level
 from corgi.base.ports import ClientSession, Clock, LogRecord, Random, Wal
+from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.kafka.context import KafkaOptions
@@ -37,14 +38,17 @@ from corgi.runtime.peers import LinkStatistics, Peers
 from corgi.runtime.snapshots import SnapshotFiles
 from corgi.runtime.spool import SpoolFolder
 from corgi.runtime.store import NodeSnapshots, NodeWal, restore
+from corgi.runtime.tls import NodeTls
 from corgi.runtime.turn import Turn
 from corgi.wire.messages import ErrorReply, WireMessage
 from corgi.wire.receiver import Scratch
+from corgi.wire.tls_messages import DescribeTlsReply
 
 LATE_S = 0.020  # a timer this late indicates a stall, so pending input is read first
 RECOVERY_SLICE_S = 0.004  # recovery yields to the event loop after this long
 FOUNDING_S = 5.0
 FOUNDING_POLL_S = 0.005
+PLAINTEXT_HOSTS_MAX = 10  # in the reply to DescribeTls
 STOP_S = 3.5  # time limit of a graceful shutdown
 
 logger = logging.getLogger("corgi.node")
@@ -106,6 +110,7 @@ class Driver:
         notes: Records other state in the data folder.
         kafka: The settings of the Kafka listeners.
         kafka_listen: The (host, port) of each Kafka listener, by name.
+        tls: The certificates and the TLS mode of all ports. By default, TLS is off.
     """
 
     def __init__(
@@ -123,7 +128,9 @@ class Driver:
         make_node: Callable[..., Node] = Node,
         kafka: KafkaOptions | None = None,
         kafka_listen: Mapping[str, tuple[str, int]] | None = None,
+        tls: NodeTls | None = None,
     ) -> None:
+        self.tls = tls or NodeTls()
         self._options = options
         self._data = data
         self._host = host
@@ -187,9 +194,11 @@ class Driver:
             software=options.software,
             client_limit=self.client_limit,
         )
+        self.peers.tls = listener.tls = self.tls
+        self.tls.start()
         self.port = await listener.bind(self._host, self._wanted_port)
         self.listener = listener
-        await self.kafka.bind(self._kafka_listen, self._turn, scratch, self.client_limit)
+        await self.kafka.bind(self._kafka_listen, self._turn, scratch, self.client_limit, self.tls)
         return self.port
 
     async def start(self, addresses: Mapping[NodeId, tuple[str, int]] | None = None) -> int:
@@ -253,6 +262,28 @@ class Driver:
             clients=self.listener.statistics(),
             kafka=self.kafka.statistics(),
         )
+
+    def describe_tls(self) -> DescribeTlsReply:
+        """Return the TLS state of a started driver."""
+        node, identity = self._options.node, self.tls.identity
+        connections = [*(self.listener.connections if self.listener else ()), *self.kafka.connections()]
+        hosts = [one.host for one in connections if one.bytes_received and not (one.secure or one.ending)]
+        return DescribeTlsReply(
+            node,
+            self.tls.options.mode,
+            self.peers.names.name_of(node),
+            *((identity.expires_at_s, identity.issuer, identity.trusted) if identity else (0, "", ())),
+            rejected=self.tls.rejected,
+            plaintext_peers=self.peers.plaintext_peers(),
+            plaintext_clients=len(hosts),
+            plaintext_hosts=tuple(sorted(set(hosts))[:PLAINTEXT_HOSTS_MAX]),
+        )
+
+    def _publish_certificate(self) -> None:
+        """Copy the certificate's state to the node's counters, from which `corgi status` derives its warnings."""
+        if self.tls.identity is not None:
+            self.node.counters["tls_expires_at_s"] = self.tls.identity.expires_at_s
+            self.node.counters["tls_files_rejected"] = float(bool(self.tls.rejected))
 
     # -- events ---------------------------------------------------------------------------------------------------
 
@@ -346,6 +377,10 @@ class Driver:
         self.node.roster.gone = self.peers.forget
         self.peers.knocked = lambda peer, address: self._deliver(self.node.roster.knocked, peer, address)
         self.peers.displaced = self._fail
+        self.peers.names = NodeNames(options, lambda: self.node.meta.nodes.view)
+        self.node.services.node_requests.describe_tls = self.describe_tls
+        self.tls.changed = self._publish_certificate
+        self._publish_certificate()
         self.client_limit.peers = self.node.detector.peers
         if self._note_founders is not None:
             self.node.roster.note_founders = self._note_founders
@@ -421,6 +456,7 @@ class Driver:
     async def _close_all(self, listener: Listener) -> None:
         if self._stopped is not None:
             self._stopped.set()
+        self.tls.stop()
         self.kafka.abort()
         await listener.close()
         await self.peers.close()

@@ -104,6 +104,11 @@ class KafkaPort:
     def remote(self) -> str:
         return self._connection.remote
 
+    @property
+    def certificate(self) -> str:
+        """The name in the client's verified certificate, or "" if it presented none."""
+        return self._connection.certificate
+
     def write(self, buffers: Sequence[Buffer]) -> None:
         connection = self._connection
         connection.outbox.put(bytes(buffers[0]), buffers[1:])
@@ -145,6 +150,11 @@ class KafkaPort:
     def frame_received(self, frame: Frame) -> None:
         if self._new:
             self._new = False
+            try:
+                self._listener.check_encryption(self._connection)
+            except CorgiError as error:
+                self.close(error)
+                return
             try:
                 self._listener.client_limit.admit(self._connection)
             except CorgiError as error:

@@ -17,9 +17,11 @@ from corgi.kafka.context import KafkaContext, KafkaOptions
 from corgi.kafka.session import KafkaSession
 from corgi.kafka.table import APIS
 from corgi.runtime.client_limit import ClientLimit
+from corgi.runtime.connection import FrameConnection
 from corgi.runtime.fault import fault_of
 from corgi.runtime.kafka import KafkaListener, KafkaStatistics
 from corgi.runtime.password_worker import PasswordWorker
+from corgi.runtime.tls import NodeTls
 from corgi.runtime.turn import Turn
 from corgi.wire.receiver import Scratch
 
@@ -43,7 +45,12 @@ class KafkaFrontend:
         self.ports: dict[str, int] = {}  # by listener
 
     async def bind(
-        self, listen: Mapping[str, tuple[str, int]], turn: Turn, scratch: Scratch, client_limit: ClientLimit
+        self,
+        listen: Mapping[str, tuple[str, int]],
+        turn: Turn,
+        scratch: Scratch,
+        client_limit: ClientLimit,
+        tls: NodeTls,
     ) -> None:
         """Bind the ports. Raises CorgiError "port-in-use" or "invalid-configuration"."""
         if listen:
@@ -53,6 +60,7 @@ class KafkaFrontend:
             listener = KafkaListener(
                 name, self, turn, scratch, self._password_worker, lambda: self._context, client_limit
             )
+            listener.tls = tls
             self.ports[name] = await listener.bind(host, port)
             self._listeners.append(listener)
 
@@ -74,6 +82,10 @@ class KafkaFrontend:
             listener.abort()
         if self._password_worker is not None:
             self._password_worker.close()
+
+    def connections(self) -> list[FrameConnection]:
+        """Return the open connections of all listeners."""
+        return [connection for listener in self._listeners for connection in listener.connections]
 
     def statistics(self) -> tuple[tuple[str, KafkaStatistics], ...]:
         """Return the statistics of each listener."""

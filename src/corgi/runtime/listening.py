@@ -10,6 +10,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.limits import CLIENT_OUTPUT_LOW
 from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.connection import FrameConnection
+from corgi.runtime.tls import NodeTls
 from corgi.runtime.turn import Turn
 
 SWEEP_S = 1.0
@@ -44,6 +45,7 @@ class Listening(ABC):
         self.refused = 0
         self.connections: set[FrameConnection] = set()
         self.client_limit = client_limit
+        self.tls = NodeTls()  # may be replaced before ``listen``
         self._warned = 0  # since the last sweep
         self._turn = turn
         self._server: asyncio.Server | None = None
@@ -121,7 +123,12 @@ class Listening(ABC):
         self._warned += 1
         return self._warned <= WARNINGS_PER_SWEEP
 
-    def _accept(self) -> FrameConnection:
+    def check_encryption(self, connection: FrameConnection) -> None:
+        """Raise CorgiError "tls-required" for a plaintext connection, if the node accepts none."""
+        if self.tls.required and not connection.secure:
+            raise CorgiError("tls-required", "this node accepts only TLS connections")
+
+    def _accept(self) -> asyncio.BaseProtocol:
         connection = self.make_connection()
         if self._server is None:  # the listener closed after this was accepted
             connection.abort()
@@ -129,7 +136,7 @@ class Listening(ABC):
         self.connections.add(connection)
         self.accepted += 1
         self.client_limit.opened(connection)
-        return connection
+        return self.tls.accept(connection, connection.secured)
 
     def _sweep_connections(self) -> None:
         now = self._turn.loop.time()

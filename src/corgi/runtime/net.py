@@ -98,6 +98,11 @@ class ClientPort:
 
     # Called by the broker
 
+    @property
+    def certificate(self) -> str:
+        """The name in the client's verified certificate, or "" if it presented none."""
+        return self._connection.certificate
+
     def reply(self, correlation: int, response: Message, payload: Sequence[Buffer] = ()) -> None:
         if not correlation:
             return  # the request needs no response
@@ -210,14 +215,17 @@ class Unidentified:
 
     def frame_received(self, frame: Frame) -> None:
         connection = self._connection
-        if frame.type == PeerHello.TYPE:
-            self._listener.forget(connection)
-            self._listener.peers.accept(connection, frame)
-            return
+        is_peer = frame.type == PeerHello.TYPE
         try:
-            self._listener.client_limit.admit(connection)
+            self._listener.check_encryption(connection)
+            if not is_peer:
+                self._listener.client_limit.admit(connection)
         except CorgiError as error:
             self.protocol_failed(error)
+            return
+        if is_peer:
+            self._listener.forget(connection)
+            self._listener.peers.accept(connection, frame)
             return
         port = ClientPort(connection, self._listener)
         connection.owner = port

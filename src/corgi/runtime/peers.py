@@ -12,6 +12,9 @@ when it joined. A second process with the same node id is detected as follows:
 3. If that link closes, the node has simply restarted.
 4. If it answers, both processes are running. The new one is refused and stops.
 
+On a TLS connection, each side's certificate must have the name that is bound to its node id. The dialling side checks
+that before it sends anything.
+
 Nothing is buffered for a disconnected node. Senders bound the data queued on a link by waiting for acknowledgements
 (``paxos.followers``, ``broker.replication.outgoing``). A node that reads nothing for several seconds is disconnected.
 """
@@ -36,11 +39,14 @@ from corgi.base.ids import NodeId
 from corgi.base.levels import Level
 from corgi.base.limits import FRAME_BYTES_MAX, MIB
 from corgi.base.ports import Message
+from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.options import NodeOptions
 from corgi.paxos.messages import PEER_TYPES, Gossip, Heartbeat, Knock, PeerHello, PeerMessage
 from corgi.runtime.connection import FrameConnection
 from corgi.runtime.handshake import DATA, KNOCK, PURPOSES, check_hello, make_hello, same_process
+from corgi.runtime.tls import NodeTls
 from corgi.runtime.turn import Turn
+from corgi.state.nodes import Nodes
 from corgi.wire.codec import Codec
 from corgi.wire.frame import Frame, encode_frame
 from corgi.wire.messages import ErrorReply, Ping, Pong
@@ -155,6 +161,21 @@ class PeerEnd:
         self.connection.close()
         self._down(error)
 
+    def secured(self, certificate: str) -> None:
+        """Verify the certificate of the node that was dialled, before the PeerHello is sent."""
+        assert self.peer is not None
+        self.connection.secured(certificate)
+        try:
+            self._peers.names.check(self.peer, certificate)
+        except CorgiError as error:
+            self.tls_failed(error)
+
+    def tls_failed(self, error: CorgiError) -> None:
+        """Close a dialled connection whose TLS handshake failed."""
+        self._peers.refused(self, error)
+        self.connection.abort()
+        self._down(error)
+
     def output_drained(self) -> None: ...
 
     def output_overflowed(self) -> None: ...
@@ -191,6 +212,8 @@ class PeerEnd:
         dialled = self.peer is not None
         self.hello = message
         level = self._peers.level
+        if not dialled:
+            self._peers.authenticate(self.connection, message)
         version = check_hello(options, message, expected=self.peer, purpose=self.purpose, level=level)
         for link in self._peers.of_other_process(message):
             if not dialled:
@@ -230,6 +253,8 @@ class PeerEnd:
         self.connection.abort()
         if error.code == "node-id-in-use" and self.hello is None:
             self._peers.displaced(error)
+        if error.code == "node-removed" and self.hello is None:
+            self._peers.removed = True
         self._down(error)
 
     def _down(self, error: CorgiError | None) -> None:
@@ -257,6 +282,9 @@ class Peers:
         self.level = options.level
         self.knocked: Callable[[NodeId, tuple[str, int]], None] = lambda *_: None  # raises CorgiError to refuse
         self.displaced: Callable[[CorgiError], None] = lambda _: None  # another process has this node's id, so stop
+        self.tls = NodeTls()
+        self.names = NodeNames(options, lambda: Nodes().view)
+        self.removed = False  # a member has reported that this node was removed from the cluster
         self._turn = turn
         self._scratch = scratch
         self._addresses: dict[NodeId, tuple[str, int]] = {}
@@ -378,6 +406,29 @@ class Peers:
         self._ends.add(end)
         end.frame_received(frame)
 
+    def authenticate(self, connection: FrameConnection, hello: PeerHello) -> None:
+        """Verify that an inbound connection may speak for the node in its PeerHello.
+
+        A node that was down while others joined cannot know their names. It accepts the knock of an invited node only
+        while it is cut off from a majority, since otherwise the members will tell it. Raises CorgiError
+        "certificate-refused" or "node-removed".
+        """
+        if hello.cluster != self.options.cluster:
+            return  # check_hello refuses it
+        if self.level >= levels.NODE_NAMES and self.names.is_removed(hello.node):
+            raise CorgiError("node-removed", f"node {hello.node} was removed from the cluster")
+        if not connection.secure:
+            return
+        members = self.options.members
+        if hello.purpose == KNOCK and max(members) < hello.node < 2**16 and 1 + len(self._data) <= len(members) // 2:
+            self.names.assume(hello.node, connection.certificate)
+        self.names.check(hello.node, connection.certificate)
+
+    def plaintext_peers(self) -> tuple[NodeId, ...]:
+        """Return the nodes to which a link is not encrypted."""
+        links = [*self._data.items(), *self._beat.items()]
+        return tuple(sorted({peer for peer, end in links if not end.connection.secure}))
+
     def of_other_process(self, hello: PeerHello) -> list[PeerEnd]:
         """Return the links to a different process with the node id in ``hello``, the heartbeat link first."""
         if self.level < levels.REPLICA_SETS:
@@ -394,6 +445,7 @@ class Peers:
             old.connection.abort()
             old.connection_lost()
         table[peer] = end
+        self.tls.prioritise(end.connection.host)
         self._connects[peer] = self._connects.get(peer, 0) + 1
         if end.purpose == DATA:
             logger.info("connected to node %d", peer)
@@ -463,9 +515,10 @@ class Peers:
         connection = end.connection
         host, port = self._addresses[end.peer]
         self._own(connection, end)
+        protocol = self.tls.dial(connection, end.secured, end.tls_failed)
         try:
             async with asyncio.timeout(CONNECT_S):
-                await self._turn.loop.create_connection(lambda: connection, host, port)
+                await self._turn.loop.create_connection(lambda: protocol, host, port)
                 self._ends.add(end)
                 end.put(make_hello(self.options, end.purpose, self.level))
                 return await end.greeted

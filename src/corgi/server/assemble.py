@@ -12,11 +12,13 @@ from typing import Literal
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.base.limits import FOUNDERS_MAX, GROUPS_DEFAULT, MEMORY_GROUPS_DEFAULT, SEGMENT_BYTES
+from corgi.base.node_names import default_name
 from corgi.broker.options import NodeOptions
 from corgi.kafka.context import KafkaOptions
 from corgi.runtime.disk import DiskOptions
 from corgi.runtime.drive import Driver, FolderWriter
 from corgi.runtime.folder import Folder
+from corgi.runtime.tls import NodeTls
 from corgi.server.address import Address
 from corgi.server.config import ServerConfig
 from corgi.server.example import new_cluster_id
@@ -57,6 +59,7 @@ def open_folder(config: ServerConfig, mode: Mode, segment_bytes: int = SEGMENT_B
                     hint=f"set {key} = {present}, or remove the key",
                 )
         return folder
+    check_certificate(config)
     cluster, groups = bytes.fromhex(_cluster_id(config, mode)), config.groups or GROUPS_DEFAULT
     memory_groups = MEMORY_GROUPS_DEFAULT if config.memory_groups is None else config.memory_groups
     if mode is Mode.REJOIN:
@@ -104,6 +107,8 @@ def assemble(
         },
         reached={NodeId(member.node): member.peer_address for member in everyone},
         labels={NodeId(member.node): member.label for member in everyone},
+        certificate_names={NodeId(member.node): member.name for member in everyone if member.name},
+        joins_need_certificate=config.tls.dials,
         tail_bytes_max=config.tail_bytes,
         scrub_bytes_s=config.scrub_bytes_per_s,
         snapshot_segments=config.snapshot_segments,
@@ -138,7 +143,20 @@ def assemble(
             config.security,
         ),
         kafka_listen=config.kafka_listeners,
+        tls=NodeTls(config.tls, certificate_name(config, folder.cluster)),
     )
+
+
+def certificate_name(config: ServerConfig, cluster: bytes) -> str:
+    """Return the name that this node's certificate must have."""
+    own = next(member for member in config.everyone if member.node == config.node)
+    return own.name or default_name(own.node, cluster)
+
+
+def check_certificate(config: ServerConfig) -> None:
+    """Verify the TLS files before anything is written. Raises CorgiError "invalid-configuration"."""
+    if config.tls.mode != "off":
+        config.tls.load(certificate_name(config, bytes.fromhex(config.cluster_id)) if config.cluster_id else "")
 
 
 def peer_addresses(config: ServerConfig) -> dict[NodeId, Address]:
@@ -149,7 +167,7 @@ def peer_addresses(config: ServerConfig) -> dict[NodeId, Address]:
 def _cluster_id(config: ServerConfig, mode: Mode) -> str:
     if config.cluster_id:
         return config.cluster_id
-    if mode is Mode.BOOTSTRAP and len(config.everyone) == 1:
+    if mode is Mode.BOOTSTRAP and len(config.everyone) == 1 and (config.tls.mode == "off" or config.everyone[0].name):
         return new_cluster_id()
     raise CorgiError(
         "invalid-configuration",

@@ -31,6 +31,8 @@ from corgi.base.limits import (
     SUSPICION_S,
     TAIL_BYTES_MAX,
 )
+from corgi.base.node_names import NAME_MAX
+from corgi.runtime.tls import Mode, TlsOptions
 from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, is_loopback, is_wildcard, parse_address
 from corgi.server.config_keys import describe_keys
 from corgi.server.config_sources import SECRET_KEYS, from_environment, from_flags, refuse_if_empty
@@ -65,6 +67,7 @@ class Member(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
         label: Its failure domain, such as a host or rack. Replicas are spread over different labels.
         kafka: The host:port given to Kafka clients, or name=host:port,… per listener. Required for every member if
             kafka_listen is set; "none" for a node that serves no Kafka clients.
+        name: The common name in its TLS certificate. The default is node-ID.CLUSTER_ID, as corgi cluster init issues.
     """
 
     node: NodeNumber
@@ -72,6 +75,7 @@ class Member(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_only=Tr
     advertised: str = ""
     label: HostLabel = ""
     kafka: str = ""
+    name: Annotated[str, Meta(max_length=NAME_MAX)] = ""
 
     @property
     def peer_address(self) -> Address:
@@ -129,6 +133,13 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
             unencrypted.
         users: The users of the Kafka listeners, the same on all nodes. Create entries with corgi user entry NAME.
         acls: Access rules for Kafka clients, the same on all nodes. Without rules, every user may do everything.
+        tls_cert: The PEM file with this node's certificate and any intermediate CAs. The three tls files are reloaded
+            when they change. In a configuration file, their paths are relative to that file. {node} in a path
+            stands for the node's id.
+        tls_key: The PEM file with the certificate's private key.
+        tls_ca: The PEM file with the CAs that sign the certificates of nodes and clients.
+        tls_mode: Applies to all ports. allow accepts TLS and plaintext; prefer also connects to other nodes with TLS;
+            require also refuses plaintext. If unset, it is require with tls_cert, and off without.
         listen_without_authentication: Set to "allow anyone to read and write" to permit listeners without
             authentication on addresses other than the loopback.
     """
@@ -164,11 +175,27 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     kafka_mechanisms: str = "SCRAM-SHA-256,SCRAM-SHA-512"
     users: Annotated[tuple[UserEntry, ...], Meta(max_length=USERS_MAX)] = ()
     acls: Annotated[tuple[AccessEntry, ...], Meta(max_length=RULES_MAX)] = ()
+    tls_cert: str = ""
+    tls_key: str = ""
+    tls_ca: str = ""
+    tls_mode: Mode | None = None
     listen_without_authentication: str = ""
 
     @property
     def listen_address(self) -> Address:
         return parse_address(self.listen, what="listen")
+
+    @property
+    def tls(self) -> TlsOptions:
+        """The TLS mode and files of all ports."""
+        mode = self.tls_mode or ("require" if self.tls_cert else "off")
+        paths = (self.tls_ca, self.tls_cert, self.tls_key)
+        return TlsOptions(mode, *(path.replace("{node}", str(self.node)) for path in paths))
+
+    @property
+    def tls_required(self) -> bool:
+        """Whether all ports refuse plaintext."""
+        return self.tls.mode == "require"
 
     @property
     def everyone(self) -> tuple[Member, ...]:
@@ -198,6 +225,7 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         return advertised(self.kafka_listeners, self.node, members)
 
 
+TLS_FILES = ("tls_cert", "tls_key", "tls_ca")
 NESTED: dict[str, type[msgspec.Struct]] = {"members": Member, "users": UserEntry, "acls": AccessEntry}
 KEYS = tuple(field.name for field in msgspec.structs.fields(ServerConfig))
 
@@ -221,6 +249,8 @@ def gather(
     in_file = {} if path is None else _read_file(path)
     for key in in_file.keys() & set(KEYS):
         refuse_if_empty(key, in_file[key], f"{key} in {path}")
+        if key in TLS_FILES and path is not None and isinstance(in_file[key], str):
+            in_file[key] = str(path.absolute().parent / in_file[key])
     in_environment, warnings = from_environment(ServerConfig, environment)
     return in_file | in_environment | from_flags(ServerConfig, flags), warnings
 
@@ -234,7 +264,7 @@ def warnings_of(config: ServerConfig) -> list[str]:
             f"only Kafka clients are authenticated: anyone who can reach {config.listen} can read and write all data"
         )
     open_ones = [name for name in asked if not is_loopback(config.kafka_listeners[name].host)]
-    if open_ones and sends_passwords(parse_mechanisms(config.kafka_mechanisms)):
+    if open_ones and not config.tls_required and sends_passwords(parse_mechanisms(config.kafka_mechanisms)):
         warnings.append(f"kafka_mechanisms includes PLAIN: listener {open_ones[0]!r} receives passwords unencrypted")
     return warnings
 
@@ -259,6 +289,7 @@ def check(values: Mapping[str, Any]) -> ServerConfig:
         config = msgspec.convert(values, ServerConfig)
     except msgspec.ValidationError as error:
         raise _refuse(_explain(error, values)) from None
+    _check_tls(config)
     _check_listeners(config)
     _check_members(config)
     try:
@@ -338,6 +369,14 @@ def _address(member: Member) -> Address:
                 hint="use addresses that other nodes can reach; only listen may be a wildcard",
             )
     return addresses[0]
+
+
+def _check_tls(config: ServerConfig) -> None:
+    """Refuse a partial TLS configuration, which must never fall back to plaintext."""
+    missing = [key for key in TLS_FILES if not getattr(config, key)]
+    unused = config.tls_mode == "off" or (config.tls_mode is None and len(missing) == len(TLS_FILES))
+    if missing and not unused:
+        raise _refuse(f"TLS needs {', '.join(TLS_FILES)}, but {missing[0]} is not set", hint="see: corgi cluster init")
 
 
 def _check_listeners(config: ServerConfig) -> None:

@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import os
 import socket
+import tempfile
 from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
@@ -16,15 +17,15 @@ from typing import Any
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
-from corgi.client.corgi import connect
 from corgi.runtime.durable import make_folder, replace_file
-from corgi.runtime.folder import ASKING, Folder, Known, joined
+from corgi.runtime.folder import ASKING, IDENTITY, Folder, Known, joined
 from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, is_wildcard, parse_address
-from corgi.server.config import ServerConfig, check
+from corgi.server.config import ServerConfig, check, gather
+from corgi.server.join_request import send_join
 from corgi.server.kafka_listeners import NONE, parse_listeners
-from corgi.wire.node_messages import JoinCluster, JoinClusterReply, KnownNode
-
-JOIN_S = 30.0
+from corgi.server.machine_files import CONFIG_FILE, NODE_KEY, write_files
+from corgi.tls.contexts import read_pem
+from corgi.wire.node_messages import JoinCluster, KnownNode
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,8 +70,8 @@ def own_member(values: Mapping[str, Any], node: int, label: str, advertise: str)
 def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", advertise: str = "") -> NodeId:
     """Join the cluster and initialise the data folder, unless it has already joined. Return the node id.
 
-    Raises CorgiError "invalid-argument", "authentication-failed" (invalid token), "unreachable", or the errors of
-    ``Folder.join``.
+    Raises CorgiError "invalid-argument", "authentication-failed" (invalid token), "certificate-refused",
+    "tls-failed", "unreachable", or the errors of ``Folder.join``.
     """
     path = Path(str(values.get("data", "")))
     if not str(values.get("data", "")):
@@ -83,9 +84,12 @@ def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", adver
             "a joining node needs a join token",
             hint="create one with corgi node invite, and pass it as --token",
         )
-    _try_ports(check_newcomer(values, label, advertise))
+    config = check_newcomer(values, label, advertise)
+    _try_ports(config)
+    if config.tls.mode != "off":
+        config.tls.load()
     request = _request(values, word, _incarnation(path), label, advertise)
-    reply = asyncio.run(_ask(seed, request))
+    reply = asyncio.run(send_join(seed, request, config.tls))
     Folder.join(
         path,
         bytes.fromhex(reply.cluster),
@@ -98,6 +102,28 @@ def join(values: Mapping[str, Any], seed: str, word: str, label: str = "", adver
     ).close()
     (path / ASKING).unlink()
     return reply.node
+
+
+def join_by_invitation(file: Path, folder: Path, data: str | None = None, label: str | None = None) -> NodeId:
+    """Unpack an invitation file into ``folder``, join with it, and return the node id. Raises like ``join``.
+
+    The files of a node that has a data folder are never replaced.
+    """
+    from corgi.server.provisioning import read_invitation
+
+    invitation = read_invitation(file)
+    with tempfile.TemporaryDirectory() as staging:
+        write_files(Path(staging), invitation.files)
+        data_folder = Path(gather(Path(staging) / CONFIG_FILE, os.environ, {"data": data})[0].get("data", ""))
+    installed = folder / NODE_KEY
+    repeated = installed.is_file() and read_pem(installed, "key") == invitation.files[NODE_KEY].encode()
+    if (data_folder / IDENTITY).exists() and not repeated:
+        hint = "an invitation is for a new node: empty the data folder, or give another with --data"
+        raise CorgiError("invalid-argument", f"the data folder {data_folder} already holds a node", hint=hint)
+    if not repeated or not (folder / CONFIG_FILE).exists():
+        write_files(folder, dict(sorted(invitation.files.items(), key=lambda item: item[0] == NODE_KEY)))  # key last
+    values, _ = gather(folder / CONFIG_FILE, os.environ, {"data": data})
+    return join(values, invitation.seeds, invitation.token, label or invitation.label, invitation.address)
 
 
 def _try_ports(config: ServerConfig) -> None:
@@ -142,13 +168,9 @@ def _request(values: Mapping[str, Any], word: str, incarnation: bytes, label: st
     return JoinCluster(word, incarnation, (place.host, place.port), (place.host, place.port), label, advertised)
 
 
-async def _ask(seed: str, request: JoinCluster) -> JoinClusterReply:
-    async with connect(seed, request_timeout=JOIN_S) as mq:
-        return await mq.nodes.join(request)
-
-
 def _known(one: KnownNode) -> Known:
     """Convert a node to a member entry in the configuration's format."""
     kafka = ",".join(f"{name}={Address(*at)}" for name, at in one.kafka.items())
     address, advertised = str(Address(*one.place)), str(Address(*one.advertised))
-    return {"node": one.node, "address": address, "advertised": advertised, "label": one.label, "kafka": kafka}
+    name = {"name": one.name} if one.name else {}  # release 0.2.0 refuses the key
+    return {"node": one.node, "address": address, "advertised": advertised, "label": one.label, "kafka": kafka, **name}

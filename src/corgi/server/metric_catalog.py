@@ -105,6 +105,15 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         "key_index_bytes": MetricInfo("The size of the key index on disk."),
         "key_index_lag": MetricInfo("Offsets that the key index does not cover yet."),
     },
+    "TLS": {
+        "tls_certificate_valid_seconds": MetricInfo("Time until the node's certificate or its CA expires."),
+        "tls_files_rejected": MetricInfo(
+            "1 if the changed certificate files are invalid, so the old ones stay in use."
+        ),
+        "tls_handshakes": MetricInfo("Completed handshakes of incoming connections.", counter=True),
+        "tls_handshake_failures": MetricInfo("Incoming connections that failed or timed out in TLS.", counter=True),
+        "tls_handshakes_pending": MetricInfo("Incoming connections whose handshake has not ended."),
+    },
     "Memory topics": {
         "memory_groups": MetricInfo("Paxos groups for topics with durability memory. Absent if there are none."),
         "memory_groups_in_doubt": MetricInfo("Memory groups that are recovering from a power loss."),

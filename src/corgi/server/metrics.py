@@ -18,6 +18,7 @@ from prometheus_client.exposition import CONTENT_TYPE_LATEST
 from prometheus_client.registry import Collector
 
 from corgi.base.errors import Code, CorgiError
+from corgi.runtime.tls import NodeTls
 from corgi.server.address import Address
 from corgi.server.metric_catalog import METRICS
 
@@ -57,10 +58,30 @@ class NodeCollector(Collector):
         yield from families.values()
 
 
-class MetricsServer:
-    """The HTTP listener for metrics. ``probes`` are further paths, which never need authentication."""
+class _Stream(asyncio.StreamReaderProtocol, asyncio.BufferedProtocol):
+    """A stream that the TLS layer can feed. ``certificate`` is None for plaintext, and "" for an anonymous client."""
 
-    def __init__(self, samples: Callable[[], Iterable[Sample]], *, probes: Mapping[str, Probe] = {}) -> None:
+    certificate: str | None = None
+    _buffer = memoryview(b"")
+
+    def secured(self, certificate: str) -> None:
+        self.certificate = certificate
+
+    def get_buffer(self, sizehint: int) -> memoryview:
+        self._buffer = self._buffer or memoryview(bytearray(REQUEST_BYTES_MAX))
+        return self._buffer
+
+    def buffer_updated(self, nbytes: int) -> None:
+        self.data_received(bytes(self._buffer[:nbytes]))
+
+
+class MetricsServer:
+    """The HTTP listener for metrics. ``probes`` are further paths, which never need authentication or TLS."""
+
+    def __init__(
+        self, samples: Callable[[], Iterable[Sample]], *, probes: Mapping[str, Probe] = {}, tls: NodeTls | None = None
+    ) -> None:
+        self._tls = tls or NodeTls()
         self._probes = {path.encode(): probe for path, probe in probes.items()}
         self._registry = CollectorRegistry()
         self._registry.register(NodeCollector(samples))
@@ -70,8 +91,8 @@ class MetricsServer:
     async def listen(self, address: Address) -> None:
         """Start listening. Raises CorgiError "port-in-use" or "invalid-configuration"."""
         try:
-            self._server = await asyncio.start_server(
-                self._serve, address.host, address.port, limit=REQUEST_BYTES_MAX, reuse_address=True
+            self._server = await asyncio.get_running_loop().create_server(
+                self._accept, address.host, address.port, reuse_address=True
             )
         except OSError as error:
             code: Code = "port-in-use" if error.errno == errno.EADDRINUSE else "invalid-configuration"
@@ -83,13 +104,18 @@ class MetricsServer:
             await self._server.wait_closed()
             self._server = None
 
-    async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+    def _accept(self) -> asyncio.BaseProtocol:
+        reader = asyncio.StreamReader(REQUEST_BYTES_MAX)
+        stream: _Stream = _Stream(reader, lambda _, writer: self._serve(stream, reader, writer))
+        return self._tls.accept(stream, stream.secured)
+
+    async def _serve(self, stream: _Stream, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         self._open += 1
         try:
             if self._open > CONNECTIONS_MAX:
                 return
             request = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), REQUEST_S)
-            writer.write(self.answer(request))
+            writer.write(self.answer(request, stream.certificate))
             await asyncio.wait_for(writer.drain(), REQUEST_S)
         except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, TimeoutError, OSError):
             pass  # the client does not speak HTTP, or does not read
@@ -97,8 +123,8 @@ class MetricsServer:
             self._open -= 1
             writer.close()
 
-    def answer(self, request: bytes) -> bytes:
-        """Return the complete response for a request head."""
+    def answer(self, request: bytes, certificate: str | None = None) -> bytes:
+        """Return the complete response for a request head. ``certificate`` is as in ``_Stream``."""
         method, _, rest = request.partition(b"\r\n")[0].partition(b" ")
         path, _, version = rest.partition(b" ")
         if not version.startswith(b"HTTP/1."):
@@ -110,6 +136,8 @@ class MetricsServer:
             reasons = self._probes[path]()
             text = "\n".join(reasons or ["ok"]) + "\n"
             return _response(503 if reasons else 200, text.encode(), head_only=method == b"HEAD")
+        if certificate is None and self._tls.required:
+            return _response(400, b"this node accepts only TLS connections: use https\n")
         if path != b"/metrics":
             return _response(404, b"there is only " + b", ".join([b"/metrics", *self._probes]) + b"\n")
         body = generate_latest(self._registry)

@@ -24,7 +24,9 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.client.corgi import connect
+from corgi.client.endpoint import TLS
 from corgi.runtime.folder import IDENTITY, joined
+from corgi.runtime.tls import TlsOptions
 from corgi.server import logs
 from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, parse_address
 from corgi.server.assemble import Loss, Mode
@@ -149,7 +151,7 @@ def _start_all(machine: Machine, children: _Children, start: Callable[[int, Mode
         own = machine.config(0)
         address = next(member.address for member in own.everyone if member.node == own.node)
         try:
-            word, seed = asyncio.run(_invite(address, len(new))), address
+            word, seed = asyncio.run(_invite(address, len(new), own.tls)), address
         except CorgiError as error:
             if not error.retryable:
                 raise
@@ -162,8 +164,8 @@ def _start_all(machine: Machine, children: _Children, start: Callable[[int, Mode
         start(index, Mode.CONTINUE)
 
 
-async def _invite(address: str, count: int) -> str:
-    async with connect(address) as mq:
+async def _invite(address: str, count: int, tls: TlsOptions) -> str:
+    async with connect(address, tls=TLS(ca=tls.ca) if tls.dials else None) as mq:
         return await mq.nodes.invite(count=count)
 
 

@@ -178,10 +178,12 @@ class _NodeProcess:
         while True:
             await asyncio.sleep(REMOVED_S)
             view = node.meta.nodes.view
-            if own <= view.highest and own not in view.nodes:
+            if driver.peers.removed or (own <= view.highest and own not in view.nodes):
                 break
             if self._folder.level < levels.REPLICA_SETS or any(link.data for link in driver.peers.statistics()):
                 continue
+            if driver.tls.options.dials:
+                continue  # was_removed does not use TLS; the members report the removal instead
             known = {peer: Address(one.host, one.port) for peer, one in view.nodes.items()}
             others = [address for peer, address in (known | peer_addresses(self._config)).items() if peer != own]
             if others and await was_removed(own, self._folder.cluster, others):
@@ -279,7 +281,7 @@ async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
         return lambda: reasons(driver.node) if driver.running else ["the node is starting or has stopped"]
 
     probes = {"/livez": list, "/readyz": probe(unready_reasons), "/safe-to-stop": probe(unsafe_to_stop_reasons)}
-    server = MetricsServer(lambda: samples(driver) if driver.running else (), probes=probes)
+    server = MetricsServer(lambda: samples(driver) if driver.running else (), probes=probes, tls=driver.tls)
     await server.listen(parse_address(config.metrics_listen, what="metrics_listen"))
     try:
         yield

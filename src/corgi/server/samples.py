@@ -17,6 +17,7 @@ def samples(driver: Driver) -> Iterator[Sample]:
     yield from _damage(driver)
     yield from _disk(driver)
     yield from _consumers(driver)
+    yield from _tls(driver)
     for name, value in (memory_gauges(driver.node) | placement_gauges(driver.node)).items():
         yield Sample(name, value)
     services = driver.node.services
@@ -91,6 +92,17 @@ def _consumers(driver: Driver) -> Iterator[Sample]:
         labels = (("group", group), ("topic", topic))
         yield Sample("consumer_lag", messages, labels)
         yield Sample("consumer_behind_seconds", behind_s, labels)
+
+
+def _tls(driver: Driver) -> Iterator[Sample]:
+    tls = driver.tls
+    if tls.identity is None:
+        return
+    yield Sample("tls_certificate_valid_seconds", tls.identity.expires_at_s - driver.node.wall_ms() / 1000)
+    yield Sample("tls_files_rejected", float(bool(tls.rejected)))
+    yield Sample("tls_handshakes", tls.handshakes, counter=True)
+    yield Sample("tls_handshake_failures", tls.failures, counter=True)
+    yield Sample("tls_handshakes_pending", tls.pending)
 
 
 def _disk(driver: Driver) -> Iterator[Sample]:

@@ -42,7 +42,7 @@ def _plain(thing: object) -> object:
             bits = [(number, piece.to_bytes(PIECE // 8, "little")) for number, piece in sorted(pieces.items())]
             return floor, bits, list(tries.entries()), sorted(workers.items())
         case View():
-            return [_plain(part) for part in thing]
+            return [_plain(part) for part in thing.encodable()]
         case TimerTable():
             return sorted(thing.items()), sorted(thing.counts.items())
         case TimerHistory():

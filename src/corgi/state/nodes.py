@@ -24,6 +24,7 @@ from corgi.base.replica_sets import REPLICAS_MAX
 
 INVITES_MAX = 1000
 _MARK = b"\0"
+_NAME = "name"
 _NODE, _INVITE, _PLACE, _POLICY, _VERSION, _FURTHER = "node", "invite", "place", "policy", "version", "further"
 
 _Text = Annotated[str, Meta(max_length=300)]
@@ -81,7 +82,7 @@ class Policy(msgspec.Struct, frozen=True, array_like=True):
     paused: bool = False
 
 
-Value = NodeRecord | Invite | GroupPlacement | Policy
+Value = NodeRecord | Invite | GroupPlacement | Policy | str
 Change = tuple[str, str, Value | None]  # kind, subject, new value
 
 
@@ -95,6 +96,11 @@ class View(NamedTuple):
     policy: Policy = Policy()
     version: int = 0  # the number of batches applied
     further: tuple[GroupPlacement, ...] = ()  # the initial replicas of the Paxos groups created after the bootstrap
+    names: dict[NodeId, str] = {}  # noqa: RUF012 - never changed in place; certificate names, kept after a removal
+
+    def encodable(self) -> tuple[object, ...]:
+        """Return the fields to encode. Release 0.2.0 cannot read ``names``, which are empty below feature level 3."""
+        return self if self.names else self[:-1]
 
 
 _encode = msgspec.msgpack.Encoder().encode
@@ -104,11 +110,16 @@ _FORMS: dict[str, msgspec.msgpack.Decoder[Value]] = {
     _FURTHER: msgspec.msgpack.Decoder(GroupPlacement),
     _PLACE: msgspec.msgpack.Decoder(GroupPlacement),
     _POLICY: msgspec.msgpack.Decoder(Policy),
+    _NAME: msgspec.msgpack.Decoder(_Text),
 }
 
 
 def node_change(node: NodeId, record: NodeRecord | None) -> Change:
     return _NODE, str(node), record
+
+
+def name_change(node: NodeId, name: str) -> Change:
+    return _NAME, str(node), name
 
 
 def invite_change(digest: str, invite: Invite | None) -> Change:
@@ -171,6 +182,8 @@ class Nodes:
                 view = _add_group(view, int(what), value)
             elif kind == _INVITE:
                 _change_invite(view, what, value)
+            elif kind == _NAME:
+                view = _bind_name(view, NodeId(int(what)), value)
             elif kind == _POLICY:
                 view = view._replace(policy=value if isinstance(value, Policy) else Policy())
             elif kind == _VERSION:
@@ -214,6 +227,12 @@ def _change_node(view: View, node: NodeId, record: object) -> View:
         raise CorgiError("invalid-argument", f"a cluster has at most {NODES_MAX} nodes")
     view.nodes[node] = record
     return view._replace(highest=max(view.highest, node))
+
+
+def _bind_name(view: View, node: NodeId, name: object) -> View:
+    if not isinstance(name, str) or not name or node not in view.nodes or node in view.names:
+        raise CorgiError("invalid-argument", "a certificate name is bound once, to a node that exists")
+    return view._replace(names={**view.names, node: name})
 
 
 def _add_group(view: View, index: int, founders: object) -> View:

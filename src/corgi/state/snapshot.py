@@ -249,7 +249,7 @@ def _level_sections(scalars: Scalars) -> Iterator[Section]:
     if scalars.level >= levels.LOG_TIME:
         yield SectionKind.LOG_TIME, [_encode(scalars.log_time)]
     if scalars.replica_set.slot or scalars.nodes != Nodes().view:
-        yield SectionKind.CLUSTER, [_encode((scalars.replica_set, scalars.nodes))]
+        yield SectionKind.CLUSTER, [_encode((scalars.replica_set, scalars.nodes.encodable()))]
 
 
 def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:

@@ -6,7 +6,7 @@ defeats backpressure, and neither loop lets a server schedule its handshakes or 
 Invariants:
 
 - The inner protocol gets ``connection_made`` as soon as TCP connects, so ``abort`` and timeouts work during the
-  handshake. What it writes before the handshake has ended is held back, and never sent unencrypted.
+  handshake. What it writes before the handshake has ended is held back.
 - All output is encrypted immediately, so the TCP transport's buffer size is the true amount of unsent data.
 - All complete records are decrypted as they arrive. Pausing therefore takes effect at the next socket read.
 """
@@ -26,6 +26,7 @@ from corgi.base.limits import KIB
 
 HANDSHAKE_RECORD = 0x16  # the first byte of every TLS connection, and of no plaintext protocol that Corgi speaks
 HANDSHAKE_BYTES_MAX = 64 * KIB  # input accepted before the handshake has ended
+HANDSHAKE_READ_BYTES = 16 * KIB  # reading pauses when this much waits for the next handshake step
 READ_BYTES = 256 * KIB
 ENCRYPT_BYTES = 256 * KIB  # a memory BIO never shrinks, so large writes pass through it in pieces
 
@@ -43,6 +44,7 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
         secured: Called after the handshake with the other side's certificate name, or "" if it presented none.
         failed: Called with the reason if the handshake fails or a record is invalid. The connection then closes.
         schedule: Called when a handshake step is due. The callee calls ``advance_handshake``, now or later.
+        resolved: Called when no handshake is pending any more: it has ended, or the connection is plaintext or lost.
     """
 
     def __init__(
@@ -54,6 +56,7 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
         secured: Callable[[str], None] = lambda _: None,
         failed: Callable[[CorgiError], None] = lambda _: None,
         schedule: Callable[[TlsLayer], None] = lambda layer: layer.advance_handshake(),
+        resolved: Callable[[TlsLayer], None] = lambda _: None,
     ) -> None:
         self._inner = inner
         self._context = context
@@ -61,20 +64,32 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
         self._secured = secured
         self._failed = failed
         self._schedule = schedule
+        self._resolved = resolved
         self._tcp: asyncio.Transport
+        self.host = ""  # the other side's IP address
         self._incoming = ssl.MemoryBIO()
         self._outgoing = ssl.MemoryBIO()
         self._session: ssl.SSLObject | None = None
         self._established = False
+        self._plaintext = False
+        self._backlogged = False
         self._closed = False
         self._handshake_bytes = 0
         self._held: list[Buffer] = []
         self._ciphertext = _read_buffer()
 
+    @property
+    def started(self) -> bool:
+        """Whether the other side has begun a handshake."""
+        return self._handshake_bytes > 0
+
     def advance_handshake(self) -> None:
         """Process the handshake messages that have arrived. This is the expensive part of a connection."""
         if self._closed or self._established:
             return
+        if self._backlogged:
+            self._backlogged = False
+            self._tcp.resume_reading()
         if self._session is None:
             accepting = self._server_name is None
             self._session = self._context.wrap_bio(self._incoming, self._outgoing, accepting, self._server_name or None)
@@ -82,11 +97,14 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
             self._session.do_handshake()
         except ssl.SSLWantReadError:
             self._send()
+            if self._handshake_bytes > HANDSHAKE_BYTES_MAX:
+                self._fail(CorgiError("tls-failed", f"the TLS handshake exceeds {HANDSHAKE_BYTES_MAX} bytes"))
             return
         except ssl.SSLError as error:
             self._fail(explain(error))
             return
         self._established = True
+        self._resolved(self)
         self._secured(certificate_name(self._session.getpeercert()))
         held, self._held = self._held, []
         self.writelines(held)
@@ -96,12 +114,13 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._tcp = cast("asyncio.Transport", transport)
+        self.host = (transport.get_extra_info("peername") or ("",))[0]
         self._inner.connection_made(self)
         if self._server_name is not None:
             self._schedule(self)
 
     def get_buffer(self, sizehint: int) -> memoryview:
-        return self._ciphertext
+        return self._ciphertext if self._established else self._ciphertext[:HANDSHAKE_READ_BYTES]
 
     def buffer_updated(self, nbytes: int) -> None:
         data = self._ciphertext[:nbytes]
@@ -115,10 +134,10 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
         else:
             self._handshake_bytes += nbytes
             self._incoming.write(data)
-            if self._handshake_bytes > HANDSHAKE_BYTES_MAX:
-                self._fail(CorgiError("tls-failed", f"the TLS handshake exceeds {HANDSHAKE_BYTES_MAX} bytes"))
-            else:
-                self._schedule(self)
+            if self._incoming.pending >= HANDSHAKE_READ_BYTES:  # a client may send requests right after its last step
+                self._backlogged = True
+                self._tcp.pause_reading()
+            self._schedule(self)
 
     def eof_received(self) -> bool | None:
         return self._inner.eof_received()
@@ -127,6 +146,7 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
         self._closed = True
         self._held.clear()
         self._session = None
+        self._resolved(self)
         self._inner.connection_lost(exc)
 
     def pause_writing(self) -> None:
@@ -145,7 +165,10 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
         if self._closed:
             return
         if session is None or not self._established:
-            self._held += list_of_data
+            if self._plaintext:
+                self._tcp.writelines(list_of_data)
+            else:
+                self._held += list_of_data
             return
         try:
             for data in list_of_data:
@@ -230,10 +253,14 @@ class TlsLayer(asyncio.BufferedProtocol, asyncio.Transport):
             self._send()  # the answer to a key update
 
     def _hand_over(self, data: memoryview) -> None:
-        """Connect the inner protocol directly to the TCP transport, so that plaintext pays nothing for this layer."""
+        """Connect the inner protocol directly to the TCP transport, because the connection does not use TLS."""
         inner, tcp = self._inner, self._tcp
         tcp.set_protocol(inner)
-        inner.connection_made(tcp)
+        self._plaintext = True
+        self._resolved(self)
+        held, self._held = self._held, []
+        if held:
+            tcp.writelines(held)
         while data and not tcp.is_closing():
             buffer = memoryview(inner.get_buffer(len(data)))
             count = min(len(buffer), len(data))

@@ -11,6 +11,7 @@ from corgi.wire import trace_messages as r
 from corgi.wire import transaction_messages as t
 from corgi.wire.lookup_messages import LookUpKey, LookUpKeyReply
 from corgi.wire.spool_messages import Spool, SpoolReply
+from corgi.wire.tls_messages import DescribeTls, DescribeTlsReply
 
 REQUESTS: dict[int, type[m.WireMessage]] = {
     kind.TYPE: kind
@@ -27,6 +28,7 @@ REQUESTS: dict[int, type[m.WireMessage]] = {
         LookUpKey,
         r.FindTogether, r.FindMessages, r.TraceMessages, r.RecordTrace,
         n.ListNodes, n.InviteNode, n.JoinCluster, n.DrainNode, n.RemoveNode, n.SetReplicas, n.PauseMoves,
+        DescribeTls,
     )
 }  # fmt: skip
 REPLIES: dict[int, type[m.WireMessage]] = {
@@ -46,5 +48,6 @@ REPLIES: dict[int, type[m.WireMessage]] = {
         LookUpKeyReply,
         r.FindTogetherReply, r.FindMessagesReply, r.TraceMessagesReply, r.RecordTraceReply,
         n.ListNodesReply, n.JoinClusterReply, n.NodesReply,
+        DescribeTlsReply,
     )
 }  # fmt: skip

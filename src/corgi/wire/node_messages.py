@@ -83,7 +83,7 @@ class JoinCluster(WireMessage, frozen=True, array_like=True, gc=False):
 
     Attributes:
         word: The join token.
-        incarnation: Identifies the disk. A repeated request from the same disk gets the same node id.
+        incarnation: Identifies the disk. A repeat with the same disk, token and certificate gets the same node id.
         place: The address for other nodes.
         advertised: The address for native clients.
         kafka: The address for Kafka clients, by listener.
@@ -100,13 +100,17 @@ class JoinCluster(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class KnownNode(WireMessage, frozen=True, array_like=True, gc=False):
-    """A node's addresses: for other nodes, for native clients, and for Kafka clients by listener."""
+    """A node's addresses: for other nodes, for native clients, and for Kafka clients by listener.
+
+    ``name`` is the name in its certificate, or empty for the default.
+    """
 
     node: NodeId
     place: HostPort
     advertised: HostPort
     label: str = ""
     kafka: dict[str, HostPort] = msgspec.field(default_factory=dict)
+    name: str = ""
 
 
 class JoinClusterReply(WireMessage, frozen=True, array_like=True, gc=False):

@@ -13,6 +13,7 @@ from collections import deque
 from collections.abc import Callable
 
 import msgspec
+from msgspec.structs import astuple
 
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Offset, Position, Slot
@@ -83,7 +84,8 @@ class MetaSync:
 
     def _send(self, peers: list[NodeId], since: Offset) -> None:
         if self._ctx.meta.whole:
-            payload = _encode(self._ctx.meta.since(since))
+            update = self._ctx.meta.since(since)
+            payload = _encode([part.encodable() if isinstance(part, View) else part for part in astuple(update)])
             for peer in peers:
                 self._ctx.network.send(peer, MetaUpdate(), payload)
 
@@ -107,7 +109,7 @@ class MetaSync:
 
     def _record(self, appended: Slot) -> LogRecord:
         meta = self._ctx.meta
-        body = _encode((meta.nodes_end, meta.nodes.view))
+        body = _encode((meta.nodes_end, meta.nodes.view.encodable()))
         return LogRecord(RecordKind.NODE, OF_NODES, Ballot(0), appended, Slot(0), body)
 
     def durable(self, record: LogRecord) -> None:

@@ -4,7 +4,8 @@ How a node joins:
 
 1. An operator creates a join token, whose hash is recorded in `__meta`.
 2. The new node sends the token and its address to any node.
-3. One command consumes the token and records the node under an id that was never used before.
+3. One command consumes the token and records the node under an id that was never used before. It also binds the name
+   in the node's certificate to that id, and stores a receipt with which the same request can be repeated.
 4. All other nodes apply the record and connect to it.
 5. Groups move to it (``moves``).
 
@@ -16,6 +17,7 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Mapping
 from functools import partial
+from typing import Protocol, runtime_checkable
 
 from msgspec.structs import replace
 
@@ -25,9 +27,11 @@ from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import META, GroupId, NodeId
 from corgi.base.levels import Level
 from corgi.base.limits import GROUPS_MAX
+from corgi.base.node_names import NAME_MAX
 from corgi.base.ports import ClientSession
 from corgi.broker.membership.move_plan import Plan
 from corgi.broker.membership.moves import REPLICAS, SUBMIT_S, ReplicaMover
+from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.membership.placement import Requirement, place
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
@@ -42,6 +46,7 @@ from corgi.state.nodes import (
     encode_changes,
     further_change,
     invite_change,
+    name_change,
     node_change,
     policy_change,
     unchanged_since,
@@ -65,10 +70,20 @@ from corgi.wire.node_messages import (
 
 META_GROUP = GroupId(0)
 RISING_CHECK_S = 0.05
+RECEIPT_MS = 3_600_000  # how long a join can be repeated with its used token
 ROUNDS_MAX = 8  # attempts at a change that conflicts with concurrent ones
 
 Then = Callable[[int, str], None]  # receives an error number (0 for success) and a message
 Make = Callable[[View], list[Change]]  # computes changes from the current view; raises CorgiError
+
+
+@runtime_checkable
+class Certified(Protocol):
+    """A client session that can be encrypted."""
+
+    @property
+    def certificate(self) -> str:
+        """The name in the client's verified certificate, or "" if it presented none."""
 
 
 class MembershipRequests(Service):
@@ -77,7 +92,17 @@ class MembershipRequests(Service):
     ``rising_to`` returns the recorded feature level.
     """
 
-    __slots__ = ("_barriers", "_check_at", "_host", "_incarnations", "_movers", "_own", "_rising", "_rising_to")
+    __slots__ = (
+        "_barriers",
+        "_check_at",
+        "_host",
+        "_incarnations",
+        "_movers",
+        "_names",
+        "_own",
+        "_rising",
+        "_rising_to",
+    )
 
     def __init__(
         self,
@@ -94,6 +119,7 @@ class MembershipRequests(Service):
         self._rising: list[tuple[float, Callable[[], None]]] = []  # requests that wait for the level, by deadline
         self._check_at = 0.0
         self._movers = movers
+        self._names = NodeNames(host.options, lambda: self._view)
         own = host.options.node
         # None once it is known to be recorded
         self._own = self._configured(own) if own in host.options.reached else None
@@ -147,12 +173,20 @@ class MembershipRequests(Service):
         digest = hashlib.sha256(message.word.encode()).hexdigest()
         record = NodeRecord(*message.place, message.advertised, message.incarnation, message.label, message.kafka)
 
+        receipt = _receipt_key(digest, message.incarnation)
+        name = self._joining_name(client)
+
         def make(view: View) -> list[Change]:
-            if self._node_of(view, message.incarnation):
-                return []  # a repeated request
-            invite = view.invites.get(digest)
-            if invite is None or invite.until_ms < self._host.wall_ms():
+            invite = self._valid(view, digest)
+            if repeated := self._node_of(view, message.incarnation):
+                if invite is None and self._valid(view, receipt) is None:
+                    raise _invalid_token_error()
+                if name or self._names.explicit_name_of(repeated):
+                    self._names.check(repeated, name)
+                return []
+            if invite is None:
                 raise _invalid_token_error()
+            self._names.check_joining(name)
             known = self._recorded(view)
             for other, one in known.items():
                 if (one.host, one.port) == message.place and other != invite.replaces:
@@ -160,18 +194,36 @@ class MembershipRequests(Service):
                     raise CorgiError("invalid-argument", f"{what}: corgi node replace {other}")
             node = NodeId(1 + max(view.highest, *known))
             left = replace(invite, count=invite.count - 1) if invite.count > 1 else None
-            changes = [invite_change(digest, left), *self._founders(view)]
+            repeatable = Invite(self._host.wall_ms() + RECEIPT_MS)
+            changes = [invite_change(digest, left), invite_change(receipt, repeatable), *self._founders(view)]
+            named = [name_change(node, name)] if name else []
             old = known.get(invite.replaces)
             if old is None:
-                return [*changes, node_change(node, record)]
+                return [*changes, node_change(node, record), *named]
             goes = node_change(invite.replaces, replace(old, leaving=True, replaced=True))
-            return [*changes, goes, node_change(node, replace(record, label=record.label or old.label))]
+            return [*changes, goes, node_change(node, replace(record, label=record.label or old.label)), *named]
 
         def then(error: int, text: str) -> None:
             node = self._node_of(self._view, message.incarnation)
             client.reply(correlation, self._welcome(node) if node and not error else JoinClusterReply(error, text))
 
         self._change(client, message.timeout_ms, make, then)
+
+    def _joining_name(self, client: ClientSession) -> str:
+        """Return the certificate name to bind to a joining node, or "". Raises CorgiError if one is needed."""
+        name = client.certificate if isinstance(client, Certified) else ""
+        if (not name and self._host.options.joins_need_certificate) or len(name) > NAME_MAX:
+            what = (
+                "this cluster uses TLS, so a joining node needs a certificate: corgi node invite --host HOST --ca DIR"
+            )
+            raise CorgiError("certificate-refused", what)
+        if name:
+            self._host.require_level(self._host.meta.level, levels.NODE_NAMES, "joins with a certificate")
+        return name
+
+    def _valid(self, view: View, key: str) -> Invite | None:
+        invite = view.invites.get(key)
+        return invite if invite is not None and invite.until_ms >= self._host.wall_ms() else None
 
     def _drain(self, client: ClientSession, correlation: int, message: DrainNode) -> None:
         def make(view: View) -> list[Change]:
@@ -355,7 +407,10 @@ class MembershipRequests(Service):
     def _welcome(self, node: NodeId) -> JoinClusterReply:
         options = self._host.options
         members = tuple([
-            KnownNode(other, (record.host, record.port), record.advertised, record.label, record.kafka)
+            KnownNode(
+                other, (record.host, record.port), record.advertised, record.label, record.kafka,
+                self._names.explicit_name_of(other),
+            )
             for other, record in self._view.nodes.items()
         ])  # fmt: skip
         facts = (options.cluster.hex(), node, options.groups, options.memory_groups)
@@ -384,6 +439,11 @@ def _known(nodes: Mapping[NodeId, NodeRecord], node: NodeId) -> NodeRecord:
     return found
 
 
+def _receipt_key(digest: str, incarnation: bytes) -> str:
+    """Return the key under which a used token is stored among the invitations. No token's digest can equal it."""
+    return "used-" + hashlib.sha256(digest.encode() + incarnation).hexdigest()
+
+
 def _too_few(node: NodeId, staying: int, wanted: int) -> CorgiError:
     return CorgiError(
         "invalid-argument",
@@ -400,10 +460,7 @@ def _level_too_low_error() -> CorgiError:
 
 
 def _invalid_token_error() -> CorgiError:
-    return CorgiError(
-        "authentication-failed",
-        "the join token is unknown, already used or expired; create a new one with: corgi node invite",
-    )
+    return CorgiError("authentication-failed", "the join token is unknown, already used or expired")
 
 
 def _answer(client: ClientSession, correlation: int) -> Then:

@@ -1,0 +1,209 @@
+"""``corgi cluster tls``: check a cluster's TLS state, and issue, renew and rotate its certificates."""
+
+from __future__ import annotations
+
+import time
+from collections.abc import Sequence
+from datetime import timedelta
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+from cyclopts import App, Parameter
+
+from corgi.base.errors import CorgiError
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
+from corgi.cli.output import OutputOption, print_json, print_table
+from corgi.cli.terminal import format_duration, plural, printable, say
+
+if TYPE_CHECKING:
+    from corgi.server.cluster_folder import ClusterFolder
+
+FOLDER = Path("corgi-cluster")
+VALID_DAYS_MAX = 3650
+
+CaOption = Annotated[Path, Parameter(name="--ca", help="The folder that corgi cluster init created.")]
+ValidOption = Annotated[str, Parameter(help="How long the certificates are valid, such as 90d.")]
+ExtraHostsOption = Annotated[
+    tuple[str, ...],
+    Parameter(name="--extra-host", negative=(), help="A further name in every node's certificate. Repeatable."),
+]
+
+app = App(name="tls", help_format="plaintext", help_epilogue="")
+
+
+@app.default
+def check(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Show the TLS mode and certificate of each node, and the next migration step.
+
+    Exits with 3 if a node does not answer, a certificate has expired, a node does
+    not trust another's CA, or two modes cannot connect to each other.
+
+    Example: corgi cluster tls
+
+    JSON: {"ok", "problems", "next", "nodes": [{"node", "mode", "name",
+    "expires_at_s", "issuer", "trusted", "rejected", "plaintext_peers",
+    "plaintext_clients", "plaintext_hosts"}]}
+    """
+    from corgi.client.tls_report import check_tls
+
+    async def work() -> dict[str, Any]:
+        async with connected(cluster) as mq:
+            return await check_tls(mq)
+
+    report = run(work())
+    if output == "json":
+        print_json(report)
+    else:
+        columns = (">node", "mode", "certificate", "issuer", ">expires in", ">plaintext peers", ">plaintext clients")
+        print_table(columns, map(_row, report["nodes"]))
+        for line in [*(f"problem: {problem}" for problem in report["problems"]), report["next"]]:
+            say(printable(line))
+    return Exit.OK if report["ok"] else Exit.UNHEALTHY
+
+
+def _row(node: dict[str, Any]) -> Sequence[object]:
+    plaintext = (len(node["plaintext_peers"]), node["plaintext_clients"])
+    if not node["expires_at_s"]:
+        return (node["node"], node["mode"], "-", "-", "-", *plaintext)
+    left = format_duration(max(node["expires_at_s"] - time.time(), 0))
+    return (node["node"], node["mode"], node["name"], node["issuer"].removeprefix("CN="), left, *plaintext)
+
+
+@app.command
+def init(
+    *,
+    folder: Annotated[Path, Parameter(name="--dir")] = FOLDER,
+    extra_hosts: ExtraHostsOption = (),
+    valid: ValidOption = "365d",
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Create a CA and certificates for a running cluster that has no TLS yet.
+
+    The cluster is not changed. corgi cluster tls names each following step.
+
+    Example: corgi cluster tls init --cluster a.example:7450
+
+    JSON: {"nodes": [folder], "profile"}
+
+    Parameters
+    ----------
+    folder
+        The folder to create.
+    """
+    from corgi.client.tls_report import check_tls
+    from corgi.server.cluster_folder import ADMIN
+    from corgi.server.machine_files import Site
+    from corgi.server.provisioning import certify_cluster, check_host
+
+    hosts, lifetime = tuple(check_host(host, what="--extra-host") for host in extra_hosts), validity(valid)
+
+    async def work() -> tuple[Site, dict[int, tuple[str, str]]]:
+        async with connected(cluster) as mq:
+            report = await check_tls(mq)
+            if report["problems"]:
+                raise CorgiError("invalid-argument", report["problems"][0], hint="see: corgi cluster tls")
+            addresses = {one.node: one.address for one in await mq.nodes.list()}
+            site = Site(cluster=mq.cluster, servers=",".join(addresses.values()), extra_hosts=hosts)
+            return site, {n["node"]: (n["name"], addresses[n["node"]].rpartition(":")[0]) for n in report["nodes"]}
+
+    folders = certify_cluster(folder, *run(work()), lifetime)
+    if output == "json":
+        print_json({"nodes": list(map(str, folders)), "profile": str(folder / ADMIN)})
+    else:
+        print("\n".join(map(str, folders)))
+        say('copy each folder to its node, set tls_cert, tls_key, tls_ca and tls_mode = "allow", and restart the node')
+    return Exit.OK
+
+
+@app.command
+def client(name: str, /, *, ca: CaOption = FOLDER, valid: ValidOption = "365d", output: OutputOption = "table") -> int:
+    """Create a profile that logs in as a user with a client certificate.
+
+    Example: corgi cluster tls client billing
+
+    JSON: {"profile"}
+
+    Parameters
+    ----------
+    name
+        The user, as created by corgi user add.
+    """
+    folder = open_cluster_folder(ca).issue_client(name, validity(valid))
+    if output == "json":
+        print_json({"profile": str(folder)})
+    else:
+        print(folder)
+    return Exit.OK
+
+
+@app.command
+def renew(*, ca: CaOption = FOLDER, valid: ValidOption = "365d", output: OutputOption = "table") -> int:
+    """Sign new certificates for the existing keys of all nodes and clients.
+
+    The cluster is not contacted. Copy each node.crt to its machine; the node
+    loads it within a second.
+
+    Example: corgi cluster tls renew --ca corgi-cluster
+
+    JSON: [{"file", "name", "expires"}]
+    """
+    renewed = open_cluster_folder(ca).renew(validity(valid))
+    if output == "json":
+        print_json([{"file": str(one.path), "name": one.name, "expires": one.expires.isoformat()} for one in renewed])
+    else:
+        print_table(("file", "name", "expires"), [(one.path, one.name, one.expires.date()) for one in renewed])
+        say("copy each file to its machine, then check with: corgi cluster tls")
+    return Exit.OK
+
+
+@app.command(name="add-ca")
+def add_ca(*, ca: CaOption = FOLDER, output: OutputOption = "table") -> int:
+    """Start a CA rotation: create a new CA and add it to every ca.crt.
+
+    Example: corgi cluster tls add-ca
+
+    JSON: {"added"}
+    """
+    open_cluster_folder(ca).add_ca()
+    if output == "json":
+        print_json({"added": 1})
+    else:
+        say("copy ca.crt to every node and client, then run: corgi cluster tls renew")
+    return Exit.OK
+
+
+@app.command(name="drop-ca")
+def drop_ca(*, ca: CaOption = FOLDER, output: OutputOption = "table") -> int:
+    """End a CA rotation: remove all but the newest CA from every ca.crt.
+
+    First install the renewed certificates on all nodes and clients.
+
+    Example: corgi cluster tls drop-ca
+
+    JSON: {"dropped"}
+    """
+    dropped = open_cluster_folder(ca).drop_old_cas()
+    if output == "json":
+        print_json({"dropped": dropped})
+    else:
+        say(f"dropped {plural(dropped, 'old CA')}; copy ca.crt to every node and client")
+    return Exit.OK
+
+
+def open_cluster_folder(path: Path) -> ClusterFolder:
+    """Open the operator's folder. The import is deferred because ``cryptography`` loads slowly."""
+    from corgi.server.cluster_folder import ClusterFolder
+
+    return ClusterFolder(path)
+
+
+def validity(text: str) -> timedelta:
+    """Parse the lifetime of certificates. Raises CorgiError "invalid-argument"."""
+    from corgi.client.arguments import seconds
+
+    lifetime_s = seconds(text, "--valid")
+    if not 0 < lifetime_s <= VALID_DAYS_MAX * 86_400:
+        raise CorgiError("invalid-argument", f"--valid must be positive and at most {VALID_DAYS_MAX}d, not {text}")
+    return timedelta(seconds=lifetime_s)

@@ -1,0 +1,175 @@
+"""The TLS state of a node, shared by all its ports and peer links: the mode, the certificates and the handshakes.
+
+The certificate files are checked once a second. New contents apply to new connections, and are rejected as a whole if
+the node could not connect to itself with them. Established connections are not affected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Literal
+
+from corgi.base.errors import CorgiError
+from corgi.base.limits import CERTIFICATE_WARNING_S
+from corgi.runtime.handshake_queue import HandshakeQueue
+from corgi.tls.contexts import Reloading
+from corgi.tls.identity import Identity, load_identity
+from corgi.tls.layer import TlsLayer
+
+Mode = Literal["off", "allow", "prefer", "require"]
+
+CHECK_S = 1.0
+HANDSHAKE_S = 10.0  # from the accepted connection to the end of its handshake
+WARNINGS_PER_CHECK = 5  # rate limit on logging failed handshakes
+WARN_OF_EXPIRY_S = 86_400.0  # interval between warnings in the log
+PEER_HOSTS_MAX = 4096
+
+logger = logging.getLogger("corgi.tls")
+
+
+@dataclass(frozen=True, slots=True)
+class TlsOptions:
+    """The mode, and the paths of the PEM files.
+
+    In mode "allow" a node accepts TLS and plaintext, and dials in plaintext. In "prefer" it dials with TLS. In
+    "require" it also refuses plaintext.
+    """
+
+    mode: Mode = "off"
+    ca: str = ""
+    cert: str = ""
+    key: str = ""
+
+    @property
+    def dials(self) -> bool:
+        """Whether connections to other nodes use TLS."""
+        return self.mode in ("prefer", "require")
+
+    def load(self, name: str = "") -> Identity:
+        """Load and verify the files. Raises CorgiError "invalid-configuration"."""
+        return load_identity(self.ca, self.cert, self.key, name)
+
+
+class NodeTls:
+    """Wraps a node's connections in TLS. In mode "off", it returns them unchanged.
+
+    ``name`` is the name that the node's certificate must have. The constructor raises CorgiError
+    "invalid-configuration". ``changed`` is called after the files were reloaded or rejected.
+    """
+
+    def __init__(self, options: TlsOptions | None = None, name: str = "") -> None:
+        self.options = options = options or TlsOptions()
+        self.required = options.mode == "require"
+        self.changed: Callable[[], None] = lambda: None
+        self.handshakes = 0
+        self.failures = 0
+        paths = (options.ca, options.cert, options.key)
+        self._files = None if options.mode == "off" else Reloading(paths, partial(options.load, name))
+        self._queue = HandshakeQueue()
+        self._peer_hosts: set[str] = set()
+        self._accepted_at: dict[TlsLayer, float] = {}  # the connections whose handshake has not ended
+        self._timer: asyncio.TimerHandle | None = None
+        self._warned = 0
+        self._warn_of_expiry_at = 0.0
+
+    @property
+    def identity(self) -> Identity | None:
+        """The certificate in use."""
+        return None if self._files is None else self._files.value
+
+    @property
+    def rejected(self) -> str:
+        """Why the current contents of the files are not in use, or ""."""
+        return self._files.error.message if self._files is not None and self._files.error is not None else ""
+
+    @property
+    def pending(self) -> int:
+        """The number of accepted connections whose handshake has not ended."""
+        return len(self._accepted_at)
+
+    def start(self) -> None:
+        """Begin the periodic checks."""
+        if self._files is not None and self._timer is None:
+            self._check()
+
+    def stop(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+    def accept(self, inner: asyncio.BufferedProtocol, secured: Callable[[str], None]) -> asyncio.BaseProtocol:
+        """Return the protocol for an accepted connection.
+
+        Plaintext reaches ``inner`` in every mode, without a call of ``secured``, so that it can be refused in words
+        that its client understands.
+        """
+        if self._files is None:
+            return inner
+
+        def on_secured(name: str) -> None:
+            self.handshakes += 1
+            secured(name)
+
+        def on_failed(error: CorgiError) -> None:
+            self._count_failure(layer, error.message)
+
+        layer = TlsLayer(
+            inner, self._files.value.accepting, secured=on_secured, failed=on_failed, schedule=self._schedule,
+            resolved=self._resolved,
+        )  # fmt: skip
+        self._accepted_at[layer] = asyncio.get_running_loop().time()
+        return layer
+
+    def dial(
+        self, inner: asyncio.BufferedProtocol, secured: Callable[[str], None], failed: Callable[[CorgiError], None]
+    ) -> asyncio.BaseProtocol:
+        """Return the protocol for a connection to another node. It never falls back to plaintext."""
+        if self._files is None or not self.options.dials:
+            return inner
+        schedule = partial(self._queue.add, urgent=True)
+        return TlsLayer(
+            inner, self._files.value.dialling, server_name="", secured=secured, failed=failed, schedule=schedule
+        )
+
+    def prioritise(self, host: str) -> None:
+        """Let handshakes from this IP address go first, because another node has connected from it."""
+        if len(self._peer_hosts) >= PEER_HOSTS_MAX:
+            self._peer_hosts.clear()
+        self._peer_hosts.add(host)
+
+    def _schedule(self, layer: TlsLayer) -> None:
+        self._queue.add(layer, urgent=layer.host in self._peer_hosts)
+
+    def _resolved(self, layer: TlsLayer) -> None:
+        self._accepted_at.pop(layer, None)
+
+    def _count_failure(self, layer: TlsLayer, why: str) -> None:
+        self.failures += 1
+        self._warned += 1
+        if self._warned <= WARNINGS_PER_CHECK:
+            logger.warning("connection from %s refused: %s [tls-failed]", layer.host, why)
+
+    def _check(self) -> None:
+        assert self._files is not None
+        loop = asyncio.get_running_loop()
+        self._timer = loop.call_later(CHECK_S, self._check)
+        self._warned = 0
+        for layer, since in list(self._accepted_at.items()):
+            if loop.time() - since > HANDSHAKE_S and (self.required or layer.started):
+                self._count_failure(layer, f"the TLS handshake did not end within {HANDSHAKE_S:.0f} s")
+                layer.abort()
+        if self._files.refresh():
+            if self.rejected:
+                logger.error("%s; the previous certificates stay in use", self.rejected)
+            else:
+                logger.info("reloaded the certificates")
+            self.changed()
+        left_s = self._files.value.expires_at_s - time.time()
+        if left_s < CERTIFICATE_WARNING_S and loop.time() >= self._warn_of_expiry_at:
+            self._warn_of_expiry_at = loop.time() + WARN_OF_EXPIRY_S
+            what = "this node's certificate is valid for another %.1f days; renew it: corgi cluster tls renew"
+            logger.warning(what, max(left_s, 0) / 86_400)

@@ -1,0 +1,191 @@
+"""TLS between nodes: which certificates make a peer, joins, certificate rotation and migration."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from pathlib import Path
+from typing import Any
+
+import pytest
+from tls_world import HOST, PATIENCE_S, TlsCluster, steady_load, tls_cluster, until
+
+import corgi
+from corgi.base.errors import CorgiError
+from corgi.client.tls_report import MODES, check_tls
+from corgi.runtime import tls
+from corgi.runtime.folder import joined
+from corgi.runtime.tls import TlsOptions
+from corgi.server.join_request import send_join
+from corgi.server.local import wait_until_settled
+from corgi.wire.node_messages import JoinCluster
+
+
+@pytest.fixture(autouse=True)
+def _quick_reloads(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tls, "CHECK_S", 0.05)
+
+
+def files_of(values: dict[str, Any]) -> TlsOptions:
+    return TlsOptions("require", values["tls_ca"], values["tls_cert"], values["tls_key"])
+
+
+async def remove(cluster: TlsCluster, mq: corgi.Corgi, node: int) -> None:
+    await mq.nodes.drain(node)
+    await wait_until_settled(mq, PATIENCE_S)
+    await mq.nodes.remove(node, force=True)
+    await until(lambda: all(node not in one.peers.options.members for n, one in cluster.drivers.items() if n != node))
+
+
+@pytest.mark.parametrize("purpose", ["data", "knock"])
+async def test_only_a_members_own_certificate_makes_it_a_peer(tmp_path: Path, purpose: str) -> None:
+    async with tls_cluster(tmp_path) as cluster:
+        cluster.invite("unused")
+        await cluster.stop(3)
+        for claimed in (3, 9):
+            for folder in (None, "admin", "node-2", "unused"):
+                assert await cluster.greet_as(claimed, 1, cluster.context(folder), purpose) == "certificate-refused"
+        assert await cluster.greet_as(3, 1, None, purpose) == "tls-required"
+        assert await cluster.greet_as(3, 1, cluster.context("node-3"), purpose) == "accepted"
+
+
+async def test_a_dialled_node_must_have_its_own_certificate(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
+    received = []
+
+    async def impostor(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        try:
+            received.append(await reader.read())
+        finally:
+            writer.transport.abort()
+
+    async with tls_cluster(tmp_path) as cluster:
+        identity = cluster.drivers[2].tls.identity
+        assert identity is not None
+        await cluster.stop(2, 3, timeout_s=0.0)
+        async with await asyncio.start_server(impostor, HOST, cluster.ports[3], ssl=identity.accepting):
+            await until(lambda: "node 3 must have a certificate named" in caplog.text)
+        assert not any(received)
+        assert not any(link.data for link in cluster.drivers[1].peers.statistics())
+
+
+@pytest.mark.parametrize("mode", ["off", "require"])
+async def test_a_repeated_join_needs_the_same_token_and_certificate(tmp_path: Path, mode: str) -> None:
+    async with tls_cluster(tmp_path, 1, tls_mode=mode) as cluster:
+        own, other = [files_of(cluster.invite(name)) if mode != "off" else TlsOptions() for name in ("own", "other")]
+        async with corgi.connect(cluster.servers, tls=corgi.TLS(ca=cluster.ca) if mode != "off" else None) as mq:
+            token = await mq.nodes.invite()
+        place = (HOST, int(cluster.free_address().rpartition(":")[2]))
+
+        async def ask(token: str, files: TlsOptions, disk: bytes = b"d" * 16) -> int:
+            return (await send_join(cluster.servers, JoinCluster(token, disk, place, place), files)).node
+
+        if mode != "off":
+            with pytest.raises(CorgiError, match="needs a certificate"):
+                await ask(token, TlsOptions("require", cluster.ca))
+        assert await ask(token, own) == await ask(token, own) == 2
+        for wrong, disk in (("wrong", b"d" * 16), (token, b"e" * 16)):
+            with pytest.raises(CorgiError, match="join token is unknown") as raised:
+                await ask(wrong, own, disk)
+            assert (raised.value.code, raised.value.hint) == (
+                "authentication-failed",
+                "create a new join token with: corgi node invite",
+            )
+        if mode != "off":
+            with pytest.raises(CorgiError, match="node 2 must have a certificate named"):
+                await ask(token, other)
+
+
+async def test_the_name_of_a_removed_node_stays_refused(tmp_path: Path) -> None:
+    async with tls_cluster(tmp_path) as cluster, cluster.connect() as mq:
+        values = cluster.invite("fourth")
+        assert await cluster.join(values, await mq.nodes.invite()) == 4
+        await cluster.start(4)
+        await cluster.linked()
+        await remove(cluster, mq, 4)
+        await until(lambda: cluster.drivers[4].peers.removed)
+        await cluster.stop(4)
+        del cluster.ports[4]
+        shutil.rmtree(values["data"])
+        with pytest.raises(CorgiError, match="belongs to node 4, which was removed"):
+            await cluster.join(values, await mq.nodes.invite())
+        assert joined(Path(values["data"])) is None
+        await cluster.stop(1, 2, 3, timeout_s=0.0)
+        await cluster.start(1)  # alone, so it would believe the knock of an invited node
+        assert await cluster.greet_as(4, 1, cluster.context("fourth"), "knock") == "node-removed"
+        assert await cluster.greet_as(9, 1, cluster.context("fourth"), "knock") == "certificate-refused"
+        assert await cluster.greet_as(9, 1, cluster.context("admin"), "knock") == "certificate-refused"
+
+
+async def test_a_node_that_missed_a_join_learns_of_it_from_the_new_node(tmp_path: Path) -> None:
+    async with tls_cluster(tmp_path) as cluster:
+        await cluster.stop(1)
+        async with cluster.connect() as mq:
+            await cluster.join(cluster.invite("fourth"), await mq.nodes.invite())
+        await cluster.stop(2, 3, timeout_s=0.0)
+        await cluster.start(1, 4)
+        await cluster.linked()
+
+
+async def test_the_ca_is_rotated_under_load_without_a_restart(tmp_path: Path) -> None:
+    async def install_everywhere() -> None:
+        for node, driver in cluster.drivers.items():
+            before = driver.tls.identity
+            cluster.install(node)
+            await until(lambda: driver.tls.identity is not before and not driver.tls.rejected)  # noqa: B023
+            assert driver.listener is not None
+            for connection in [*driver.listener.connections, *(end.connection for end in driver.peers._ends)]:
+                connection.abort()  # so that every link needs a handshake in this mixed state
+            await progress()
+            await cluster.linked()
+
+    async with tls_cluster(tmp_path) as cluster, cluster.connect() as mq, steady_load(mq, "t") as progress:
+        old, old_issuer = cluster.context("admin"), (await mq.nodes.tls())[0].issuer
+        for step in (cluster.pki.add_ca, cluster.pki.renew, cluster.pki.drop_old_cas):
+            step()
+            await install_everywhere()
+        report = await check_tls(mq)
+        assert (report["problems"], report["next"]) == ([], "all connections use TLS")
+        assert all(node["trusted"] == (node["issuer"],) != (old_issuer,) for node in report["nodes"])
+        old.load_verify_locations(cluster.ca)
+        with pytest.raises(OSError, match="unknown ca"):
+            await cluster.greet_as(2, 1, old)
+
+
+@pytest.mark.parametrize("damage", ["truncated", "missing", "another node's"])
+async def test_a_bad_file_keeps_the_old_certificate(tmp_path: Path, damage: str) -> None:
+    async with tls_cluster(tmp_path, 2) as cluster:
+        driver, file = cluster.drivers[1], tmp_path / "node-1" / "node.crt"
+        if damage == "truncated":
+            file.write_bytes(file.read_bytes()[:200])
+        elif damage == "missing":
+            file.unlink()
+        else:
+            shutil.copytree(cluster.pki.path / "node-2", file.parent, dirs_exist_ok=True)
+        await until(lambda: driver.tls.rejected)
+        async with cluster.connect() as mq:
+            (problem,) = (await check_tls(mq))["problems"]
+            assert problem.startswith("node 1 still uses its previous certificates")
+        cluster.install(1)
+        await until(lambda: not driver.tls.rejected)
+
+
+async def test_every_mix_of_adjacent_modes_works_under_load_forwards_and_back(tmp_path: Path) -> None:
+    async def step(mq: corgi.Corgi, topic: str, *modes: str) -> None:
+        async with steady_load(mq, topic) as progress:
+            for mode in modes:
+                for node in (2, 1, 3):  # each node dials a neighbour in the old mode, and is dialled by one
+                    await cluster.stop(node)
+                    await cluster.start(node, tls_mode=mode)
+                    await cluster.linked()
+                    await progress()
+                plaintext = [bool(one.peers.plaintext_peers()) for one in cluster.drivers.values()]
+                assert plaintext == [mode in MODES[:2]] * 3
+
+    async with tls_cluster(tmp_path, tls_mode="off") as cluster:
+        async with corgi.connect(cluster.servers) as mq:
+            await step(mq, "a", "allow", "prefer")
+            assert (await check_tls(mq))["next"].endswith(f"plaintext connections remain from {HOST}")
+        async with cluster.connect() as mq:
+            await step(mq, "b", "require", "prefer")
+        async with corgi.connect(cluster.servers) as mq:
+            await step(mq, "c", "allow", "off")
