@@ -32,6 +32,8 @@ from corgi.client.publish.atomic import Atomic as Atomic
 from corgi.client.publish.atomic import AtomicReceipt as AtomicReceipt
 from corgi.client.publish.receipts import Outcomes as Outcomes
 from corgi.client.publish.receipts import PendingReceipt as PendingReceipt
+from corgi.client.queue_controls import QueueControls as QueueControls
+from corgi.client.queue_controls import QueueStats as QueueStats
 from corgi.client.queues import QueueDescription as QueueDescription
 from corgi.client.queues import QueueList as QueueList
 from corgi.client.timers import Timer as Timer
@@ -63,9 +65,11 @@ __all__ = [
     "PartitionDescription",
     "PendingReceipt",
     "Prepared",
+    "QueueControls",
     "QueueDescription",
     "QueueList",
     "QueueReader",
+    "QueueStats",
     "Receipt",
     "Received",
     "Receiver",

@@ -334,8 +334,8 @@ async def test_a_topic_with_queues_keeps_what_they_rest_on(mq: corgi.Corgi, name
         with pytest.raises(CorgiError) as error:
             await refused
         assert error.value.code == "invalid-argument"
-    with pytest.raises(CorgiError, match="needs a key"):
-        await mq.publish(name, b"nobody's")
+    with pytest.raises(CorgiError, match="has no priorities"):
+        await mq.publish(name, b"urgent", priority=1)
     with pytest.raises(CorgiError, match="in partition"):
         await asyncio.gather(*[mq.publish(name, b"", key="user-1", partition=partition) for partition in (0, 1)])
     await mq.topics.create(f"{name}-plain")

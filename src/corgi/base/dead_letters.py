@@ -42,6 +42,7 @@ _HEADER_OVERHEAD_MAX = 10  # two varint lengths
 _TOPIC_PREFIX_CHARACTERS = 160
 _GROUP_SLUG_CHARACTERS = 48
 _DIGEST_CHARACTERS = 32
+_GROUP_NAME_MAX = 249
 _LEGAL_NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{TOPIC_NAME_MAX}}}")
 _NOT_IN_SLUG = re.compile(r"[^A-Za-z0-9_-]")
 _PLAIN_INFIX = re.compile(r"\.(dead|retry)(?=\.)")
@@ -76,6 +77,14 @@ def dead_topic(topic: str, group: str) -> str:
     parts shortened and illegal characters replaced.
     """
     return _derived_name(topic, "dead", group)
+
+
+def bookkeeper(group: str) -> str:
+    """Return the consumer group whose committed offsets record which of a group's dead letters are resolved."""
+    name = f"{group}.replay"
+    if len(name) <= _GROUP_NAME_MAX:
+        return name
+    return f"{group[:200]}-{sha256(group.encode()).hexdigest()[:32]}.replay"
 
 
 def retry_topic(topic: str, group: str) -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 LIMITS = "limits of the queue"
 RETENTION = "retention"
+EXPIRY = "expiry of the message"
 RESET = "reset"
 SKIPPED = "skipped"  # offsets with nothing to deliver: control records, aborted messages, deleted messages
 PURGE = "purge"  # sent by the SDK as the worker name; it may be followed by ":" and the name of the client
@@ -11,7 +12,7 @@ PURGE = "purge"  # sent by the SDK as the worker name; it may be followed by ":"
 
 def worker_label(name: str) -> str:
     """Return the ``by`` of a client, changed if its name is one that only the broker may use."""
-    return f"{name} (client)" if name in (LIMITS, RETENTION, RESET, SKIPPED) else name
+    return f"{name} (client)" if name in (LIMITS, RETENTION, EXPIRY, RESET, SKIPPED) else name
 
 
 def name_of(by: str) -> str:
@@ -21,7 +22,7 @@ def name_of(by: str) -> str:
 
 def kind_of(by: str) -> str:
     """Return the trace event kind of messages that ``by`` settled without giving a reason."""
-    if by in (LIMITS, RETENTION):
+    if by in (LIMITS, RETENTION, EXPIRY):
         return "expired"
     if by in (RESET, SKIPPED):
         return "skipped"

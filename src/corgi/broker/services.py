@@ -35,12 +35,15 @@ from corgi.broker.messages.producer_requests import ProducerRequests
 from corgi.broker.messages.subscriptions import Subscriptions
 from corgi.broker.node_requests import NodeRequests
 from corgi.broker.queues.dead_letters import DeadLetters
+from corgi.broker.queues.expiry import Expiry
 from corgi.broker.queues.inspection import Inspection
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.limits import Limits
 from corgi.broker.queues.lookup import Lookup
+from corgi.broker.queues.management import Management
 from corgi.broker.queues.overtaken import OvertakenGroups
 from corgi.broker.queues.queue_files import QueueFiles
+from corgi.broker.queues.rate_shares import BACKLOGS, RateShares
 from corgi.broker.queues.sessions import WorkerSessions
 from corgi.broker.queues.settling import Settling
 from corgi.broker.queues.shares import Shares
@@ -82,6 +85,7 @@ KINDS: tuple[QueryKind[Any, Any], ...] = (
     TIMER,
     TIMERS,
     OPENED,
+    BACKLOGS,
 )
 
 
@@ -159,6 +163,8 @@ class Services:
             lambda: node.disk_space.restricted,
         )
         self.retention = Retention(node, node.timekeeper.settled_ms, self.limits.hold)
+        self.expiry = Expiry(node, self.led_partitions, letters)
+        self.rate_shares = RateShares(node, self.led_partitions, self.queries)
         self.hot_queues = HotQueues(node, self.led_partitions, lookup)
         self.queues = WorkerSessions(node, self.led_partitions)
         self.settling = Settling(node, self.router, self.led_partitions, self.queues.heard)
@@ -211,6 +217,7 @@ class Services:
             self.queues,
             self.settling,
             Inspection(node, self.led_partitions, self.key_indexes),
+            Management(node, self.led_partitions),
             OvertakenGroups(node, self.router, self.led_partitions),
             self.limits,
             self.hot_queues,

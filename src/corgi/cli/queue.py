@@ -259,8 +259,10 @@ def purge(
     return Exit.OK
 
 
-def _name(key: bytes) -> str:
+def _name(key: bytes | None) -> str:
     """Format a key for one table cell."""
+    if key is None:
+        return "(no key)"
     text = printable(key.decode(errors="replace")).replace("\n", "\\x0a")
     return text if len(text) <= NAME_CHARACTERS else text[: NAME_CHARACTERS - 1] + "…"
 
@@ -287,7 +289,7 @@ def _state(one: QueueDescription) -> str:
 
 def _document(one: QueueDescription) -> dict[str, Any]:
     return {
-        "key": one.key.decode(errors="replace"),
+        "key": None if one.key is None else one.key.decode(errors="replace"),
         "partition": one.partition,
         "length": one.length,
         "oldest_ms": one.oldest_ms,

@@ -7,6 +7,7 @@ from typing import Generic, TypeVar
 
 import msgspec
 
+from corgi.base.job_headers import expiry_of, priority_of
 from corgi.base.records import Header
 from corgi.client.arguments import as_datetime
 
@@ -41,6 +42,17 @@ class Message(msgspec.Struct, Generic[V], gc=False):
     def time(self) -> datetime:
         """``timestamp`` as an aware datetime."""
         return as_datetime(self.timestamp)
+
+    @property
+    def priority(self) -> int:
+        """The priority with which the message was published. The default is 0."""
+        return priority_of(self.headers)
+
+    @property
+    def expires(self) -> datetime | None:
+        """The time from which a topic with queues no longer delivers the message, or None."""
+        expires_ms = expiry_of(self.headers)
+        return None if expires_ms is None else as_datetime(expires_ms)
 
     def header(self, name: str) -> bytes | None:
         """Return the value of the last header called ``name``, or None."""

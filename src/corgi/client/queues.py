@@ -1,21 +1,25 @@
-"""``mq.queues``: listing, inspecting, purging and reopening the queues of a topic."""
+"""``mq.queues``: inspecting, purging, reopening, pausing and limiting the queues of a topic."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from types import EllipsisType
+from typing import Unpack
 
 import msgspec
 
 from corgi.base import settled_by
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset
+from corgi.base.queue_controls import ControlChange
 from corgi.client.arguments import OFFSET_MAX, between, group_name, topic_name
 from corgi.client.consume.queue_reader import check_queues
 from corgi.client.core.routing import TopicRoute
 from corgi.client.fetching import FetchTarget, fetch
 from corgi.client.messages import Message
 from corgi.client.publish.publishing import as_bytes
+from corgi.client.queue_controls import GroupQueues, QueueControls, QueueLimits, QueueStats, change_of
 from corgi.client.shell import Shell
 from corgi.client.topics import ask_for, route_of
 from corgi.wire.group_bounds import NAME_CHARS_MAX
@@ -39,7 +43,7 @@ class QueueDescription(msgspec.Struct, frozen=True):
     """A queue as one consumer group sees it.
 
     Attributes:
-        key: The key of the queue's messages.
+        key: The key of the queue's messages. In a listing, None stands for a partition's messages without a key.
         partition: The partition that stores them.
         length: The number of unsettled messages.
         oldest_ms: The timestamp of the first of them, in milliseconds since 1970.
@@ -48,7 +52,7 @@ class QueueDescription(msgspec.Struct, frozen=True):
         worker: The worker that has messages of the queue in flight, or "".
     """
 
-    key: bytes
+    key: bytes | None
     partition: int
     length: int
     oldest_ms: int
@@ -197,25 +201,82 @@ class Queues:
         messages = await self._messages(route, [(partition, offset) for info in reply.found for offset in info.offsets])
         return [message for message in messages if message is not None]
 
-    async def purge(self, topic: str, key: str | bytes, *, group: str) -> int:
-        """Settle every message that a queue holds now, for one consumer group.
+    async def stats(self, topic: str, *, group: str) -> QueueStats:
+        """Count a consumer group's messages in the whole topic. The cost does not depend on the backlog.
 
         Args:
             topic: The topic.
-            key: The queue's key.
-            group: The consumer group that will not receive the messages.
+            group: The consumer group. It need not exist yet.
+        """
+        return await (await self._of(topic, group)).stats()
+
+    async def pause(self, topic: str, *, group: str, key: str | bytes | None = None) -> None:
+        """Stop delivering messages to a consumer group until `resume`. Messages in flight are not affected.
+
+        Args:
+            topic: The topic.
+            group: The consumer group.
+            key: Pause only this queue. By default, pause the whole group.
+        """
+        await (await self._of(topic, group)).change(ControlChange(paused=True, key=as_bytes(key, "key")))
+
+    async def resume(self, topic: str, *, group: str, key: str | bytes | None = None) -> None:
+        """Undo `pause` with the same arguments. Resuming the group does not resume its paused keys."""
+        await (await self._of(topic, group)).change(ControlChange(paused=False, key=as_bytes(key, "key")))
+
+    async def configure(self, topic: str, *, group: str, **limits: Unpack[QueueLimits]) -> QueueControls:
+        """Set a consumer group's concurrency and rate limits. They apply to all of its workers together.
+
+        Args:
+            topic: The topic.
+            group: The consumer group. It need not exist yet.
+            **limits: See `QueueLimits`. A limit that is omitted stays as it is, and None restores its default.
 
         Returns:
-            The number of messages purged.
+            The group's controls after the change.
+
+        Raises:
+            CorgiError: "invalid-argument" for an invalid limit, in which case nothing has changed.
         """
+        change = change_of(limits)
+        queues = await self._of(topic, group)
+        if change.limits:
+            await queues.change(change)
+        return await queues.controls()
+
+    async def controls(self, topic: str, *, group: str) -> QueueControls:
+        """Return a consumer group's pauses and limits.
+
+        Args:
+            topic: The topic.
+            group: The consumer group.
+        """
+        return await (await self._of(topic, group)).controls()
+
+    async def purge(
+        self, topic: str, key: str | bytes | EllipsisType = ..., *, group: str, delayed: bool = True
+    ) -> int:
+        """Settle the messages of one queue, or of the whole topic, for one consumer group.
+
+        Args:
+            topic: The topic.
+            key: The queue's key. If it is omitted, every message of the topic is purged, except those in flight.
+            group: The consumer group that will not receive the messages. It need not exist yet.
+            delayed: Without a key, also cancel the topic's delayed messages. No consumer group receives those.
+
+        Returns:
+            The number of messages purged, including delayed ones. It may be too low if a leader changed meanwhile.
+        """
+        if isinstance(key, EllipsisType):
+            return await (await self._of(topic, group)).purge(delayed=delayed)
         route, partition, name = await self._queue(topic, key)
-        count, last, by = 0, -1, f"{settled_by.PURGE}:{self._shell.process_name}"[:NAME_CHARS_MAX]
+        count, last, by = 0, set[Offset](), f"{settled_by.PURGE}:{self._shell.process_name}"[:NAME_CHARS_MAX]
         while True:
             reply = await self._find(route, partition, group, FOUND_MAX, name)
-            offsets = tuple([offset for info in reply.found for offset in info.offsets if offset > last])
+            offsets = tuple([offset for info in reply.found for offset in info.offsets if offset not in last])
             if not offsets:
                 return count
-            count, last = count + len(offsets), offsets[-1]
+            count, last = count + len(offsets), set(offsets)
             await self._settle(route, SettleMessages(route.topic, partition, group_name(group), offsets, worker=by))
 
     async def reopen(self, topic: str, partition: int, offsets: Sequence[int], *, group: str) -> None:
@@ -253,6 +314,9 @@ class Queues:
         route = await route_of(self._shell, topic_name(topic))
         check_queues(route.info.config, topic)
         return route
+
+    async def _of(self, topic: str, group: str) -> GroupQueues:
+        return GroupQueues(self._shell, group_name(group), await self._route(topic))
 
     async def _queue(self, topic: str, key: str | bytes) -> tuple[TopicRoute, int, bytes]:
         name = as_bytes(key, "key")
@@ -304,5 +368,5 @@ class Queues:
 
 def _described(info: QueueInfo, first: Message[bytes]) -> QueueDescription:
     return QueueDescription(
-        first.key or b"", first.partition, info.count, first.timestamp, info.attempts, info.not_before_ms, info.worker
+        first.key, first.partition, info.count, first.timestamp, info.attempts, info.not_before_ms, info.worker
     )

@@ -180,6 +180,7 @@ class TopicSettings(TypedDict, total=False):
         cleanup: "delete", "compact", "compact,delete", or "settled" to delete queue messages once they are settled.
         cleanup_groups: With "settled", the consumer groups that must settle a message before it is deleted.
         queues: Whether each key is a queue; see ``mq.queue``. Fixed at creation.
+        priorities: With queues, the number of priorities, from 1 to 16; see ``mq.publish``. Fixed at creation.
         delays: Whether headers can delay a message, for Kafka clients.
         queue_messages_max: The maximum length of each queue, or -1 for no limit.
         queue_age_ms: How long a message may wait in a queue, or -1 for no limit.
@@ -198,6 +199,7 @@ class TopicSettings(TypedDict, total=False):
     cleanup: str | None
     cleanup_groups: Sequence[str] | str | None
     queues: bool | str | None
+    priorities: int | str | None
     delays: bool | str | None
     queue_messages_max: int | str | None
     queue_age_ms: int | str | None

@@ -19,6 +19,7 @@ from corgi.client.consume.replay import ReplayFrom, ReplayTo
 from corgi.client.consume.runner import BlockingHandler, Handler, RunStatistics
 from corgi.client.consume.subscription import Subscription
 from corgi.client.messages import Message, Receipt
+from corgi.client.publish.job_options import Expiry
 from corgi.client.publish.publishing import (
     DelayedPublishOptions,
     Item,
@@ -70,6 +71,8 @@ class Topic(Generic[V]):
         timestamp: Time | None = None,
         partition: int | None = None,
         acks: Acks = "quorum",
+        priority: int | None = None,
+        expires: Expiry | None = None,
     ) -> PendingReceipt:
         """Like `Corgi.publish_nowait`. Also raises `codec` if the value cannot be encoded."""
         return self._mq.publish_nowait(
@@ -80,6 +83,8 @@ class Topic(Generic[V]):
             timestamp=timestamp,
             partition=partition,
             acks=acks,
+            priority=priority,
+            expires=expires,
         )
 
     async def publish_many(

@@ -38,9 +38,9 @@ def fingerprint(state: GroupState) -> str:
 def _plain(thing: object) -> object:
     """Convert ``thing`` recursively to types that can be encoded."""
     match thing:
-        case Settled(floor, pieces, tries, workers):
+        case Settled(floor, pieces, tries, workers, controls):
             bits = [(number, piece.to_bytes(PIECE // 8, "little")) for number, piece in sorted(pieces.items())]
-            return floor, bits, list(tries.entries()), sorted(workers.items())
+            return floor, bits, list(tries.entries()), sorted(workers.items()), controls
         case View():
             return [_plain(part) for part in thing.encodable()]
         case TimerTable():

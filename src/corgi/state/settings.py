@@ -15,6 +15,7 @@ from corgi.base.batch import HEADER_BYTES
 from corgi.base.dead_letters import LETTER_BYTES_MAX, holds_letters
 from corgi.base.errors import CorgiError
 from corgi.base.ids import RESERVED_NAMES
+from corgi.base.job_headers import PRIORITIES_MAX
 from corgi.base.levels import Level
 from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, PARTITIONS_MAX, TOPIC_NAME_MAX
 from corgi.base.replica_sets import REPLICAS_MAX
@@ -93,6 +94,8 @@ def check_compatible(config: Mapping[str, str]) -> None:
         )
     if not has_queues(config) and queue_limits(config) != (UNLIMITED, UNLIMITED):
         raise CorgiError("invalid-argument", f"{' and '.join(QUEUE_LIMITS)} need a topic with queues")
+    if not has_queues(config) and priorities(config) > 1:
+        raise CorgiError("invalid-argument", "priorities need a topic with queues")
 
 
 def _check_settled_cleanup(config: Mapping[str, str]) -> None:
@@ -114,6 +117,9 @@ def check_level(config: Mapping[str, str] | Mapping[str, str | None], level: Lev
         raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
     if level < levels.SETTLED_CLEANUP and (config.get("cleanup") == "settled" or config.get("cleanup_groups")):
         text = f"cleanup=settled needs feature level {levels.SETTLED_CLEANUP}, and the cluster is at level {level}"
+        raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
+    if level < levels.JOB_QUEUES and config.get("priorities") is not None:
+        text = f"priorities need feature level {levels.JOB_QUEUES}, and the cluster is at level {level}"
         raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
     if level == levels.FIRST:
         for key, value in config.items():
@@ -178,6 +184,11 @@ def _check_group_names(key: str, text: str) -> None:
 def has_queues(config: Mapping[str, str]) -> bool:
     """Return whether the messages of each key form a queue and are settled individually."""
     return config.get("queues") == "true"
+
+
+def priorities(config: Mapping[str, str]) -> int:
+    """Return the number of priorities of a topic with queues. It is 1 if the topic has none."""
+    return _integer(config.get("priorities", "")) or 1
 
 
 def queue_limits(config: Mapping[str, str]) -> tuple[int, int]:
@@ -293,6 +304,7 @@ _KEYS: dict[str, Callable[[str, str], None]] = {
     "durability": _one_of("fsync", "memory"),
     "availability": _one_of("consistent", "available"),
     "queues": _one_of("true", "false"),
+    "priorities": _within(1, PRIORITIES_MAX, unlimited=False),
     "delays": _one_of("true", "false"),
     "queue_dead_letters": _one_of("true", "false"),
     **dict.fromkeys(QUEUE_LIMITS, _within(1, _INT64_MAX, unlimited=True)),

@@ -2,7 +2,7 @@
 
 Any queue may stall while the others continue, so a group's progress is a set of offsets and not one position: all
 offsets below ``floor``, plus one bit per offset above it, in pieces of 65,536. Each set also holds the group's retry
-table and the workers that may have messages in flight.
+table, its controls, and the workers that may have messages in flight.
 
 Sets and their pieces are replaced, never changed, because snapshots and rolled-back commands keep the old ones.
 
@@ -24,6 +24,7 @@ from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.levels import Level
+from corgi.base.queue_controls import NO_CONTROLS, ControlChange, Controls, changed_controls
 from corgi.base.records import encode_batch
 from corgi.state.commands import Natural
 from corgi.state.cursors import NAME_MAX, SETTLEMENT, CheckpointKey
@@ -63,6 +64,7 @@ class Settled(NamedTuple):
     pieces: Mapping[int, int] = NOTHING
     tries: RetryTable = NO_RETRIES
     workers: Mapping[str, int] = NOTHING
+    controls: Controls = NO_CONTROLS
 
     def has(self, offset: int) -> bool:
         """Return whether this offset is settled."""
@@ -129,6 +131,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
         by: Who settled, for traces.
         why: (offset, reason) for failed attempts and dead letters, for traces.
         reset: If not -1, settle everything below this offset, reopen the rest and clear the retry table (level 3).
+        controls: A change of the group's pauses or limits (level 3).
     """
 
     done: tuple[tuple[Natural, Natural], ...] = ()
@@ -142,6 +145,7 @@ class Settlement(msgspec.Struct, frozen=True, array_like=True, gc=False):
     by: str = ""
     why: tuple[tuple[Natural, str], ...] = ()
     reset: Annotated[int, Meta(ge=-1, le=2**63 - 1)] = -1
+    controls: ControlChange | None = None
 
 
 class Overtaken(NamedTuple):
@@ -292,13 +296,17 @@ class SettledSets:
         return after
 
     def _prepare(self, key: SettledKey, present: Settled, settlement: Settlement, log: PartitionLog) -> Settled:
-        """Apply the rules that level 3 added: resets, and forgetting deleted messages."""
+        """Apply the rules that level 3 added: controls, resets, and forgetting deleted messages."""
+        if settlement.controls is not None:
+            controls = changed_controls(present.controls, settlement.controls)
+            unset = controls == Controls(partitions=controls.partitions)
+            present = present._replace(controls=NO_CONTROLS if unset else controls)
         for offset in settlement.reopened:
             if not can_reopen(present, offset, log):
                 raise CorgiError("offset-out-of-range", f"message {offset} is not stored, so it cannot be retried")
         if settlement.reset >= 0:
             self.changed.reset[key] = None
-            return Settled(Offset(min(settlement.reset, log.end)), workers=present.workers)
+            return Settled(Offset(min(settlement.reset, log.end)), workers=present.workers, controls=present.controls)
         if present.tries:
             return present._replace(tries=present.tries.without([(0, log.start)]))
         return present
@@ -315,7 +323,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
     """Return the set after a settlement. Raises CorgiError if the settlement is invalid."""
     if max(len(settlement.done), len(settlement.tries) + len(settlement.given), len(settlement.reopened)) > RANGES_MAX:
         raise CorgiError("invalid-argument", f"a settlement can have at most {RANGES_MAX} ranges")
-    floor, pieces, tries, workers = settled
+    floor, pieces, tries, workers, controls = settled
     if settlement.done or settlement.reopened:
         changed = dict(pieces)
         _add_done(settled, settlement, changed, end)
@@ -332,7 +340,7 @@ def settle(settled: Settled, settlement: Settlement, end: Offset, level: Level =
         if len(present) > limit:
             raise CorgiError("overloaded", f"at most {limit} clients of a group can consume one partition")
         workers = present or NOTHING
-    return Settled(floor, pieces, tries, workers)
+    return Settled(floor, pieces, tries, workers, controls)
 
 
 def _add_done(settled: Settled, settlement: Settlement, pieces: dict[int, int], end: Offset) -> None:

@@ -24,6 +24,7 @@ from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, LeaderEpoch, Offset, Origin, Slot, TopicId
 from corgi.base.levels import Level
+from corgi.base.queue_controls import NO_CONTROLS, Controls
 from corgi.base.replica_sets import ReplicaSet
 from corgi.state.blocks import BLOCK_BATCHES, Block
 from corgi.state.consumer_groups import StoredGroup
@@ -42,6 +43,7 @@ from corgi.state.topics import Topic
 from corgi.state.transaction_records import StoredRecord
 from corgi.state.transactions import StoredFence
 
+PAUSED_KEYS = 256  # per section: at most 256 KiB
 SETTLED_PIECES = 32  # bitmap pieces of a settled set per section: 256 KiB
 PIECE = 512  # topics, outcomes or producers per section; bounds how long encoding blocks the event loop
 
@@ -137,6 +139,7 @@ class _Settled(msgspec.Struct, frozen=True, array_like=True):
     pieces: Sequence[tuple[int, bytes]]
     tries: Sequence[tuple[int, Try]] = ()
     workers: Sequence[tuple[str, int]] = ()
+    controls: Controls | None = None  # with a part of the paused keys; since levels.JOB_QUEUES
 
 
 class _Transactions(msgspec.Struct, frozen=True, array_like=True):
@@ -263,6 +266,11 @@ def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
         yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, section))]
     for first in range(0, len(workers), PIECE):
         yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, (), (), workers[first : first + PIECE]))]
+    if settled.controls != NO_CONTROLS:
+        keys = settled.controls.paused_keys
+        for first in range(0, max(len(keys), 1), PAUSED_KEYS):
+            part = msgspec.structs.replace(settled.controls, paused_keys=keys[first : first + PAUSED_KEYS])
+            yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, (), controls=part))]
     entries = settled.tries.entries()
     while tries := list(islice(entries, PIECE)):
         yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, (), tries))]
@@ -417,7 +425,11 @@ class Restorer:
         pieces, tries, workers = dict(present.pieces), present.tries.updated(section.tries), dict(present.workers)
         pieces.update({number: int.from_bytes(bits, "little") if bits else FULL for number, bits in section.pieces})
         workers.update(section.workers)
-        self.state.settled.put(section.key, Settled(present.floor, pieces, tries, workers))
+        controls = present.controls
+        if section.controls is not None:
+            keys = controls.paused_keys + section.controls.paused_keys
+            controls = msgspec.structs.replace(section.controls, paused_keys=keys)
+        self.state.settled.put(section.key, Settled(present.floor, pieces, tries, workers, controls))
 
     def _take_timers(self, section: TimerSection) -> None:
         section.restore(self.state.timers)

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from corgi.base.errors import CorgiError
+from corgi.base.queue_controls import check_change
 from corgi.wire import queue_messages as q
 from corgi.wire.group_bounds import NAME_CHARS_MAX
 from corgi.wire.messages import WireMessage
@@ -78,6 +79,23 @@ def _find_hot(message: q.FindHotQueues) -> None:
     check_range("queues wanted", message.most, 1, HOT_MAX)
 
 
+def _count(message: q.CountQueues | q.PurgeQueues | q.ControlQueues) -> None:
+    check_partition(message.topic, message.partition)
+    _group(message.group)
+
+
+def _purge(message: q.PurgeQueues) -> None:
+    _count(message)
+    check_range("before", message.before, -1, I64)
+    check_range("the length of a client's name", len(message.by), 0, NAME_CHARS_MAX)
+
+
+def _control(message: q.ControlQueues) -> None:
+    _count(message)
+    check_change(message.change)
+    check_range("the length of a client's name", len(message.by), 0, NAME_CHARS_MAX)
+
+
 QUEUE_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {
     q.Work: _work,
     q.SettleMessages: _settle,
@@ -85,4 +103,7 @@ QUEUE_CHECKS: dict[type[WireMessage], Callable[[Any], None]] = {
     q.StillWorking: _still_working,
     q.FindQueues: _find,
     q.FindHotQueues: _find_hot,
+    q.CountQueues: _count,
+    q.PurgeQueues: _purge,
+    q.ControlQueues: _control,
 }

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import ClassVar
 
 from corgi.base.ids import Offset, TopicId
+from corgi.base.queue_controls import ControlChange, Controls
 from corgi.wire.messages import WireMessage
 
 
@@ -198,12 +199,84 @@ class FindHotQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     found: tuple[HotQueue, ...] = ()
 
 
+class CountQueues(WireMessage, frozen=True, array_like=True, gc=False):
+    """Asks for a consumer group's counts and controls in a partition. ``paused_keys``: include the paused keys."""
+
+    TYPE: ClassVar[int] = 57
+    topic: TopicId
+    partition: int
+    group: str
+    paused_keys: bool = False
+
+
+class CountQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``delayed`` counts the topic's timers in the partition's Paxos group, which other partitions may share."""
+
+    TYPE: ClassVar[int] = 185
+    error: int
+    message: str = ""
+    ready: int = 0
+    running: int = 0
+    retrying: int = 0
+    delayed: int = 0
+    controls: Controls | None = None
+
+
+class PurgeQueues(WireMessage, frozen=True, array_like=True, gc=False):
+    """Settles a partition's messages that are not in flight, for a consumer group.
+
+    Attributes:
+        timers: Cancel the topic's timers in the partition's Paxos group instead.
+        before: -1, or the value from the previous reply, so that later messages or timers stay.
+        by: The client's name, for traces.
+    """
+
+    TYPE: ClassVar[int] = 58
+    topic: TopicId
+    partition: int
+    group: str
+    timers: bool = False
+    before: Offset = Offset(-1)
+    by: str = ""
+
+
+class PurgeQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``count`` messages or timers were purged. If ``more`` is set, repeat the request with ``before``."""
+
+    TYPE: ClassVar[int] = 186
+    error: int
+    message: str = ""
+    count: int = 0
+    before: Offset = Offset(-1)
+    more: bool = False
+
+
+class ControlQueues(WireMessage, frozen=True, array_like=True, gc=False):
+    """Changes a consumer group's pauses or limits in a partition. ``by`` is the client's name, for traces."""
+
+    TYPE: ClassVar[int] = 59
+    topic: TopicId
+    partition: int
+    group: str
+    change: ControlChange
+    by: str = ""
+
+
+class ControlQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
+    TYPE: ClassVar[int] = 187
+    error: int
+    message: str = ""
+
+
 class Taken(WireMessage, frozen=True, array_like=True, gc=False):
     """Pushes batches in the payload to a worker. All their records are leased to it.
 
     ``tries`` has (offset, failed attempts) for messages that have failed. ``orphans`` are those whose previous worker
     died. If this worker dies too, only the orphans that it reported as ``begun`` are charged another attempt.
     ``settled`` lists messages of this worker that a request with ``SettleMessages.holder`` has released.
+
+    Messages without a key, and those in ``unordered``, are leased one by one: they may run at the same time as other
+    messages of their key, and none returns with them when they fail.
     """
 
     TYPE: ClassVar[int] = 246
@@ -212,6 +285,7 @@ class Taken(WireMessage, frozen=True, array_like=True, gc=False):
     tries: tuple[tuple[Offset, int], ...] = ()
     orphans: tuple[Offset, ...] = ()
     settled: tuple[Offset, ...] = ()
+    unordered: tuple[Offset, ...] = ()
 
 
 class WorkEnded(WireMessage, frozen=True, array_like=True, gc=False):

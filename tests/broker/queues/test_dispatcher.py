@@ -10,6 +10,7 @@ from corgi.base.ids import Offset, TopicId
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.memory_files import MemoryFiles
 from corgi.broker.queues import dispatcher
+from corgi.broker.queues.controlled import ControlledDispatcher
 from corgi.broker.queues.dispatcher import KNOWN_MAX, RUN_MAX, Dispatcher, Queue
 from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled, Settlement, ranges_of, settle
@@ -31,12 +32,13 @@ class Partition:
 
     crowded = False
     packing = True
+    takers = 1
 
     def __init__(self) -> None:
         self.log = PartitionLog(TopicId(20), 0)
         self.index = KeyIndex(self.log, MemoryFiles(lambda _: None), 0)
         self.keys: list[int] = []
-        self.dispatch = Dispatcher(self.index, Settled(), self)
+        self.dispatch = ControlledDispatcher(self.index, Settled(), self)
         self.hands: dict[int, Worker] = {}
         self.now_ms = 0
 

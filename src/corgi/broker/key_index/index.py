@@ -14,11 +14,15 @@ from contextlib import contextmanager
 
 from xxhash import xxh3_64_intdigest
 
+from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.ids import Offset
+from corgi.base.job_headers import priority_of
 from corgi.base.ports import DerivedFiles
 from corgi.broker.key_index.memtable import Memtable
+from corgi.broker.key_index.names import KEYLESS, with_priority
 from corgi.broker.key_index.runs import Run
 from corgi.state.index import PartitionLog
+from corgi.state.settings import priorities
 
 UNREADABLE = 0  # the hash of a message whose batch is damaged on every replica
 _HASH_MASK = 2**63 - 1
@@ -31,20 +35,22 @@ def _end_of(run: Run) -> Offset:
 class KeyIndex:
     """Maps key hashes to offsets, and offsets to key hashes. Lookups may raise ``DamagedRun``.
 
-    Hashes have 63 bits and a seed that clients do not know, so they are treated as unique.
+    Hashes have 63 bits and a seed that clients do not know, so they are treated as unique. See ``names`` for
+    messages without a key, and for priorities.
 
     Attributes:
         wanted: The lowest offset that a consumer is waiting for. Holes are filled from there first.
         grown: Called when the covered ranges have grown.
     """
 
-    __slots__ = ("_files", "_pins", "_retired", "_seed", "grown", "log", "runs", "tail", "wanted")
+    __slots__ = ("_files", "_pins", "_retired", "_seed", "grown", "log", "priorities", "runs", "tail", "wanted")
 
     def __init__(
         self, log: PartitionLog, files: DerivedFiles, seed: int, runs: Sequence[Run] = (), start: int = 0
     ) -> None:
         """The memtable begins at ``start``, or after the last run if that is later."""
         self.log = log
+        self.priorities = priorities(log.config)
         self.runs = list(runs)
         first = Offset(max(start, runs[-1].end if runs else 0))
         self.tail = Memtable(first, log.epoch_at(Offset(first - 1)))
@@ -59,8 +65,34 @@ class KeyIndex:
         return xxh3_64_intdigest(key, self._seed) & _HASH_MASK or 1
 
     def hashes_of(self, keys: Sequence[bytes]) -> list[int]:
-        seed = self._seed
-        return [xxh3_64_intdigest(key, seed) & _HASH_MASK or 1 for key in keys]
+        """Return the name of each key's queue with priority 0."""
+        hashes = list(map(self.hash_of, keys))
+        return hashes if self.priorities == 1 else [with_priority(name, 0) for name in hashes]
+
+    def names_of_key(self, key: bytes) -> list[int]:
+        """Return the names of a key's queues, highest priority first."""
+        name = self.hash_of(key)
+        return [name] if self.priorities == 1 else [with_priority(name, one) for one in range(self.priorities)][::-1]
+
+    def names_of(self, records: Sequence[DecodedRecord]) -> list[int]:
+        """Return the name of each record's queue."""
+        seed, highest = self._seed, self.priorities - 1
+        names = [
+            KEYLESS if (key := record.key) is None else xxh3_64_intdigest(key, seed) & _HASH_MASK or 1
+            for record in records
+        ]
+        if not highest:
+            return names
+        return [
+            with_priority(name, min(priority_of(record.headers), highest) if record.headers else 0)
+            for name, record in zip(names, records, strict=True)
+        ]
+
+    def may_expire(self, first: int, end: int) -> bool:
+        """Return False if no message from ``first`` to before ``end`` has an expiry time. The range must be covered."""
+        if first >= self.tail.first:
+            return self.tail.expiring
+        return any((part if isinstance(part, Memtable) else part.footer).expiring for part in self._parts(first, end))
 
     def covered_to(self, offset: int) -> Offset:
         """Return the end of the covered range that starts at ``offset``."""
@@ -71,10 +103,6 @@ class KeyIndex:
                     break
                 offset = run.end
         return Offset(offset if offset < self.tail.first else max(offset, self.tail.end))
-
-    def names_of_key(self, key: bytes) -> list[int]:
-        """Return the hashes under which the messages of a key are indexed."""
-        return [self.hash_of(key)]
 
     def hole_from(self, offset: int) -> tuple[Offset, Offset] | None:
         """Return the first range at or after ``offset`` that lies before the memtable and that no run covers."""

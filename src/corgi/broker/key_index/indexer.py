@@ -14,6 +14,7 @@ from typing import NamedTuple
 from corgi.base.batch import ATTRIBUTE_CONTROL, parse_header
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Offset
+from corgi.base.job_headers import EXPIRES_AT
 from corgi.base.limits import MIB
 from corgi.base.ports import DerivedFiles
 from corgi.base.records import read_batch
@@ -142,7 +143,9 @@ class Indexer:
             table.complete = False
             hashes = [UNREADABLE] * entry.records
         else:
-            hashes = self.index.hashes_of([record.key or b"" for record in records])
+            hashes = self.index.names_of(records)
+            if not table.expiring:
+                table.expiring = EXPIRES_AT in [name for record in records for name, _ in record.headers]
             if len(records) != entry.records:  # cleanup has removed some
                 offsets = [record.offset - header.base_offset + entry.base_offset for record in records]
         if entry.base_offset < table.end or stop < entry.base_offset + entry.records:

@@ -19,12 +19,13 @@ SHORT_SEARCH = 512  # up to this many postings are searched without numpy, which
 class Memtable:
     """Covers the offsets from ``first`` to before ``end``. The other attributes are those of a run's footer."""
 
-    __slots__ = ("complete", "end", "epoch", "first", "hashes", "log_bytes", "offsets")
+    __slots__ = ("complete", "end", "epoch", "expiring", "first", "hashes", "log_bytes", "offsets")
 
     def __init__(self, first: Offset, epoch: LeaderEpoch) -> None:
         self.first = self.end = first
         self.epoch = epoch
         self.complete = True
+        self.expiring = False
         self.log_bytes = 0
         self.hashes = array("q")
         self.offsets = array("q")
@@ -65,7 +66,10 @@ class Memtable:
     def encode(self, owner: int) -> bytes:
         """Return the file of a run with these postings."""
         base = Offset(self.offsets[0]) if self.offsets else self.first
-        writer = RunWriter(Footer(owner, self.first, self.end, base, self.epoch, self.log_bytes, self.complete))
+        footer = Footer(
+            owner, self.first, self.end, base, self.epoch, self.log_bytes, self.complete, expiring=self.expiring
+        )
+        writer = RunWriter(footer)
         return b"".join(
             (writer.add(self.by_hash()), writer.next_order(), writer.add(self.by_offset()), writer.finish())
         )

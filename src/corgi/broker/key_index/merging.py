@@ -70,7 +70,10 @@ def merge(runs: Sequence[Run]) -> Iterator[bytes]:
     """Yield the file of a run that replaces these adjacent runs, one step at a time. Raises ``DamagedRun``."""
     first, last = runs[0].footer, runs[-1].footer
     log_bytes, complete = sum(run.footer.log_bytes for run in runs), all(run.footer.complete for run in runs)
-    writer = RunWriter(Footer(first.owner, first.first, last.end, first.base, last.epoch, log_bytes, complete))
+    expiring = any(run.footer.expiring for run in runs)
+    writer = RunWriter(
+        Footer(first.owner, first.first, last.end, first.base, last.epoch, log_bytes, complete, expiring=expiring)
+    )
     for slices in aligned(hash_streams(runs, STEP_POSTINGS)):
         hashes = np.concatenate([one.hashes for one in slices])
         order = np.argsort(hashes, kind="stable")

@@ -62,6 +62,7 @@ class Footer(msgspec.Struct, frozen=True, array_like=True):
         complete: False if some batch could not be read.
         keys: The number of distinct hashes.
         top: (hash, postings) of the most frequent keys.
+        expiring: Some message has an expiry time.
     """
 
     owner: int
@@ -75,6 +76,7 @@ class Footer(msgspec.Struct, frozen=True, array_like=True):
     count: int = 0
     keys: int = 0
     top: tuple[tuple[int, int], ...] = ()
+    expiring: bool = False
 
 
 class DamagedRun(Exception):

@@ -187,7 +187,7 @@ class KeyIndexes(Service):
                     yield WAIT
                     continue
                 try:
-                    found = yield from _newest(index, index.hash_of(key), end, limit)
+                    found = yield from _newest(index, index.names_of_key(key), end, limit)
                 except DamagedRun as error:
                     self.failed(index, error)
                 if self.of(group, log) is not index:
@@ -259,11 +259,12 @@ class KeyIndexes(Service):
         }
 
 
-def _newest(index: KeyIndex, key_hash: int, end: Offset, limit: int) -> Steps[list[int]]:
+def _newest(index: KeyIndex, names: Sequence[int], end: Offset, limit: int) -> Steps[list[int]]:
     found: list[int] = []
-    first = index.log.start
-    while first < end:
-        offsets, first = index.find(key_hash, first, end, SEARCH_STEP)
-        found = (found + offsets)[-limit:]
-        yield (len(offsets) + 1) * RECORD_COST
+    for name in names:
+        first = index.log.start
+        while first < end:
+            offsets, first = index.find(name, first, end, SEARCH_STEP)
+            found = sorted(found + offsets)[-limit:]
+            yield (len(offsets) + 1) * RECORD_COST
     return found

@@ -8,6 +8,8 @@ from collections.abc import Hashable, Sequence
 
 from corgi.base.batch import PREFIX_BYTES, patched_prefix
 from corgi.base.command import Buffer
+from corgi.base.ids import Offset
+from corgi.base.job_headers import expiry_of
 from corgi.base.records import OpenBatch
 
 ENTRY_BYTES = 512  # what a cached batch costs besides its records
@@ -16,11 +18,12 @@ ENTRY_BYTES = 512  # what a cached batch costs besides its records
 class StoredBatch:
     """A verified batch whose first offset is ``base``. It may have gaps. Raises CorgiError "corrupt-batch"."""
 
-    __slots__ = ("_data", "_open", "base", "epoch", "offsets", "size")
+    __slots__ = ("_data", "_expiries", "_open", "base", "epoch", "offsets", "size")
 
     def __init__(self, data: Buffer, base: int, epoch: int) -> None:
         self._data = bytes(data)
         self._open = OpenBatch(self._data)
+        self._expiries: dict[int, int] | None = None
         self.base = base
         self.epoch = epoch
         self.size = self._open.length + ENTRY_BYTES
@@ -33,6 +36,13 @@ class StoredBatch:
         """Return the position in the batch of each of these offsets that it holds."""
         found = {offset: bisect_left(self.offsets, offset) for offset in offsets}
         return {offset: i for offset, i in found.items() if i < len(self.offsets) and self.offsets[i] == offset}
+
+    def expired(self, offsets: Sequence[Offset], now_ms: int) -> list[Offset]:
+        """Return those of these offsets whose message is past its expiry time."""
+        if self._expiries is None:
+            times = [expiry_of(record.headers) for record in self._open]
+            self._expiries = {at: time for at, time in zip(self.offsets, times, strict=True) if time is not None}
+        return [offset for offset in offsets if self._expiries.get(offset, now_ms + 1) <= now_ms]
 
     def cut(self, positions: Sequence[int]) -> bytes:
         """Return a batch with only the records at these ascending positions."""

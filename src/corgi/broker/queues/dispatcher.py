@@ -7,6 +7,8 @@ comes. While the scan is behind, queues are also admitted from the end of the lo
     ready ── take ──▶ in flight ── all settled ──▶ ready again, or forgotten if it is empty
                           └── one failed: it and its successors return ──▶ waiting ── backoff over ──▶ ready
 
+This class serves ordered queues. ``unordered`` and ``controlled`` extend it.
+
 Invariants:
 - The messages of a queue are delivered in order, and to one worker until that worker has none left in flight.
 - A queue that the dispatcher does not know has no unsettled message before ``scanned_to``.
@@ -24,7 +26,8 @@ from corgi.base.ids import Offset
 from corgi.broker.key_index.census import unsettled
 from corgi.broker.key_index.index import UNREADABLE
 from corgi.broker.queues.containment import contained
-from corgi.broker.queues.queue_state import CAREFUL_MAX, NO_OFFSET, SHARDS, Queue, QueueTable, Taker
+from corgi.broker.queues.priorities import PriorityRounds
+from corgi.broker.queues.queue_state import CAREFUL_MAX, NO_OFFSET, PARKED, SHARDS, Queue, QueueTable, Taker
 from corgi.broker.queues.rounds import NEW, Rounds
 from corgi.broker.queues.sources import Source
 from corgi.state.settled import Settled
@@ -45,7 +48,8 @@ STEP_QUEUES = 250  # queues that one call wakes, checks or passes over
 UNPACKED_MIN = 500  # this many queues may always be objects; more only while the node has memory for them
 READY_MIN = 2_000  # this many queues may always be ready; more only while the node has capacity
 WAITING_MAX = 4_000_000  # the scan pauses while this many queues wait for a retry
-_NAME_BITS = 63
+FIRST_SCANS = 64  # with priorities, nothing is delivered until the scan has caught up or taken this many steps
+_NAME_BITS, _NAME_BIAS = 64, 1 << 63  # names may be negative
 
 assert RUN_MAX <= CAREFUL_MAX
 
@@ -61,6 +65,11 @@ class DispatcherHost(Protocol):
     @property
     def packing(self) -> bool:
         """Whether ready queues beyond UNPACKED_MIN should be packed into the table."""
+        ...
+
+    @property
+    def takers(self) -> int:
+        """The number of takers that take from all queues."""
         ...
 
     def steady_ms(self) -> int:
@@ -90,6 +99,8 @@ class Dispatcher:
         too_old: Messages before this offset are about to expire. Their queues wait until that is recorded, because a
             later leader might otherwise deliver them after their successors.
         read_committed: Deliver nothing at or after the last stable offset.
+        spare: How many messages the latest ``take`` left for other workers in queues that they may take at once.
+        rotates: Idle workers should be woken before those in ``woken``, because the limits leave too little for all.
     """
 
     def __init__(self, source: Source, settled: Settled, host: DispatcherHost) -> None:
@@ -100,6 +111,8 @@ class Dispatcher:
         self.pauses: dict[Offset, int] = {}
         self.too_old = Offset(0)
         self.read_committed = False
+        self.spare = 0
+        self.rotates = False
         self.scanned_to = Offset(max(settled.floor, source.log.start))
         self._tail_scanned_to = source.log.end - SCAN_STEP
         self._source = source
@@ -109,9 +122,11 @@ class Dispatcher:
         self._position = float(self.scanned_to)  # moving average of the offsets at which turns began
         self._queues: dict[int, Queue] = {}
         self._table = QueueTable()
-        self._rounds = Rounds()
+        self._rounds = self._new_rounds()
+        self._scans_owed = FIRST_SCANS if source.priorities > 1 else 0
+        self._stirred: dict[int, None] = {}  # queues that may be ready again; see ``_stir``
         self._unplaced: deque[int] = deque()  # ready queues whose next message has yet to be looked up
-        self._timers: list[int] = []  # a heap of time << _NAME_BITS | name; entries may be stale
+        self._timers: list[int] = []  # a heap of time << _NAME_BITS | name + _NAME_BIAS; entries may be stale
         self._unchecked_shards = self._shard = 0
         self._in_flight: dict[Offset, Queue] = {}
         self._claims: list[tuple[Taker, Offset]] = []  # in flight under an earlier leader, and not indexed here yet
@@ -145,6 +160,10 @@ class Dispatcher:
         """When ``advance`` is due."""
         return self._timers[0] >> _NAME_BITS if self._timers else None
 
+    @property
+    def in_flight_count(self) -> int:
+        return len(self._in_flight) + len(self._claims)
+
     def worker_of(self, name: int) -> str:
         """Return the name of the worker that has messages of this queue in flight, or ""."""
         queue = self._queues.get(name)
@@ -164,9 +183,16 @@ class Dispatcher:
         """Return the offsets before ``end`` that are in flight, in order."""
         return sorted([offset for offset in {*self._in_flight, *[claim[1] for claim in self._claims]} if offset < end])
 
-    def in_flight_of(self, name: int) -> Sequence[Offset]:
-        queue = self._queues.get(name)
-        return () if queue is None else queue.out
+    def _new_rounds(self) -> Rounds | PriorityRounds:
+        return PriorityRounds(self._source.priorities) if self._source.priorities > 1 else Rounds()
+
+    def _is_unordered(self, name: int) -> bool:
+        """Return whether the messages of this queue are leased one by one."""
+        return False
+
+    def _name_at(self, offset: int) -> int | None:
+        """Return the name of the queue in which this message is leased, or None if the index has none."""
+        return self._source.hash_at(offset)
 
     # -- finding messages ---------------------------------------------------------------------------------------------
 
@@ -185,13 +211,17 @@ class Dispatcher:
     def scan(self) -> bool:
         """Admit the queues of the next messages, unless enough are ready. Return whether there were messages."""
         if (self.ready_count >= READY_MIN and self._host.crowded) or len(self._timers) >= WAITING_MAX or self._broken:
+            self._scans_owed = 0
             return False
         if self.settled.pieces:
             self.scanned_to = min(self.settled.next_open(self.scanned_to), self._source.log.end)
         end = self._end()
         first, stop = self.scanned_to, Offset(min(self.scanned_to + SCAN_STEP, end))
         if first >= stop:
+            if end >= self._source.log.end:
+                self._scans_owed = 0
             return False
+        self._scans_owed = max(self._scans_owed - 1, 0) if stop < self._source.log.end else 0
         offsets, names = self._source.between(first, stop)
         if len(offsets) < stop - first:
             for gap_first, gap_end in zip([first - 1, *offsets], [*offsets, stop], strict=True):
@@ -231,7 +261,7 @@ class Dispatcher:
             queue.more |= last >= queue.next
             if queue.ready:
                 continue
-            tried = tries.get(first) if wall_ms and queue.known == [first] else None
+            tried = tries.get(first) if wall_ms and queue.known == [first] and not self._is_unordered(name) else None
             if tried and tried.not_before_ms > wall_ms and not (queue.out or queue.until_ms or queue.cleared == first):
                 queue.cleared = first  # it is waiting for a retry, so it does not take a turn from another queue
                 self._wait(queue, steady_ms + tried.not_before_ms - wall_ms)
@@ -277,29 +307,41 @@ class Dispatcher:
             if self._claims and taker.queue is not None:
                 self.woken[taker] = None  # the caller holds this back while the dispatcher is blocked
             return []
+        self._refresh()
+        return self._take(taker, limit)
+
+    def _take(self, taker: Taker, limit: int) -> list[Offset]:
         if taker.queue is not None:
             queue = self._queues.get(taker.queue)
             if queue is None or queue.reader is not taker:
                 return []
-            taken = self._give(queue, taker, min(limit, READ_MAX))
+            taken = self._turn(queue, taker, min(limit, READ_MAX), READ_MAX, inf)
             if taker in self.woken:
                 self._host.schedule()
             return taken
-        for _ in range(min(len(self._unplaced), limit)):
+        if self._scans_owed:
+            return []
+        for _ in range(min(len(self._unplaced), limit if self._source.priorities == 1 else limit + STEP_QUEUES)):
             self._place(self._unplaced.popleft())
-        taken = []
+        rounds, taken, self.spare = self._rounds, [], 0
+        limit = rounds.select(limit)
         active = len(self._queues) + self._table.count - self._table.waiting
-        for _ in range(min(self._rounds.count, limit + STEP_QUEUES)):
+        for _ in range(min(rounds.competing, limit + STEP_QUEUES)):
             if len(taken) >= limit:
                 break
-            if queue := self._whose_turn(self._rounds.pop()):
+            if queue := self._whose_turn(rounds.pop()):
                 self._position += (queue.head - self._position) / max(active, 1)
-                run_max = max(1, min(taker.run_max, (limit - len(taken)) // (self.ready_count + 1)))
+                share = max(1, (limit - len(taken)) // (rounds.competing + len(self._unplaced) + 1))
                 run_end = self._position + RUN_AHEAD if active >= RUN_AHEAD_FROM else inf
-                taken += self._give(queue, taker, run_max, run_end)
+                taken += self._turn(queue, taker, share, taker.run_max, run_end)
+        rounds.served(len(taken))
         if self.ready_count and not taken and limit > 0:
             self._host.schedule()
         return taken
+
+    def _turn(self, queue: Queue, taker: Taker, limit: int, run_max: int, run_end: float) -> list[Offset]:
+        """Lease up to ``limit`` messages of a queue whose turn it is, and file the queue if none is in flight."""
+        return self._give(queue, taker, min(limit, run_max), run_end)
 
     def _whose_turn(self, name: int) -> Queue | None:
         """Take a queue out of its round, and return it if any worker may have it."""
@@ -413,7 +455,7 @@ class Dispatcher:
             if self._source.covered_to(offset) <= offset and not self._is_gone(offset):
                 self._source.wanted = min(self._source.wanted, offset)
                 self._claims.append((taker, offset))
-            elif name := self._source.hash_at(offset):
+            elif name := self._name_at(offset):
                 queue = self._load_or_create(name)
                 if queue.worker is not None and queue.worker is not taker:
                     self._rivals.setdefault(name, []).append((taker, offset))
@@ -439,7 +481,7 @@ class Dispatcher:
             queue = self._in_flight.get(offset)
             if queue is None:
                 self.pauses.pop(offset, None)
-                if self._timers and offset >= self._source.log.start and (name := self._source.hash_at(offset)):
+                if self._timers and offset >= self._source.log.start and (name := self._name_at(offset)):
                     self._resume_if_settled(name)
             elif client is None or queue.worker is None or queue.worker.client is client:
                 self._release(queue, offset)
@@ -534,7 +576,7 @@ class Dispatcher:
             self.rescan(Offset(min(offsets)))
             return
         for offset in offsets:
-            if offset >= self._source.log.start and (name := self._source.hash_at(offset)):
+            if offset >= self._source.log.start and (name := self._name_at(offset)):
                 queue = self._load_or_create(name)
                 self._rewind(queue, Offset(offset))
                 if not queue.out:
@@ -544,11 +586,13 @@ class Dispatcher:
     def rescan(self, offset: Offset) -> None:
         """Forget the packed queues and scan again, because any message from ``offset`` on may have been reopened."""
         self.scanned_to = max(min(self.scanned_to, offset, self.settled.floor), self._source.log.start)
-        self._table, self._rounds, self._unplaced, self._timers = QueueTable(), Rounds(), deque(), []
+        self._table, self._rounds, self._unplaced, self._timers = QueueTable(), self._new_rounds(), deque(), []
         for queue in list(self._queues.values()):
             queue.ready = False
             self._rewind(queue, offset)
-            if queue.until_ms:
+            if queue.until_ms == PARKED:
+                queue.until_ms = 0
+            elif queue.until_ms:
                 self._wait(queue, queue.until_ms)
             if not queue.out:
                 self._rest(queue)
@@ -563,8 +607,7 @@ class Dispatcher:
         self.scanned_to = self.too_old = Offset(0)
         self.rescan(Offset(0))
 
-    @staticmethod
-    def _rewind(queue: Queue, offset: Offset) -> None:
+    def _rewind(self, queue: Queue, offset: Offset) -> None:
         queue.known = [one for one in queue.known if one < offset]
         queue.next, queue.more = min(queue.next, offset), True
 
@@ -688,7 +731,28 @@ class Dispatcher:
         queue.until_ms = max(until_ms, 1)
         if not self._timers:
             self._host.schedule()
-        heappush(self._timers, queue.until_ms << _NAME_BITS | queue.name)
+        heappush(self._timers, queue.until_ms << _NAME_BITS | queue.name + _NAME_BIAS)
+
+    def _stir(self, name: int) -> None:
+        """Have a queue filed again by the next ``refresh``. Filing it now could pack an object that a caller uses."""
+        if not self._stirred:
+            self._host.schedule()
+        self._stirred[name] = None
+
+    @contained()
+    def refresh(self) -> None:
+        """Bring ``ready_count`` and ``woken`` up to date."""
+        if not self._broken:
+            self._refresh()
+
+    def _refresh(self) -> None:
+        while self._stirred:
+            stirred, self._stirred = self._stirred, {}
+            for queue in map(self._load_or_create, stirred):
+                if queue.until_ms == PARKED:
+                    queue.until_ms = 0
+                if not queue.out:
+                    self._rest(queue)
 
     # -- time ---------------------------------------------------------------------------------------------------------
 
@@ -699,7 +763,7 @@ class Dispatcher:
             if not self._timers or self._timers[0] >> _NAME_BITS > now_ms:
                 return
             until_ms, name = divmod(heappop(self._timers), 1 << _NAME_BITS)
-            if queue := self._load(name):
+            if queue := self._load(name - _NAME_BIAS):
                 if queue.until_ms == until_ms:
                     queue.until_ms = 0
                 if not queue.out:

@@ -73,7 +73,7 @@ class Inspection(Service):
         if message.queue is None:
             steps = lister.longest(message.most, out_of_time)
         else:
-            steps = lister.one(index.hash_of(message.queue), message.most)
+            steps = lister.one(message.queue, message.most)
         while not part.ended and clock.now() < deadline:
             try:
                 next(steps)

@@ -8,7 +8,7 @@ Invariant: nothing remains of a partition once this node has learned that it no 
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 
 from corgi.base import levels, settled_by
@@ -47,7 +47,7 @@ Ended = Callable[[Partition, int, str], None]
 
 
 class LedPartitions(Service):
-    """Other services register callbacks in ``when_ended``, ``when_reset`` and ``when_ticked`` (every CHECK_S)."""
+    """Other services register callbacks in the ``when_`` lists. ``when_ticked`` is called every CHECK_S."""
 
     def __init__(
         self,
@@ -60,6 +60,7 @@ class LedPartitions(Service):
         self.partitions: dict[tuple[TopicId, int], Partition] = {}
         self.when_ended: list[Ended] = []
         self.when_reset: list[Callable[[GroupConsumers], None]] = []
+        self.when_expired: list[Callable[[GroupConsumers], None]] = []
         self.when_ticked: list[Callable[[float], None]] = []
         self.schedule = delivering.schedule
         self._host = host
@@ -74,6 +75,7 @@ class LedPartitions(Service):
             files,
             Capacity(),
             self._failed,
+            self.when_expired,
         )
         self._unkeyed: dict[GroupId, dict[Partition, Offset]] = {}  # plain topics, and their ends when last applied
         self._paused: dict[tuple[TopicId, int], float] = {}
@@ -242,8 +244,7 @@ class LedPartitions(Service):
     def applied(self, group: PaxosGroup) -> None:
         changed = group.machine.settled.changed
         if changed.sets or changed.reset:
-            for key in changed.sets:
-                self.find_consumers(key)
+            self._update_sets(changed.sets)
             for work in filter(None, map(self.find_consumers, changed.reset)):
                 for reset in self.when_reset:
                     reset(work)
@@ -263,6 +264,12 @@ class LedPartitions(Service):
                 elif part.log.end != end:
                     unkeyed[part] = part.log.end
                     part.grown()
+
+    def _update_sets(self, keys: Iterable[SettledKey]) -> None:
+        for key in keys:
+            work = self.find_consumers(key)
+            if work is not None and work.dispatch.settled.controls is not work.dispatch.controls:
+                work.schedule()
 
     def _await_sessions(self, group: PaxosGroup, key: SettledKey) -> None:
         """Start the timeouts of a consumer group's sessions, which may have died with an earlier leader."""

@@ -13,12 +13,13 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Callable, Collection, Container, Generator, Iterable, Iterator
 from functools import partial
-from itertools import islice
+from itertools import filterfalse, islice
 
 from corgi.base import settled_by
 from corgi.base.errors import BY_CODE, BY_NUMBER
 from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.broker.key_index.census import open_counts, open_offsets
+from corgi.broker.key_index.names import is_keyless
 from corgi.broker.queues.dead_letters import EXPIRED, DeadLetters, portion
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
@@ -231,7 +232,7 @@ class Limits(Service):
             if len(names):
                 counts[0] += last_count if names[0] == last_name else 0
                 last_name, last_count = int(names[-1]), int(counts[-1])
-                found.update(dict.fromkeys(names[counts > length_max].tolist()))
+                found.update(dict.fromkeys(filterfalse(is_keyless, names[counts > length_max].tolist())))
             if len(found) >= limit:
                 break
             yield
@@ -248,8 +249,9 @@ class Limits(Service):
             oldest += offsets[: max(limit + HELD_MAX - len(oldest), 0)]
             length += len(offsets)
             yield
-        in_flight = set(dispatch.in_flight_of(name))
-        waiting = [Offset(offset) for offset in oldest if offset not in in_flight and not dispatch.settled.has(offset)]
+        waiting = [
+            Offset(offset) for offset in oldest if not (dispatch.holder_of(offset) or dispatch.settled.has(offset))
+        ]
         surplus = min(length - (len(oldest) - len(waiting)) - length_max, limit)
         return dispatch.withhold(waiting[: max(surplus, 0)], self._until_ms())
 

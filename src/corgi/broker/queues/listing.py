@@ -36,9 +36,14 @@ class Lister:
         self._end = end
         self._worker_of = worker_of
 
-    def one(self, name: int, limit: int) -> Generator[None, None, Listing]:
-        """Describe one queue, with up to ``limit`` of its next messages."""
-        offsets = yield from self._next_offsets(name, limit)
+    def one(self, key: bytes, limit: int) -> Generator[None, None, Listing]:
+        """Describe the queue of one key, with up to ``limit`` of its next messages, highest priority first."""
+        offsets: list[int] = []
+        names = self._index.names_of_key(key)
+        for name in names:
+            if len(offsets) < limit:
+                offsets += yield from self._next_offsets(name, limit - len(offsets))
+        name = next(filter(self._worker_of, names), names[0])
         return Listing(1, (self._info(name, len(offsets), offsets),) if offsets else ())
 
     def longest(self, limit: int, out_of_time: Callable[[], bool]) -> Generator[None, None, Listing]:

@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
+from functools import partial
 from typing import Any, NamedTuple, Protocol, cast
 
 from corgi.base.errors import CorgiError
-from corgi.base.ids import Ballot, GroupId
+from corgi.base.ids import Ballot, GroupId, Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.runs import Run
 from corgi.broker.queues.batch_cache import BatchCache
 from corgi.broker.queues.containment import contained
-from corgi.broker.queues.dispatcher import Dispatcher, Taker
+from corgi.broker.queues.controlled import ControlledDispatcher
+from corgi.broker.queues.dispatcher import Taker
 from corgi.broker.queues.queue_files import QueueFiles
 from corgi.broker.queues.sources import Source, Unkeyed
 from corgi.broker.service.host import ServiceHost
@@ -52,6 +54,7 @@ class Shared(NamedTuple):
     files: QueueFiles
     capacity: Capacity
     failed: Callable[[Partition, Exception], None]
+    when_expired: list[Callable[[GroupConsumers], None]]
 
 
 class GroupConsumers:
@@ -77,7 +80,7 @@ class GroupConsumers:
     def __init__(self, part: Partition, name: str, settled: Settled) -> None:
         self.part = part
         self.name = name
-        self.dispatch = Dispatcher(part.source, settled, self)
+        self.dispatch = ControlledDispatcher(part.source, settled, self)
         self.workers: dict[tuple[str, int | None], Consumer] = {}
         self.absent: dict[str, float] = {}
         self.confirmed: dict[str, float] = {}
@@ -112,13 +115,28 @@ class GroupConsumers:
         if self.absent or dispatch.blocked:
             self.part.following[self] = None
             return
+        dispatch.refresh()
         woken, dispatch.woken = dispatch.woken, {}
+        if dispatch.rotates:
+            self._wake_idle()
         for taker in woken:
             self.part.wake(cast("Consumer", taker))
-        for _ in range(min(len(self.idle), dispatch.ready_count)):
+        if self.idle and not dispatch.rotates:
+            self._wake_idle()
+
+    def _wake_idle(self) -> None:
+        ready = self.dispatch.ready_count
+        for _ in range(min(len(self.idle), ready and ready + self.dispatch.spare)):
             consumer = next(iter(self.idle))
             del self.idle[consumer]
             self.part.wake(consumer)
+
+    def expire(self, offsets: Sequence[Offset]) -> None:
+        """Have these messages settled instead of delivered, because they are past their expiry time."""
+        self.dispatch.expire(offsets)
+        self.schedule()
+        for expired in self.part.shared.when_expired:
+            self.part.shared.host.later(partial(expired, self))
 
     def scan(self) -> bool:
         """Scan for ready queues if any consumer takes from all of them. Return whether there may be more."""
@@ -139,6 +157,10 @@ class GroupConsumers:
     @property
     def packing(self) -> bool:
         return self.part.shared.capacity.packing
+
+    @property
+    def takers(self) -> int:
+        return self.pooled + len(self.shares)
 
     def steady_ms(self) -> int:
         return int(self.part.shared.host.clock.now() * 1000)

@@ -25,6 +25,7 @@ from corgi.base.records import read_batch
 from corgi.broker.key_index.census import open_offsets
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
 from corgi.broker.key_index.indexer import RECORD_COST, Indexer
+from corgi.broker.key_index.names import is_keyless
 from corgi.broker.key_index.runs import Run
 from corgi.broker.key_index.service import TICK_S, KeyIndexes
 from corgi.broker.queues.batch_cache import BatchCache, StoredBatch
@@ -278,6 +279,8 @@ class QueueFiles(Service):
 
     def _choose(self, indexer: Indexer) -> None:
         """Start a copy of each long, thin queue. The copy ends at once if the queue has no backlog."""
+        if indexer.index.priorities > 1:  # only readers use the files, and such a topic has none
+            return
         log, floor = indexer.index.log, self.slowest(indexer)[0].floor
         counts: Counter[int] = Counter()
         for footer in [run.footer for run in indexer.index.runs if run.end > floor]:
@@ -285,8 +288,8 @@ class QueueFiles(Service):
                 if count * THIN_RATIO <= footer.count and count * footer.keys >= OUTLIER_RATIO * footer.count:
                     counts[queue] += count
         for queue, count in counts.most_common(FILES_MAX):
-            wanted = count >= LONG_MESSAGES and queue != UNREADABLE and (log, queue) not in self._files
-            if wanted and len(self._files) < FILES_MAX:
+            wanted = count >= LONG_MESSAGES and queue != UNREADABLE and not is_keyless(queue)
+            if wanted and (log, queue) not in self._files and len(self._files) < FILES_MAX:
                 self._serial += 1
                 name = f"{log.topic}-{log.partition}-{self._serial}.queue"
                 self._files[log, queue] = QueueFile(self, indexer, queue, name)

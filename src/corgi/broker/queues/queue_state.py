@@ -11,6 +11,7 @@ from corgi.base.ids import Offset
 SHARDS = 512
 NO_OFFSET = Offset(-1)
 CAREFUL_MAX = 127
+PARKED = 2**62  # as ``Queue.until_ms``: the queue waits for an event, without a timer
 
 # A packed queue is its next offset, shifted left by _OFFSET_SHIFT, with ``careful`` and these flags in the low bits.
 _MORE, _READY, _HEAD, _CLEARED = 1, 2, 4, 8
@@ -40,7 +41,9 @@ class Taker(Protocol):
 class Queue:
     """A queue that has unsettled messages or a reader."""
 
-    __slots__ = ("careful", "cleared", "known", "more", "name", "next", "out", "reader", "ready", "until_ms", "worker")
+    __slots__ = (
+        "careful", "cleared", "known", "more", "name", "next", "out", "parent", "reader", "ready", "until_ms", "worker",
+    )  # fmt: skip
 
     def __init__(self, name: int, next_: int, *, more: bool) -> None:
         self.name = name
@@ -54,6 +57,7 @@ class Queue:
         self.cleared = NO_OFFSET  # this message need not wait for the time in the retry table
         self.careful = 0  # this many messages are delivered one by one, because a worker died
         self.ready = False  # it is waiting for its turn
+        self.parent = 0  # the name of a single's unordered queue, or 0 if it is not known; see ``unordered``
 
     @property
     def head(self) -> Offset:

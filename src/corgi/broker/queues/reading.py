@@ -12,12 +12,14 @@ from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, parse_h
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, Slot
+from corgi.base.limits import MIB
 from corgi.broker.queues.batch_cache import StoredBatch, for_delivery
 from corgi.broker.queues.partition import GroupConsumers
 from corgi.delivery.values import Waiter
 from corgi.state.index import Entry, PartitionLog
 
 AHEAD_MESSAGES = 100  # values are read ahead for this many messages
+EXPIRED_BYTES_MAX = MIB  # of the batches in which one call finds expired messages
 
 
 class Picked:
@@ -43,13 +45,16 @@ class Picked:
 def pick(at: GroupConsumers, taken: list[Offset], waiter: Waiter, bytes_max: int, queue: int | None = None) -> Picked:
     """Read about ``bytes_max`` of these ascending offsets, and remove those from the list.
 
-    Offsets that hold nothing to deliver are removed too, and are released. ``queue``: all are messages of this queue.
+    Offsets that hold nothing to deliver, or an expired message, are removed too, and are released. ``queue``: all are
+    messages of this queue.
     """
     reader = _Reader(at, taken, waiter)
     picked = reader.picked
     try:
-        while taken and picked.size < bytes_max and not picked.waiting:
+        while taken and picked.size < bytes_max and not picked.waiting and reader.expired_bytes < EXPIRED_BYTES_MAX:
             reader.next_batch(queue)
+        if reader.expired_bytes:
+            taken[:] = filter(at.dispatch.taker_of, taken)
     except CorgiError as error:
         picked.error = CorgiError(error.code, f"message {taken[0]} cannot be read: {error.message}")
     except Exception as error:  # noqa: BLE001 - see ``containment``
@@ -64,6 +69,8 @@ class _Reader:
         self._part = at.part
         self._taken = taken
         self._waiter = waiter
+        self._expiring = bool(taken) and at.part.index is not None and at.part.index.may_expire(taken[0], taken[-1] + 1)
+        self.expired_bytes = 0
 
     def next_batch(self, queue: int | None) -> None:
         log, offset = self._part.log, self._taken[0]
@@ -86,10 +93,18 @@ class _Reader:
         offsets = self._taken[: self._before(batch.offsets[-1] + 1)] if batch.offsets else []
         positions = batch.positions(offsets)
         count = next((i for i, offset in enumerate(offsets) if offset not in positions), len(offsets))
-        if count:
-            self.picked.add(batch.cut(list(positions.values())[:count]), batch.base, batch.epoch, offsets[:count])
-            del self._taken[:count]
+        sent = self._unexpired(batch, offsets[:count]) if self._expiring else offsets[:count]
+        if sent:
+            self.picked.add(batch.cut([positions[offset] for offset in sent]), batch.base, batch.epoch, sent)
+        del self._taken[:count]
         return count > 0
+
+    def _unexpired(self, batch: StoredBatch, offsets: list[Offset]) -> list[Offset]:
+        """Expire the messages whose time has passed, and return those that are still in flight afterwards."""
+        if expired := batch.expired(offsets, self._at.wall_ms()):
+            self._at.expire(expired)
+            self.expired_bytes += batch.size
+        return list(filter(self._at.dispatch.taker_of, offsets)) if self.expired_bytes else offsets
 
     def _from_memory(self, queue: int, entry: Entry) -> bool:
         part = self._part
@@ -125,7 +140,7 @@ class _Reader:
             if part.log.transactions is not None and self._is_hidden(data, entry):
                 self._discard(count)
                 return
-            if count == entry.records == parse_header(data).record_count:
+            if count == entry.records == parse_header(data).record_count and not self._expiring:
                 self.picked.add(data, entry.base_offset, entry.epoch, self._taken[:count])
                 del self._taken[:count]
                 return

@@ -24,6 +24,16 @@ class Rounds:
         self._buckets: list[array[int]] = []  # the rest of this round, last first
         self._next: dict[int, array[int]] = {}
 
+    @property
+    def competing(self) -> int:
+        return self.count
+
+    def select(self, limit: int) -> int:
+        """Return ``limit``: there is only one priority. See ``PriorityRounds``."""
+        return limit
+
+    def served(self, count: int) -> None: ...
+
     def add(self, name: int, head: int) -> None:
         """Add a queue to the next round. ``head`` is the offset of its next message, or NEW."""
         bucket = self._next.get(head >> BUCKET_BITS)

@@ -87,6 +87,9 @@ class WorkerSessions(Service):
 
     def _attach(self, part: Partition, client: ClientSession, message: q.Work, answer: Attached) -> None:
         index = index_of(part)
+        if message.queue is not None and index.priorities > 1:
+            text = "a single queue cannot be read in a topic with priorities"
+            raise CorgiError("invalid-argument", text, hint="use mq.run or mq.receiver, which take from all queues")
         queue = None if message.queue is None else index.hash_of(message.queue)
         session = message.session or message.worker
         attachment = Attachment(client, message.number, message.room, message.session_ms, session)

@@ -90,6 +90,8 @@ class Acquisition:
         if work.dispatch.ready_count < wanted and work.scan():
             work.part.wake(work.part)
         offered = sorted(work.dispatch.take(share, wanted))
+        if offered and work.dispatch.spare:
+            work.wake_consumers()
         exhausted = {offset for offset in offered if share.deliveries(offset) >= settings.attempts}
         if exhausted:
             self._dead_letters.bury(work, {NEVER_ACKNOWLEDGED: list(exhausted)})

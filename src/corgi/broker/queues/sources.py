@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Protocol
 
 from corgi.base.ids import Offset
@@ -13,6 +14,9 @@ class Source(Protocol):
 
     log: PartitionLog
     wanted: Offset
+    priorities: int
+
+    def hashes_of(self, keys: Sequence[bytes]) -> list[int]: ...
 
     def covered_to(self, offset: int) -> Offset: ...
 
@@ -29,6 +33,10 @@ class Unkeyed:
     def __init__(self, log: PartitionLog) -> None:
         self.log = log
         self.wanted = log.end
+        self.priorities = 1
+
+    def hashes_of(self, keys: Sequence[bytes]) -> list[int]:
+        return []
 
     def covered_to(self, offset: int) -> Offset:
         return Offset(max(offset, self.log.end))

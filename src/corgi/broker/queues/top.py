@@ -17,6 +17,7 @@ from corgi.base.errors import BY_NUMBER, OK
 from corgi.base.ids import Offset
 from corgi.base.ports import ClientSession
 from corgi.broker.key_index.index import UNREADABLE, KeyIndex
+from corgi.broker.key_index.names import is_keyless
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.lookup import Found, Lookup
 from corgi.broker.queues.partition import Partition
@@ -93,7 +94,8 @@ class Heat:
     def hottest(self, limit: int) -> list[tuple[int, int]]:
         """Return (name, messages received) of the busiest queues."""
         counts = self._before.counts + self._now.counts
-        del counts[UNREADABLE]
+        for name in [name for name in counts if name == UNREADABLE or is_keyless(name)]:
+            del counts[name]
         return counts.most_common(limit)
 
     def newest(self, names: Iterable[int]) -> dict[int, Offset]:

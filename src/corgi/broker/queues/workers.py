@@ -146,6 +146,8 @@ class Worker:
         self._taken = sorted(at.dispatch.take(self, credit))
         if not self._taken and self.queue is None:
             at.idle[self] = None
+        elif at.dispatch.spare:
+            self._pass_on_wakeup()
 
     def _send(self, turn: Turn) -> None:
         tries = self.at.dispatch.settled.tries
@@ -161,4 +163,6 @@ class Worker:
             self._given += len(sent)
             self._size += (picked.size / len(sent) - self._size) / 2
             turn.spend(len(picked.lengths) + FRAME_BATCHES, picked.size)
-            self.client.push(Taken(self.attachment.number, tuple(picked.lengths), attempts, orphans), picked.buffers)
+            unordered = self.at.dispatch.unordered_keys_of(sent)
+            taken = Taken(self.attachment.number, tuple(picked.lengths), attempts, orphans, (), unordered)
+            self.client.push(taken, picked.buffers)

@@ -8,15 +8,17 @@ clients retry. "unknown-topic" is only for ids that were deleted or can never ha
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from functools import partial
 from typing import NamedTuple
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, TopicId
 from corgi.base.murmur2 import KeyedPartitions
 from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.service import Service
 from corgi.state.index import PartitionLog
-from corgi.state.settings import batch_bytes_max, compacted, has_delays, has_queues
+from corgi.state.settings import batch_bytes_max, compacted, has_delays, has_queues, priorities
 from corgi.state.topics import Topics
 
 IDS_AHEAD_MAX = 100_000  # an id this far above the known ones cannot be a topic that is merely new
@@ -31,6 +33,8 @@ class PartitionRoute(NamedTuple):
         keyed: Every record needs a key.
         queues: If the topic has queues, maps a key to the partition of its queue.
         delays: If the topic accepts delay headers, the clock for them (ms since 1970).
+        priorities: The number of priorities.
+        check_keyless: If the topic has queues, raises CorgiError unless the feature level allows records without a key.
     """
 
     group: GroupId
@@ -39,6 +43,8 @@ class PartitionRoute(NamedTuple):
     queues: KeyedPartitions | None = None
     partition: int = 0
     delays: Callable[[], int] | None = None
+    priorities: int = 1
+    check_keyless: Callable[[], None] | None = None
 
 
 class PartitionRouter(Service):
@@ -106,11 +112,18 @@ class PartitionRouter(Service):
             return PartitionRoute(group, log.batch_bytes_max, compacted(log.config))
         queues = self._queues.setdefault(topic, KeyedPartitions(found.partitions)) if has_queues(found.config) else None
         delays = self._host.wall_ms if has_delays(found.config) else None
-        route = PartitionRoute(group, batch_bytes_max(found.config), compacted(found.config), queues, partition, delays)
+        route = PartitionRoute(
+            group, batch_bytes_max(found.config), compacted(found.config), queues, partition, delays,
+            priorities(found.config), None if queues is None else partial(self._check_keyless, group),
+        )  # fmt: skip
         if len(self._routes) >= ROUTES_MAX:
             self._routes.clear()
         self._routes[topic, partition] = route
         return route
+
+    def _check_keyless(self, group: GroupId) -> None:
+        what = "messages without a key in a topic with queues"
+        self._host.require_level(self._host.groups[group].level, levels.JOB_QUEUES, what)
 
     def _ahead_of_meta(self, topic: TopicId, partition: int) -> PartitionRoute:
         topics = self.topics

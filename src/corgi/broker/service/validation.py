@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, parse_header
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
+from corgi.base.job_headers import check_job_headers
 from corgi.base.murmur2 import KeyedPartitions
 from corgi.base.records import iter_batch, read_batch
 from corgi.broker.service.delay_headers import check_undelayed
@@ -46,7 +47,7 @@ def check_writable(
         header = parse_header(batch)
         if header.attributes & ATTRIBUTE_TRANSACTIONAL:
             raise CorgiError("invalid-record", "a topic with queues does not accept transactions across Paxos groups")
-        _check_queues(records, header.base_offset, route.queues, route.partition, placed=placed)
+        _check_queues(records, header.base_offset, route.queues, route, placed=placed)
     if route.delays is not None and not later:
         check_undelayed(batch, parse_header(batch), route.delays(), records)
     return records
@@ -59,17 +60,22 @@ def _check_keys(records: Iterable[DecodedRecord]) -> None:
 
 
 def _check_queues(
-    records: list[DecodedRecord], first: int, queues: KeyedPartitions, partition: int, *, placed: bool
+    records: list[DecodedRecord], first: int, queues: KeyedPartitions, route: PartitionRoute, *, placed: bool
 ) -> None:
-    """Check that each record has a key, and is in the partition in which readers look for that key's queue."""
+    """Check each record's priority and expiry, and that it is in the partition of its key's queue."""
+    partition, keyless = route.partition, False
     for expected, record in enumerate(records, first):
         if record.offset != expected:  # consumers would settle another message than the one they handled
             raise CorgiError("invalid-record", "the offset deltas of a batch must count up from 0")
+        if record.headers:
+            check_job_headers(record.headers, route.priorities)
         if record.key is None:
-            raise CorgiError("invalid-record", "the topic has queues, but a record has no key to name its queue")
-        if not placed and queues[record.key] != partition:
+            keyless = True
+        elif not placed and queues[record.key] != partition:
             raise CorgiError(
                 "invalid-record",
                 f"the queue of the key {record.key[:40]!r} is in partition {queues[record.key]}, not {partition}:"
                 " configure the client to partition by murmur2 (librdkafka: partitioner=murmur2_random)",
             )
+    if keyless and route.check_keyless is not None:
+        route.check_keyless()

@@ -37,6 +37,7 @@ from corgi.state.settings import (
     has_queues,
     in_memory,
     own_replicas,
+    priorities,
 )
 from corgi.state.topics import Topic, TopicRecord, Topics, created_id, default_anchor, encode_topic_record
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic, TopicInfo
@@ -378,6 +379,9 @@ class Administration(Service):
                 raise CorgiError(
                     "invalid-argument", f"the queues setting of {topic.name!r} cannot be changed after its creation"
                 )
+            if priorities(config) != priorities(topic.config):
+                what = f"the priorities of {topic.name!r} cannot be changed after its creation"
+                raise CorgiError("invalid-argument", what)
             check_compatible(config)
             check_letter_limit(topic.name, config)
             if has_queues(config) and partitions != topic.partitions:

@@ -29,6 +29,7 @@ PASSED = "the committed offset moved past the message; no acknowledgement is rec
 _EXPLANATIONS = {
     settled_by.LIMITS: "its queue exceeded queue_messages_max or queue_age_ms",
     settled_by.RETENTION: "retention deleted it before it was acknowledged",
+    settled_by.EXPIRY: "no worker received it before its expiry time",
     settled_by.SKIPPED: "there was nothing to deliver",
     settled_by.RESET: "the consumer group was reset past the message",
 }

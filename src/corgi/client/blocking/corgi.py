@@ -44,6 +44,7 @@ from corgi.client.prepared import Check, OpenTransaction
 from corgi.client.prepared import Prepared as AsyncPrepared
 from corgi.client.publish.atomic import Atomic as AsyncAtomic
 from corgi.client.publish.atomic import AtomicReceipt
+from corgi.client.publish.job_options import Expiry
 from corgi.client.publish.publishing import DelayedPublishOptions, Item, Key, PublishOptions, Value
 from corgi.client.publish.receipts import Outcomes, PendingReceipt
 from corgi.client.timers import Timer as AsyncTimer
@@ -146,6 +147,8 @@ class Topic(Generic[V]):
         timestamp: Time | None = None,
         partition: int | None = None,
         acks: Acks = "quorum",
+        priority: int | None = None,
+        expires: Expiry | None = None,
     ) -> Pending:
         publish = partial(
             self._topic.publish_nowait,
@@ -155,6 +158,8 @@ class Topic(Generic[V]):
             timestamp=timestamp,
             partition=partition,
             acks=acks,
+            priority=priority,
+            expires=expires,
         )
         return Pending(self._thread, self._thread.call_sync(publish))
 
@@ -254,6 +259,8 @@ class Corgi:
         timestamp: Time | None = None,
         partition: int | None = None,
         acks: Acks = "quorum",
+        priority: int | None = None,
+        expires: Expiry | None = None,
     ) -> Pending:
         """Publish without waiting. Each call costs a thread switch, so use `publish_many` for high volume."""
         pending = self._thread.call_sync(
@@ -265,6 +272,8 @@ class Corgi:
                 timestamp=timestamp,
                 partition=partition,
                 acks=acks,
+                priority=priority,
+                expires=expires,
             )
         )
         return Pending(self._thread, pending)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
+from types import EllipsisType
 from typing import NamedTuple, Unpack
 
 from corgi.client import corgi as asynchronous
@@ -12,6 +13,7 @@ from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.groups import GroupDescription, GroupSummary, ResetTo
 from corgi.client.messages import Message, NodeDescription, TopicDescription
 from corgi.client.nodes import INVITE_S, ClusterNode, Plan
+from corgi.client.queue_controls import QueueControls, QueueLimits, QueueStats
 from corgi.client.queues import QueueDescription, QueueList, QueueRates
 from corgi.client.stop_check import StopCheck
 from corgi.client.timers import Timer as AsyncTimer
@@ -88,8 +90,23 @@ class Queues:
     ) -> Sequence[Message[bytes]]:
         return self._thread.call(lambda: self._queues.peek(topic, key, group=group, limit=limit, most=most))
 
-    def purge(self, topic: str, key: str | bytes, *, group: str) -> int:
-        return self._thread.call(lambda: self._queues.purge(topic, key, group=group))
+    def stats(self, topic: str, *, group: str) -> QueueStats:
+        return self._thread.call(lambda: self._queues.stats(topic, group=group))
+
+    def purge(self, topic: str, key: str | bytes | EllipsisType = ..., *, group: str, delayed: bool = True) -> int:
+        return self._thread.call(lambda: self._queues.purge(topic, key, group=group, delayed=delayed))
+
+    def pause(self, topic: str, *, group: str, key: str | bytes | None = None) -> None:
+        self._thread.call(lambda: self._queues.pause(topic, group=group, key=key))
+
+    def resume(self, topic: str, *, group: str, key: str | bytes | None = None) -> None:
+        self._thread.call(lambda: self._queues.resume(topic, group=group, key=key))
+
+    def configure(self, topic: str, *, group: str, **limits: Unpack[QueueLimits]) -> QueueControls:
+        return self._thread.call(lambda: self._queues.configure(topic, group=group, **limits))
+
+    def controls(self, topic: str, *, group: str) -> QueueControls:
+        return self._thread.call(lambda: self._queues.controls(topic, group=group))
 
     def reopen(self, topic: str, partition: int, offsets: Sequence[int], *, group: str) -> None:
         self._thread.call(lambda: self._queues.reopen(topic, partition, offsets, group=group))

@@ -40,6 +40,7 @@ class QueueMessage(Delivered[Any], gc=True):
     """A message of a queue. The garbage collector tracks it, since it and its partition refer to each other."""
 
     followers: Any = None  # the deque of messages that wait behind it in its queue
+    lane: bytes | int = b""  # what names its queue: its key, or its offset if it is leased alone
     ready_since: int = 0
 
 
@@ -90,10 +91,12 @@ class QueuePartition:
         self._release_watchers: list[Watcher] = []
         self._shell = shell
         self._events = events
-        self._followers: dict[bytes, deque[QueueMessage]] = {}  # by key, for each queue that has a head here
+        self._followers: dict[bytes | int, deque[QueueMessage]] = {}  # by lane, for each queue that has a head here
         self._acks: dict[int, None] = {}
         self._retries: dict[int, tuple[int, str]] = {}  # delay in ms, and reason
-        self._failed_queues: dict[bytes, int] = {}  # the offset of a failure that the leader has not confirmed
+        self._failed_queues: dict[bytes | int, int] = {}  # the offset of a failure that the leader has not confirmed
+        self._inherited: frozenset[int] = frozenset()  # from an earlier leader, which may have queued them differently
+        self._term: int | None = None
         self._in_flight: frozenset[int] = frozenset()
         self._refused: set[int] = set()
         self._entries_max = ENTRIES_MAX
@@ -119,17 +122,19 @@ class QueuePartition:
         return [Offset(offset) for offset in (*self.open, *unconfirmed)]
 
     def taken(self, message: Taken, payload: memoryview) -> None:
-        tries = dict(message.tries)
+        tries, unordered = dict(message.tries), frozenset(message.unordered)
         self.orphans.update(message.orphans)
         before, at = len(self.open), 0
         for length in message.lengths:
             for record in read_batch(payload[at : at + length], checked=True):
-                self._admit(record, 1 + tries.get(Offset(record.offset), 0))
+                self._admit(record, 1 + tries.get(Offset(record.offset), 0), unordered)
             at += length
         self._events.delivered(self, len(self.open) - before, at)
 
     def attached(self) -> None:
         self.attached_once = True
+        if self._term != self.work.term:
+            self._term, self._inherited = self.work.term, frozenset(self.held())
         term, self._settled_in_term = self._settled_in_term, None
         if self._renew_when_attached or term not in (None, self.work.term):
             self._renew_when_attached = False
@@ -192,24 +197,25 @@ class QueuePartition:
     def advance_queue(self, message: Any) -> None:
         """Release the successor of a settled message."""
         followers = message.followers
-        if self._followers.get(message.key) is not followers:
+        if self._followers.get(message.lane) is not followers:
             return  # the lease was lost
         if followers:
             self._events.reached_head(followers.popleft())
         else:
-            del self._followers[message.key]
+            del self._followers[message.lane]
 
-    def _admit(self, record: Any, attempt: int) -> None:
+    def _admit(self, record: Any, attempt: int, unordered: Collection[int]) -> None:
         key = record.key
-        if record.offset in self.open or key in self._failed_queues:
+        lane = record.offset if key is None or record.offset in unordered else key
+        if record.offset in self.open or lane in self._failed_queues:
             return  # sent before the leader learned of a failure in this queue; it will be redelivered in order
-        followers = self._followers.get(key)
+        followers = self._followers.get(lane)
         first = followers is None
         if followers is None:
-            followers = self._followers[key] = deque()
+            followers = self._followers[lane] = deque()
         message = self.open[record.offset] = QueueMessage(
             self.topic, self.work.spec.partition, record.offset, record.timestamp, key, record.value,
-            tuple(record.headers) if record.headers else (), attempt, self, None, record.value, followers,
+            tuple(record.headers) if record.headers else (), attempt, self, None, record.value, followers, lane,
         )  # fmt: skip
         if first:
             self._events.reached_head(message)
@@ -222,7 +228,7 @@ class QueuePartition:
             dropped.update([message.offset for message in followers])
             followers.clear()
         for message in self.ready:
-            del self._followers[message.key or b""]
+            del self._followers[message.lane]
         self.ready.clear()
         for offset in dropped:
             del self.open[offset]
@@ -238,18 +244,17 @@ class QueuePartition:
         if not self._flush_due:
             self._flush_soon()
 
-    def retry(self, message: Delivered[Any], delay_s: float, reason: str) -> None:
+    def retry(self, message: Any, delay_s: float, reason: str) -> None:
         """Return a leased message, and the rest of its queue, with the next request."""
-        key = message.key or b""
-        for returned in (message, *self._followers.pop(key, ())):
+        for returned in (message, *self._followers.pop(message.lane, ())):
             del self.open[returned.offset]
         self._retries[message.offset] = int(delay_s * 1000), reason[:REASON_MAX]
-        self._failed_queues[key] = message.offset
+        self._failed_queues[message.lane] = message.offset
         self._flush_soon()
 
-    def release(self, message: Delivered[Any], then: Watcher) -> None:
+    def release(self, message: Any, then: Watcher) -> None:
         """Return a leased message, and the rest of its queue, without counting an attempt."""
-        returned = {one.offset for one in (message, *self._followers.pop(message.key or b"", ()))}
+        returned = {one.offset for one in (message, *self._followers.pop(message.lane, ()))}
         for offset in returned:
             del self.open[offset]
         self.orphans -= returned
@@ -337,7 +342,8 @@ class QueuePartition:
                 if self.watchers:
                     self._report(partial, CorgiError("offset-out-of-range", "the message is no longer stored"))
                     self._report(offsets, error)
-                if error is not None or partial or (retries and self.work.number != number):
+                unsure = retries and (self.work.number != number or not self._inherited.isdisjoint(retries))
+                if error is not None or partial or unsure:
                     self._shell.core.queue_workers.renew(self.work)
                 else:
                     self._acknowledged(number, term)

@@ -11,7 +11,6 @@ recorded, the transaction also moves those other letters to the end of their par
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from hashlib import sha256
 from typing import NamedTuple
 
 import msgspec
@@ -19,9 +18,10 @@ import msgspec
 from corgi.base import dead_letters as letters
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
+from corgi.base.job_headers import EXPIRES_AT
 from corgi.base.offset_ranges import committed, difference
 from corgi.base.records import RecordFields, encode_batch
-from corgi.client.arguments import NAME_MAX, group_name, topic_name
+from corgi.client.arguments import group_name, topic_name
 from corgi.client.consume.dead_letters import publish_batch
 from corgi.client.consume.replay import replay, replay_pieces
 from corgi.client.core.progress import RANGES_MAX, Progress
@@ -94,9 +94,7 @@ class Redrive:
         self._topic = topic_name(topic)
         self._group = group_name(group)
         self._dead_topic = letters.dead_topic(topic, group)
-        self._bookkeeper = f"{group}.replay"
-        if len(self._bookkeeper) > NAME_MAX:
-            self._bookkeeper = f"{group[:200]}-{sha256(group.encode()).hexdigest()[:32]}.replay"
+        self._bookkeeper = letters.bookkeeper(group)
 
     async def unresolved(self) -> AsyncIterator[Letter]:
         """Yield the letters that have not been replayed, retried or dropped."""
@@ -213,7 +211,9 @@ class Redrive:
             if original is None or (original.key is None and route.needs_key):
                 failed.append(letter)
                 continue
-            headers = [header for header in original.headers if header[0] not in letters.OWN]
+            headers = [
+                header for header in original.headers if header[0] not in letters.OWN and header[0] != EXPIRES_AT
+            ]
             fields = (original.key, original.value, headers, int(self._shell.wall() * 1000))
             partition = _partition_for(route, letter, original.key)
             atomic = two_phases or route.groups[partition] == dead.groups[letter.partition]

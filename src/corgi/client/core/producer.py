@@ -10,6 +10,7 @@ from collections.abc import Callable, Sequence
 
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
+from corgi.base.job_headers import check_job_headers
 from corgi.base.limits import KIB
 from corgi.base.records import RECORD_OVERHEAD_MAX, BatchBuilder, Header, encode_batch
 from corgi.client.core.batch import Identity, Outcome, OutgoingBatch, PartitionQueue
@@ -115,6 +116,8 @@ class Producer:
             headers = _NO_HEADERS
         elif headers:
             size += _headers_bytes(headers)
+            if lane.route.queues:  # a node would reject the whole batch
+                check_job_headers(headers, lane.route.priorities)
         if size > lane.limit:
             self._check_size(lane, key, value, headers, timestamp)
         if key is None and lane.route.needs_key:

@@ -27,7 +27,8 @@ class TopicRoute:
     """The producer's view of a topic. It is replaced when the topic's metadata changes."""
 
     __slots__ = (
-        "available", "batch_bytes_max", "groups", "info", "keyed", "name", "needs_key", "partitions", "queues", "topic",
+        "available", "batch_bytes_max", "groups", "info", "keyed", "name", "needs_key", "partitions", "priorities",
+        "queues", "topic",
     )  # fmt: skip
 
     def __init__(self, info: TopicInfo) -> None:
@@ -39,14 +40,26 @@ class TopicRoute:
         self.keyed = KeyedPartitions(self.partitions)
         self.queues = info.config.get("queues") == "true"
         self.available = info.config.get("availability") == "available"
-        self.needs_key = self.queues or "compact" in info.config.get(_CLEANUP, "")
+        self.needs_key = "compact" in info.config.get(_CLEANUP, "")
+        text = info.config.get("priorities", "")
+        self.priorities = int(text) if text.isdecimal() else 1
         text = info.config.get(_MAX_BATCH_BYTES, "")
         self.batch_bytes_max = int(text) if text.isdecimal() else BATCH_BYTES_DEFAULT
 
     def keyless(self) -> CorgiError:
         """Return the error for a record without a key. A node would reject its whole batch."""
-        what = "has queues" if self.queues else "is compacted by key"
-        return CorgiError("invalid-record", f"the topic {self.name!r} {what}, so every record needs a key")
+        return CorgiError("invalid-record", f"the topic {self.name!r} is compacted by key, so every record needs a key")
+
+    def check_job_options(self, priority: int | None, *, expires: bool) -> None:
+        """Raise "invalid-argument" if the topic cannot honour this priority, or an expiry time."""
+        if expires and not self.queues:
+            raise CorgiError("invalid-argument", f"expires needs a topic with queues, and {self.name!r} has none")
+        if priority and self.priorities == 1:
+            hint = "create the topic with queues=True and priorities=N"
+            raise CorgiError("invalid-argument", f"the topic {self.name!r} has no priorities", hint=hint)
+        if priority and priority >= self.priorities:
+            text = f"the topic {self.name!r} has the priorities 0 to {self.priorities - 1}, not {priority}"
+            raise CorgiError("invalid-argument", text)
 
     def check_key_partition(self, key: bytes, partition: int) -> None:
         """Raise "invalid-record" if the topic has queues and ``partition`` is not the one that this key maps to."""

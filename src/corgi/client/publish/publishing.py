@@ -24,6 +24,7 @@ from corgi.client.core.batch import Outcome
 from corgi.client.core.options import QUORUM
 from corgi.client.core.producer import Handle, Producer
 from corgi.client.messages import Message, Receipt
+from corgi.client.publish.job_options import Expiry, job_headers
 from corgi.client.publish.receipts import Outcomes, PendingReceipt, receipt_of
 from corgi.client.shell import Shell
 from corgi.client.timers import Timer, Timers
@@ -48,6 +49,8 @@ class DelayedPublishOptions(TypedDict, total=False):
     timestamp: Time | None
     partition: int | None
     timeout: Duration | None
+    priority: int | None
+    expires: Expiry | None
 
 
 class PublishOptions(DelayedPublishOptions, total=False):
@@ -104,6 +107,8 @@ class Publisher:
         timeout: Duration | None = None,
         delay: Duration | None = None,
         deliver_at: Time | None = None,
+        priority: int | None = None,
+        expires: Expiry | None = None,
     ) -> Receipt | Timer:
         """Publish one message and wait until it is stored on the disks of a majority.
 
@@ -122,6 +127,9 @@ class Publisher:
             timeout: A limit for the whole call. It defaults to the client's `publish_timeout`.
             delay: Store the message now, and make it visible after this duration.
             deliver_at: Store the message now, and make it visible at this time.
+            priority: In a topic created with `priorities=N`, from 0 (the default) to N - 1. Higher is sooner.
+            expires: In a topic with queues, an aware datetime or a duration from now. If no worker has received the
+                message by then, it is dropped or dead-lettered.
 
         Returns:
             A `Receipt`, or for a delayed message a `Timer`, which can cancel it.
@@ -132,6 +140,11 @@ class Publisher:
         """
         self._shell.check_loop()
         timeout_s = 0.0 if timeout is None else seconds(timeout, "timeout")
+        if priority is not None or expires is not None:
+            headers = job_headers(headers, priority, expires)
+            if not self._producer.knows(topic_name(topic)):
+                await self.topic_known(topic)
+            self._check_job_options(topic, priority, expires)
         if delay is not None or deliver_at is not None:
             if acks != "quorum":
                 text = f'a delayed message requires acks="quorum", not {acks!r}'
@@ -174,6 +187,8 @@ class Publisher:
         timestamp: Time | None = None,
         partition: int | None = None,
         acks: Acks = "quorum",
+        priority: int | None = None,
+        expires: Expiry | None = None,
     ) -> PendingReceipt:
         """Publish one message without waiting. The arguments are those of `publish`.
 
@@ -184,6 +199,9 @@ class Publisher:
             CorgiError: `overloaded` if `buffer_bytes` are in flight. Apply backpressure with `await mq.ready()`, either
                 then or periodically.
         """
+        if priority is not None or expires is not None:
+            headers = job_headers(headers, priority, expires)
+            self._check_job_options(topic_name(topic), priority, expires)
         plain = headers is None and timestamp is None and current_trace() is None
         if plain and type(value) is bytes and (key is None or type(key) is bytes):
             mode = QUORUM if acks == "quorum" else acks_number(acks)
@@ -247,6 +265,11 @@ class Publisher:
             await self._wait_for_space(None)
 
     # One item
+
+    def _check_job_options(self, topic: str, priority: int | None, expires: Expiry | None) -> None:
+        route = self._shell.core.routing.topics.get(topic)
+        if route is not None:
+            route.check_job_options(priority, expires=expires is not None)
 
     def _enqueue(
         self,

@@ -29,6 +29,7 @@ from corgi.base.command import Buffer
 from corgi.base.compression import CODECS
 from corgi.base.errors import INVALID_RECORD, OUT_OF_ORDER_SEQUENCE, TRANSACTION_FENCED, CorgiError
 from corgi.base.ids import GroupId, TopicId
+from corgi.base.job_headers import are_valid
 from corgi.base.ports import Message
 from corgi.base.records import read_batch
 from corgi.broker.service.bounds import REQUEST_BATCHES_MAX
@@ -223,13 +224,15 @@ def _fault(batch: memoryview | None, version: int) -> Code:
 
 
 def _refused_records(context: KafkaContext, batch: _Batch) -> list[int]:
-    """Return the indexes of the records that lack a required key, or otherwise of those with an invalid delay."""
+    """Return the indexes of the records that lack a required key, or otherwise of those with an invalid header."""
     try:
         place = context.services.router.to_write(batch.topic, batch.partition)
     except CorgiError:
         return []
     records = read_batch(batch.data, checked=True)
-    bad = [i for i, record in enumerate(records) if record.key is None and (place.keyed or place.queues is not None)]
+    bad = [i for i, record in enumerate(records) if record.key is None and place.keyed]
+    if place.queues is not None:
+        bad += [i for i, record in enumerate(records) if not are_valid(record.headers, place.priorities)]
     return bad or [i for i, record in enumerate(records) if place.delays is not None and not is_sound(record.headers)]
 
 

@@ -1,0 +1,63 @@
+"""The headers that give a message of a queue topic its priority and its expiry time. Any client can set them.
+
+- ``corgi-priority``: from 0 to the topic's ``priorities`` minus 1. Higher is sooner, and the default is 0.
+- ``corgi-expires-at``: milliseconds since 1970. From then on the message is not delivered to workers.
+
+Both are decimal text, and stay on the message. If a header is repeated, the last one counts.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from corgi.base.errors import CorgiError
+from corgi.base.records import Header
+
+PRIORITY = "corgi-priority"
+EXPIRES_AT = "corgi-expires-at"
+PRIORITIES_MAX = 16
+_DIGITS_MAX = 15  # enough for any representable date
+
+
+def priority_of(headers: Iterable[Header]) -> int:
+    """Return the priority in these headers, or 0 if there is no valid one."""
+    return _last_number(headers, PRIORITY) or 0
+
+
+def expiry_of(headers: Iterable[Header]) -> int | None:
+    """Return the expiry time in these headers in ms since 1970, or None if there is no valid one."""
+    return _last_number(headers, EXPIRES_AT)
+
+
+def check_job_headers(headers: Iterable[Header], priorities: int) -> None:
+    """Raise CorgiError "invalid-record" for an invalid header. A topic without priorities ignores that header."""
+    for name, value in headers:
+        if name == PRIORITY and priorities > 1:
+            priority = _number(value)
+            if priority is None or priority >= priorities:
+                what = f"a number from 0 to {priorities - 1} as decimal text"
+                raise CorgiError("invalid-record", f"the header {name} must be {what}, not {(value or b'')[:40]!r}")
+        elif name == EXPIRES_AT and _number(value) is None:
+            what = "milliseconds since 1970 as decimal text"
+            raise CorgiError("invalid-record", f"the header {name} must be {what}, not {(value or b'')[:40]!r}")
+
+
+def are_valid(headers: Iterable[Header], priorities: int) -> bool:
+    """Return whether ``check_job_headers`` accepts these headers."""
+    try:
+        check_job_headers(headers, priorities)
+    except CorgiError:
+        return False
+    return True
+
+
+def _last_number(headers: Iterable[Header], wanted: str) -> int | None:
+    found = None
+    for name, value in headers:
+        if name == wanted:
+            found = _number(value)
+    return found
+
+
+def _number(text: bytes | None) -> int | None:
+    return int(text) if text and len(text) <= _DIGITS_MAX and text.isdigit() else None

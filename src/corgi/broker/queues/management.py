@@ -1,0 +1,207 @@
+"""Requests that count, purge and control all queues of a partition for one consumer group.
+
+They read the settled set and the timer table, never the key index, so their cost does not depend on the backlog. They
+work before the group has had a worker. A purge or a control then creates its settled set, at the log start.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
+
+import msgspec
+
+from corgi.base import levels, settled_by
+from corgi.base.command import CommandKind, encode_append
+from corgi.base.errors import BY_NUMBER, NOT_LEADER, OK, UNSETTLED
+from corgi.base.ids import DELAY, Offset
+from corgi.base.ports import ClientSession, Message
+from corgi.base.queue_controls import check_change
+from corgi.broker.queues.led_partitions import Answer, LedPartitions
+from corgi.broker.queues.partition import GroupConsumers, Partition
+from corgi.broker.queues.sessions import index_of
+from corgi.broker.queues.settlements import SUBMIT_S
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.service import Handler, Service, plain
+from corgi.state.outcomes import Outcome
+from corgi.state.settled import Settlement
+from corgi.state.timers import encode_ended
+from corgi.wire import queue_messages as q
+
+PURGE_RANGES_MAX = 5_000  # of one request; each message in flight splits a range
+CANCELLED_TOGETHER = 500  # timers in one command
+CANCELLED_MAX = 20_000  # timers in one request
+TIMERS_PER_STEP = 500
+
+
+class Management(Service):
+    """See the module."""
+
+    def __init__(self, host: ServiceHost, led: LedPartitions) -> None:
+        self._host = host
+        self._led = led
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {
+            q.CountQueues: plain(self.count),
+            q.PurgeQueues: plain(self.purge),
+            q.ControlQueues: plain(self.control),
+        }
+
+    def count(self, client: ClientSession, correlation: int, message: q.CountQueues) -> None:
+        def go(part: Partition) -> None:
+            index_of(part)
+            log, settled, work = part.log, self._led.settled(part, message.group), part.works.get(message.group)
+            in_flight = [] if work is None else work.dispatch.in_flight(log.end)
+            running = [offset for offset in in_flight if offset >= log.start and not settled.has(offset)]
+            waiting = settled.count_open(log.start, log.end) - len(running)
+            retrying = len(settled.tries) - sum(map(settled.tries.__contains__, running)) if settled.tries else 0
+            retrying = min(retrying, waiting)
+            delayed = self._host.groups[part.group].machine.timers.by_id.counts.get(log.topic, 0)
+            controls = settled.controls
+            if not message.paused_keys:
+                controls = msgspec.structs.replace(controls, paused_keys=())
+            counts = waiting - retrying, len(running), retrying, delayed
+            _reply(client, correlation, q.CountQueuesReply(OK, "", *counts, controls))
+
+        self._led.with_partition(message.topic, message.partition, go, _answer(client, correlation, q.CountQueuesReply))
+
+    def control(self, client: ClientSession, correlation: int, message: q.ControlQueues) -> None:
+        """Reply once the change is in force."""
+        answer = _answer(client, correlation, q.ControlQueuesReply)
+
+        def go(part: Partition) -> None:
+            index_of(part)
+            self._host.require_level(self._host.groups[part.group].level, levels.JOB_QUEUES, "queue controls")
+            topic = self._host.meta.topics.by_id.get(message.topic)
+            if topic is None:
+                answer(UNSETTLED, "this node does not know the topic yet")
+                return
+            change = msgspec.structs.replace(message.change, partitions=topic.partitions)
+            check_change(change)
+            settlement = Settlement(by=settled_by.worker_label(message.by), controls=change)
+            self._led.write_settlement(part, message.group, settlement, answer)
+
+        self._led.with_partition(message.topic, message.partition, go, answer)
+
+    # -- purging ------------------------------------------------------------------------------------------------------
+
+    def purge(self, client: ClientSession, correlation: int, message: q.PurgeQueues) -> None:
+        answer = _answer(client, correlation, q.PurgeQueuesReply)
+
+        def done(count: int, before: int, more: bool) -> None:
+            _reply(client, correlation, q.PurgeQueuesReply(OK, "", count, Offset(before), more))
+
+        def go(part: Partition) -> None:
+            index_of(part)
+            if message.timers:
+                self._host.steps.run(_TimerPurge(self._host, part, message.before, done, answer).find())
+            else:
+                self._purge_messages(self._led.consumers_of(part, message.group), message, done, answer)
+
+        self._led.with_partition(message.topic, message.partition, go, answer)
+
+    def _purge_messages(self, work: GroupConsumers, message: q.PurgeQueues, done: _Purged, answer: Answer) -> None:
+        """Settle the messages that wait. Those in flight stay, so that their handlers may still retry them."""
+        log, dispatch = work.part.log, work.dispatch
+        if work.absent:
+            answer(UNSETTLED, "the workers of the previous leader have not reported their messages yet")
+            return
+        before = log.end if message.before < 0 else min(message.before, log.end)
+        first, ranges = dispatch.settled.next_open(log.start), []
+        for offset in (*dispatch.in_flight(before), before):
+            if first < offset:
+                ranges.append((first, offset))
+            if first <= offset:
+                first = dispatch.settled.next_open(offset + 1)
+        more, ranges = len(ranges) > PURGE_RANGES_MAX, ranges[:PURGE_RANGES_MAX]
+        if not ranges:
+            done(0, before, False)
+            return
+        end = ranges[-1][1]
+        running = [offset for offset in dispatch.in_flight(end) if offset >= log.start]
+        count = dispatch.settled.count_open(log.start, end) - len(running) + sum(map(dispatch.settled.has, running))
+        dispatch.purging += 1
+
+        def written(error: int, text: str) -> None:
+            dispatch.purging -= 1
+            if not work.part.ended:
+                dispatch.purged()
+            if error:
+                answer(error, text)
+            else:
+                done(count, before, more)
+
+        by = f"{settled_by.PURGE}:{message.by}"
+        self._led.write_settlement(work.part, work.name, Settlement(tuple(ranges), by=by), written)
+
+
+_Purged = Callable[[int, int, bool], None]  # the fields of a PurgeQueuesReply: count, before, more
+
+
+class _TimerPurge:
+    """Cancels a topic's timers in one Paxos group. ``before`` is an offset in `__delay`, or -1 for its end."""
+
+    def __init__(self, host: ServiceHost, part: Partition, before: int, done: _Purged, answer: Answer) -> None:
+        self._host = host
+        self._part = part
+        self._done = done
+        self._answer = answer
+        machine = host.groups[part.group].machine
+        self._before = machine.partitions[DELAY, int(part.group)].end if before < 0 else before
+        self._frozen = machine.timers.by_id.freeze()
+        self._ids: list[bytes] = []
+        self._more = False
+        self._cancelled = 0
+
+    def find(self) -> Iterator[None]:
+        """Collect the timers that are due first, and start cancelling them."""
+        for seen, key in enumerate(self._frozen.in_order((self._part.log.topic,))):
+            if key is not None:
+                id_, timer = self._frozen.decode(key)
+                if timer.offset < self._before:
+                    self._ids.append(id_)
+            if len(self._ids) >= CANCELLED_MAX:
+                self._more = True
+                break
+            if key is None or not seen % TIMERS_PER_STEP:
+                yield
+        self._cancel_next()
+
+    def _cancel_next(self) -> None:
+        group = self._host.groups[self._part.group]
+        if self._part.ended or not group.held:
+            self._answer(NOT_LEADER, "another node leads the partition")
+            return
+        pending, ids = group.machine.timers.by_id, list[bytes]()
+        while self._ids and not ids:
+            ids = [id_ for id_ in self._ids[:CANCELLED_TOGETHER] if id_ in pending]
+            del self._ids[:CANCELLED_TOGETHER]
+        if not ids:
+            self._done(self._cancelled, self._before, self._more)
+            return
+        body = encode_append(DELAY, int(self._part.group), encode_ended(ids, self._host.wall_ms(), cancelled=True))
+        self._host.submit(self._part.group, CommandKind.DATA, body, partial(self._applied, ids), timeout_s=SUBMIT_S)
+
+    def _applied(self, ids: list[bytes], outcome: Outcome) -> None:
+        error = outcome.appends[0].error if outcome.appends else outcome.error
+        if error == UNSETTLED:  # one of them has fired, which refuses the batch; the next request finds the others
+            self._more = True
+        elif error:
+            self._answer(error, outcome.detail)
+            return
+        else:
+            self._cancelled += len(ids)
+        self._cancel_next()
+
+
+def _answer(client: ClientSession, correlation: int, kind: Callable[[int, str], Message]) -> Answer:
+    def answer(error: int, text: str) -> None:
+        _reply(client, correlation, kind(error, text or (BY_NUMBER[error].meaning if error else "")))
+
+    return answer
+
+
+def _reply(client: ClientSession, correlation: int, message: Message) -> None:
+    if not client.closed:
+        client.reply(correlation, message)

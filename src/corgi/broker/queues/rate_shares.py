@@ -1,0 +1,99 @@
+"""Division of a consumer group's rate limit among the partitions of a topic, which may have different leaders.
+
+Every CHECK_S, each leader with a backlog asks the topic's Paxos groups how many messages wait in their partitions. A
+partition gets a share in proportion to its backlog, counted up to a second's worth of messages. So the shares add up
+to the limit wherever the messages are. Until the first answer, and while a group does not answer, all shares are equal.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from functools import partial
+
+import msgspec
+
+from corgi.base.ids import GroupId, TopicId
+from corgi.base.queue_controls import interval_ms
+from corgi.broker.queues.led_partitions import LedPartitions
+from corgi.broker.queues.partition import GroupConsumers
+from corgi.broker.service.answers import QueryKind
+from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.queries import Queries, QueryResults
+from corgi.state.settled import Settled, SettledKey
+
+CHECK_S = 0.2
+TIMEOUT_S = 1.0
+
+
+class BacklogQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """Query for the number of messages that wait for a consumer group in these partitions."""
+
+    topic: TopicId
+    group: str
+    partitions: tuple[int, ...]
+
+
+def _backlogs(group: PaxosGroup, asked: BacklogQuery) -> Iterator[tuple[int, int]]:
+    for partition in asked.partitions:
+        log = group.machine.partitions.get((asked.topic, partition))
+        if log is not None:
+            settled = group.machine.settled.find(SettledKey(asked.group, asked.topic, partition)) or Settled()
+            yield partition, max(settled.count_open(log.start, log.end) - len(settled.tries), 0)
+
+
+BACKLOGS = QueryKind(25, BacklogQuery, tuple[int, int], _backlogs)
+
+
+def shares_of(backlogs: Mapping[int, int], partitions: int, per_second: float) -> list[float]:
+    """Return each partition's fraction of the rate. One without a backlog gets what it would if it had one."""
+    enough = max(per_second, 1)
+    demands = [min(backlogs.get(partition, 0), enough) for partition in range(partitions)]
+    total, idle = sum(demands), demands.count(0)
+    return [demand / total if demand else enough / (total + idle * enough) for demand in demands]
+
+
+class RateShares:
+    """See the module. It runs in the tick of ``LedPartitions``."""
+
+    def __init__(self, host: ServiceHost, led: LedPartitions, queries: Queries) -> None:
+        self._host = host
+        self._led = led
+        self._queries = queries
+        self._asking: set[tuple[TopicId, str]] = set()
+        self._check_at = 0.0
+        led.when_ticked.append(self._tick)
+
+    def _tick(self, now: float) -> None:
+        if now < self._check_at:
+            return
+        self._check_at = now + CHECK_S
+        sharing: dict[tuple[TopicId, str], list[GroupConsumers]] = {}
+        for part in self._led.partitions.values():
+            for work in part.timed:  # a group is timed while its rate limit holds messages back
+                if work.dispatch.controls.rate and work.dispatch.controls.partitions > 1:
+                    sharing.setdefault((part.log.topic, work.name), []).append(work)
+        for key, works in sharing.items():
+            if key not in self._asking:
+                self._ask(*key, works)
+
+    def _ask(self, topic_id: TopicId, group: str, works: list[GroupConsumers]) -> None:
+        topic = self._host.meta.topics.by_id.get(topic_id)
+        if topic is None:
+            return
+        hosted: dict[GroupId, list[int]] = {}
+        for partition in range(topic.partitions):
+            hosted.setdefault(topic.group_of(partition), []).append(partition)
+        questions = {number: BacklogQuery(topic_id, group, tuple(some)) for number, some in hosted.items()}
+        self._asking.add((topic_id, group))
+        self._queries.ask(None, BACKLOGS, questions, TIMEOUT_S, partial(self._answered, (topic_id, group), works))
+
+    def _answered(
+        self, key: tuple[TopicId, str], works: list[GroupConsumers], found: QueryResults[tuple[int, int]]
+    ) -> None:
+        self._asking.discard(key)
+        controls = works[0].dispatch.controls
+        if controls.rate:
+            backlogs = {} if found.errors else dict(found.all())
+            shares = shares_of(backlogs, controls.partitions, 1000 / interval_ms(controls.rate))
+            for work in works:
+                work.dispatch.share_rate(shares[work.part.log.partition])
