@@ -11,6 +11,7 @@ LONG = (
     "test_rolling_upgrade",
     "test_groups_on_three_nodes",
     "test_queues_on_three_nodes",
+    "test_backup_and_restore",
     "test_chaos",
     "test_kafka_failover",
     "test_failover",

@@ -96,7 +96,7 @@ def complaints_about_names(text: str) -> Iterator[str]:
             yield f"names {name}, which is not there"
 
 
-REPLICA_PACKAGES = ("replication", "election", "storage", "recovery", "membership")
+REPLICA_PACKAGES = ("replication", "election", "storage", "recovery", "membership", "backup")
 LED = ("term.group", "part.group", "partition.group")  # of a coordinator's term, and of a queue's partition
 
 

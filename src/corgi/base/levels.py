@@ -37,6 +37,7 @@ LARGE_DEAD_LETTERS = Level(3)  # a dead-letter topic may accept batches slightly
 TRACE_NOTES = Level(3)  # `__checkpoints` records failed attempts, and which messages a commit handled
 NODE_NAMES = Level(3)  # `__meta` binds certificate names to node ids; peers tell a node that it was removed
 JOB_QUEUES = Level(3)  # queue topics accept messages without a key, priorities, and controls of their consumer groups
+BACKUPS = Level(3)  # cuts for backups, and the pause after a restore
 GROUP_SETTINGS = Level(3)  # all of Kafka's group settings, pattern subscriptions and the range assignor
 
 # The peer protocol version of the first release of each level.

@@ -35,6 +35,8 @@ from corgi.base.ports import (
     Snapshots,
     Wal,
 )  # fmt: skip
+from corgi.broker.backup.exports import Exports
+from corgi.broker.backup.service import Backups
 from corgi.broker.context import META_GROUP, NodeContext
 from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.election.gossip import GossipDriver
@@ -113,6 +115,7 @@ class Node(NodeContext):
         self._build_recovery()
         self._build_membership(snapshots)
         self._build_groups(meta_state)
+        self._build_backups()
         self._build_services()
 
     # -- wiring: each part is built after the parts that it calls. Lambdas are the few calls in the other direction. --
@@ -239,9 +242,14 @@ class Node(NodeContext):
             self.groups.append(self._new_group(number, machine, options.first_replicas))
         self.local_groups.here = list(self.groups)
 
+    def _build_backups(self) -> None:
+        exports = Exports(self, self.values, self.disk_space, self.steps)
+        self.applier.on_replaced = exports.state_replaced
+        self.backups = Backups(self, self.submitter, exports, self.linked)
+
     def _build_services(self) -> None:
         services = self.services = Services(self)
-        self.requests: Requests = Requests(services.registered, self.meta, self.count, self.counters)
+        self.requests: Requests = Requests((*services.registered, self.backups), self.meta, self.count, self.counters)
         periodic = (LogTimeCorrector(self, self.timekeeper, self.submitter), services.retention, services.compaction)
         self.maintenance = Maintenance(
             self,
@@ -282,6 +290,7 @@ class Node(NodeContext):
             self.installs,
             self.levels,
             self.gossip,
+            self.backups,
             services.answers,
             services.queries,
         )
@@ -520,6 +529,8 @@ class Node(NodeContext):
         if self.apply_queue.waiting:
             self.flush_again = True  # commands held back by the apply queue go out in the next iteration
         self.apply_queue.flush()
+        if self.backups.busy:
+            self.backups.proceed()
         if self.spread:
             self._send_remote_outcomes()
         later, self._later = self._later, []

@@ -37,6 +37,7 @@ COMMANDS = {
     "user": ("corgi.cli.user:app", "Create credentials for users of the Kafka listeners."),
     "node": ("corgi.cli.node:app", "List, invite, drain, remove and replace the nodes of a cluster."),
     "cluster": ("corgi.cli.cluster:app", "Create a cluster; manage TLS, replica moves and the feature level."),
+    "backup": ("corgi.cli.backup:app", "Take, list, verify, prune and restore backups."),
     "status": ("corgi.cli.status:status", "Show the health of the nodes and Paxos groups."),
     "bench": ("corgi.cli.bench.commands:app", "Measure throughput, latency, failover and memory."),
     "sim": ("corgi.cli.sim:sim", "Run clusters in the deterministic simulator."),
@@ -47,7 +48,7 @@ COMMANDS = {
     "version": ("corgi.cli.version:version", "Show the version."),
 }
 
-_GROUPS = ("topic", "queue", "timer", "group", "tx", "dlq", "user", "node", "cluster", "bench")
+_GROUPS = ("topic", "queue", "timer", "group", "tx", "dlq", "user", "node", "cluster", "backup", "bench")
 STDIN = "/dev/stdin"
 _COMMON = ("-o", "--output", "-c", "--cluster")
 _UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EBADF)

@@ -10,7 +10,8 @@ import re
 import struct
 import sys
 from array import array
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import chain, starmap
 
 import crc32c
 
@@ -72,6 +73,22 @@ def encode_section(kind: int, chunks: Sequence[Buffer]) -> list[Buffer]:
 
 def encode_end(sections: int) -> list[Buffer]:
     return encode_section(END, [_COUNT.pack(sections)])
+
+
+def encode_snapshot(
+    group: GroupId,
+    slot: Slot,
+    ballot: Ballot,
+    sections: Iterable[tuple[int, Sequence[Buffer]]],
+    runs: Iterable[Run] = (),
+) -> Iterator[list[Buffer]]:
+    """Yield a whole snapshot, section by section."""
+    yield [encode_header(group, slot, ballot)]
+    count = 0
+    for section in chain(starmap(encode_section, sections), map(encode_run, runs)):
+        yield section
+        count += 1
+    yield encode_end(count)
 
 
 def encode_run(run: Run) -> list[Buffer]:

@@ -6,6 +6,7 @@ fields may only be appended, and need a default.
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import Annotated, ClassVar
 
 import msgspec
@@ -459,6 +460,36 @@ class HeartbeatReply(Heartbeat, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 98
 
 
+class CutStep(IntEnum):
+    """The steps of a backup's cut."""
+
+    BEGIN = 1  # propose the first barrier and pause writes
+    END = 2  # propose the second barrier and resume writes
+    ABORT = 3  # resume writes and discard the cut
+
+
+class CutRequest(PeerMessage, frozen=True, array_like=True, gc=False):
+    """Asks the leader of ``groups`` to take a step of a cut. Since feature level 3."""
+
+    TYPE: ClassVar[int] = 114
+    cut: Annotated[int, msgspec.Meta(ge=1, le=2**63 - 1)]
+    step: CutStep
+    groups: tuple[GroupId, ...]
+    pause_ms: int
+
+
+class CutReply(PeerMessage, frozen=True, array_like=True, gc=False):
+    """Reports that a step is applied in one group. ``slot`` is that of the first barrier, or 0 if the step failed."""
+
+    TYPE: ClassVar[int] = 115
+    cut: int
+    step: CutStep
+    group: GroupId
+    slot: Slot = Slot(0)
+    paused_us: int = 0
+    added_groups: int = 0  # in group 0: the number of Paxos groups created after the bootstrap
+
+
 class Gossip(PeerMessage, frozen=True, array_like=True, gc=False):
     """A gossip packet, plus the clock and disk fields of a heartbeat."""
 
@@ -499,6 +530,7 @@ PEER_TYPES: dict[int, type[PeerMessage]] = {
         Prepare, Promise, Refuse, LeaderLives, Accept, Accepted, Commit, Forward, ForwardRefused, Learn, Learned,
         Handover, Recall, Remembered, Rejoin, Rejoined, ReadSlot, SlotRead, SnapshotOffer, AskSnapshot, SnapshotPart,
         ReadSlots, SlotsRead, FeatureLevel, Question, Answer, Outcomes, Announce, AskMeta, MetaUpdate, WantLeader,
+        CutRequest, CutReply,
         Heartbeat, PeerHello,
     )
 }  # fmt: skip

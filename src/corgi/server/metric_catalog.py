@@ -52,6 +52,11 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         ),
         "consumer_behind_seconds": MetricInfo("The age of the oldest unacknowledged message.", _CONSUMER),
     },
+    "Backups": {
+        "backup_exports": MetricInfo("Snapshots of Paxos groups that this node keeps for running backups."),
+        "backup_pause_max_seconds": MetricInfo("The longest time for which a backup has paused writes on this node."),
+        "restore_paused_groups": MetricInfo("Paxos groups whose retention and timers are paused after a restore."),
+    },
     "Paxos groups": {
         "group_leading": MetricInfo("1 if this node leads the Paxos group.", _GROUP),
         "group_chosen_slot": MetricInfo("The slot up to which the Paxos group's log is chosen.", _GROUP),

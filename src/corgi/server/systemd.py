@@ -12,7 +12,7 @@ DATA = "/var/lib/corgi"
 USER = "corgi"
 
 _STATE_ROOT = PurePosixPath("/var/lib")
-_HOME_ROOTS = ("/home", "/root", "/run/user")
+_HOME_ROOTS = tuple(f"/{name}" for name in ("home", "root", "run/user"))  # what ProtectHome hides
 _TEMPORARY_ROOTS = ("/tmp", "/var/tmp")
 
 _UNIT = """\

@@ -30,6 +30,7 @@ from corgi.base.ids import (
 from corgi.base.limits import BATCH_BYTES_MAX
 from corgi.base.replica_sets import ReplicaSet
 from corgi.base.tuples import new
+from corgi.state.backups import NO_BACKUPS
 from corgi.state.consumer_groups import ConsumerGroups
 from corgi.state.cursors import SETTLEMENT, Cursors, read_checkpoint
 from corgi.state.index import LIES_ELSEWHERE, Dropped, FrozenLog, Mark, PartitionLog
@@ -83,6 +84,7 @@ class GroupState:
         self.leader_node = 0
         self.leader_ballot = 0
         self.replica_set = ReplicaSet()
+        self.backups = NO_BACKUPS
         self.closed_version = 0  # the highest version of `__meta/0` at which a partition was closed here
         self.producers_expired_below = 0
         self.partitions: dict[tuple[TopicId, int], PartitionLog] = {}
@@ -255,6 +257,7 @@ class GroupState:
         self.log_time_was_ms, self.timeline = other.log_time_was_ms, other.timeline
         self.leader_node, self.leader_ballot = other.leader_node, other.leader_ballot
         self.replica_set = other.replica_set
+        self.backups = other.backups
         self.closed_version = other.closed_version
         self.producers_expired_below = other.producers_expired_below
         self.windows = other.windows

@@ -15,6 +15,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, LeaderEpoch, Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import PARTITIONS_MAX
+from corgi.state.backups import decode_barrier
 from corgi.state.commands import (
     GuardKind,
     decode_cursor_guard,
@@ -349,6 +350,23 @@ def _reconfigure(state: GroupState, _: Buffer) -> Verdict:
     return _DONE
 
 
+def _cut(state: GroupState, body: Buffer) -> Verdict:
+    if state.level < levels.BACKUPS:
+        return _unsupported(CommandKind.CUT)
+    barrier = decode_barrier(body)
+    if barrier is None:
+        return MALFORMED, "a barrier of a cut does not decode"
+    state.backups = state.backups.after(barrier, state.applied)
+    return _DONE
+
+
+def _resume(state: GroupState, _: Buffer) -> Verdict:
+    if state.level < levels.BACKUPS:
+        return _unsupported(CommandKind.RESUME)
+    state.backups = state.backups._replace(paused=False)
+    return _DONE
+
+
 _RULES: dict[int, Callable[[GroupState, Buffer], Verdict]] = {
     CommandKind.EPOCH: _epoch,
     CommandKind.TICK: _nothing,
@@ -362,5 +380,7 @@ _RULES: dict[int, Callable[[GroupState, Buffer], Verdict]] = {
     CommandKind.TRIM_SETTLED: apply_trim_settled,
     CommandKind.LOG_TIME: _log_time,
     CommandKind.BARRIER: _nothing,
+    CommandKind.CUT: _cut,
+    CommandKind.RESUME: _resume,
     CommandKind.RECONFIGURE: _reconfigure,
 }

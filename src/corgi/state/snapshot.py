@@ -26,6 +26,7 @@ from corgi.base.ids import Ballot, GroupId, LeaderEpoch, Offset, Origin, Slot, T
 from corgi.base.levels import Level
 from corgi.base.queue_controls import NO_CONTROLS, Controls
 from corgi.base.replica_sets import ReplicaSet
+from corgi.state.backups import NO_BACKUPS, BackupState
 from corgi.state.blocks import BLOCK_BATCHES, Block
 from corgi.state.consumer_groups import StoredGroup
 from corgi.state.cursors import Cursor, CursorKey
@@ -52,7 +53,7 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 class SectionKind(IntEnum):
-    """Snapshot sections that hold replicated state. The numbers never change. Kinds from 16 up are node-local."""
+    """Snapshot sections that hold replicated state. The numbers never change. Kinds 16 to 19 are node-local."""
 
     STATE = 1  # msgpack: scalars; always the first
     WINDOW = 2  # msgpack: outcomes of one node's commands
@@ -66,6 +67,7 @@ class SectionKind(IntEnum):
     TIMERS = 13  # msgpack: pending timers and ids of finished ones; since levels.DELAYS
     SETTLED = 12  # msgpack: settled sets of topics with queues; since levels.QUEUES
     PRODUCER_NAMES = 14  # msgpack: producer names, oldest first; since levels.PRODUCER_NAMES
+    BACKUPS = 22  # msgpack: recent cuts, and the pause after a restore; since levels.BACKUPS, omitted if empty
     CLUSTER = 15  # msgpack: the replica set and the node records; omitted until either has changed
     LOG_TIME = 11  # msgpack: log time before corrections, and when slots were decided; since levels.LOG_TIME
     BLOCK = 6  # index columns of the preceding partition, little-endian
@@ -157,6 +159,7 @@ class Scalars(NamedTuple):
     level: Level
     log_time: _LogTime
     replica_set: ReplicaSet
+    backups: BackupState
     nodes: View
     windows: list[tuple[int, int, list[Outcome]]]
     topics: list[Topic]
@@ -170,11 +173,18 @@ class Scalars(NamedTuple):
     aborted: list[tuple[TopicId, int, list[Aborted]]]
 
 
+class _Captures(list[Callable[[PartitionLog], None]]):
+    """The ``before_change`` hook of a machine, which serves all its running captures."""
+
+    def __call__(self, log: PartitionLog) -> None:
+        for touched in self:
+            touched(log)
+
+
 class Capture:
-    """A point-in-time view of ``machine``, unaffected by later applies. Only one at a time; call ``end`` when done."""
+    """A point-in-time view of ``machine``, unaffected by later applies. Call ``end`` when done."""
 
     def __init__(self, machine: Machine) -> None:
-        """The machine must be ``quiet``: readers have been notified of all earlier changes."""
         self.slot = machine.applied
         self.ballot = Ballot(machine.leader_ballot)
         self._machine = machine
@@ -188,6 +198,7 @@ class Capture:
             machine.level,
             _LogTime(machine.log_time_was_ms, machine.timeline.marks()),
             machine.replica_set,
+            machine.backups,
             machine.nodes.view,
             [(window.origin, window.settled, list(window.outcomes.values())) for window in machine.windows.values()],
             list(topics.by_name.values()) if topics else [],
@@ -206,11 +217,19 @@ class Capture:
         )  # fmt: skip
         self._left: dict[PartitionLog, None] = dict.fromkeys(machine.partitions.values())
         self._seen: list[FrozenLog] = []
-        machine.before_change = self._touched
+        self._running = machine.before_change if isinstance(machine.before_change, _Captures) else _Captures()
+        self._running.append(self._touched)
+        machine.before_change = self._running
+        if not machine.quiet:  # a partition that has changed in this iteration does not call the hook again
+            for log in [log for log in self._left if log.moved]:
+                self._touched(log)
 
     def end(self) -> None:
         """Stop capturing and release the copies."""
-        self._machine.before_change = None
+        if self._touched in self._running:
+            self._running.remove(self._touched)
+            if not self._running:
+                self._machine.before_change = None
         self._left.clear()
         self._seen.clear()
 
@@ -251,6 +270,8 @@ def _level_sections(scalars: Scalars) -> Iterator[Section]:
         yield SectionKind.LEVEL, [_encode(scalars.level)]
     if scalars.level >= levels.LOG_TIME:
         yield SectionKind.LOG_TIME, [_encode(scalars.log_time)]
+    if scalars.backups != NO_BACKUPS:
+        yield SectionKind.BACKUPS, [_encode(scalars.backups)]
     if scalars.replica_set.slot or scalars.nodes != Nodes().view:
         yield SectionKind.CLUSTER, [_encode((scalars.replica_set, scalars.nodes.encodable()))]
 
@@ -409,6 +430,9 @@ class Restorer:
         self.state.replica_set, nodes = section
         self.state.nodes.commit(nodes)
 
+    def _take_backups(self, section: BackupState) -> None:
+        self.state.backups = section
+
     def _take_log_time(self, section: _LogTime) -> None:
         self.state.log_time_was_ms = section.was_ms
         self.state.timeline = Timeline(section.marks)
@@ -511,6 +535,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.STATE: (_State, Restorer._take_state),
     SectionKind.LEVEL: (int, Restorer._take_level),
     SectionKind.LOG_TIME: (_LogTime, Restorer._take_log_time),
+    SectionKind.BACKUPS: (BackupState, Restorer._take_backups),
     SectionKind.CLUSTER: (tuple[ReplicaSet, View], Restorer._take_cluster),
     SectionKind.WINDOW: (_Window, Restorer._take_window),
     SectionKind.TOPICS: (list[Topic], Restorer._take_topics),

@@ -13,6 +13,7 @@ from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.limits import FRAME_BYTES_MAX, PARTITIONS_MAX
 from corgi.wire import messages as m
+from corgi.wire.backup_messages import BACKUP_CHECKS
 from corgi.wire.delay_bounds import DELAY_CHECKS
 from corgi.wire.delay_messages import PublishLater
 from corgi.wire.group_bounds import GROUP_CHECKS, check_results
@@ -161,6 +162,7 @@ _CHECKS: dict[type[m.WireMessage], Callable[[Any], None]] = {
     m.ListOffsets: _list_offsets,
     m.DeleteRecords: _delete_records,
     LookUpKey: check_lookup,
+    **BACKUP_CHECKS,
     **GROUP_CHECKS,
     **TRANSACTION_CHECKS,
     **QUEUE_CHECKS,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from corgi.wire import backup_messages as b
 from corgi.wire import delay_messages as d
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
@@ -26,6 +27,7 @@ REQUESTS: dict[int, type[m.WireMessage]] = {
         q.FindHotQueues, q.CountQueues, q.PurgeQueues, q.ControlQueues,
         d.PublishLater, d.CancelTimer, d.ListTimers, Spool,
         LookUpKey,
+        b.TakeCut, b.ReadCut, b.ResumeRestored,
         r.FindTogether, r.FindMessages, r.TraceMessages, r.RecordTrace,
         n.ListNodes, n.InviteNode, n.JoinCluster, n.DrainNode, n.RemoveNode, n.SetReplicas, n.PauseMoves,
         DescribeTls,
@@ -46,6 +48,7 @@ REPLIES: dict[int, type[m.WireMessage]] = {
         q.WorkEnded, q.FindHotQueuesReply, q.CountQueuesReply, q.PurgeQueuesReply, q.ControlQueuesReply,
         d.PublishLaterReply, d.CancelTimerReply, d.ListTimersReply, SpoolReply,
         LookUpKeyReply,
+        b.TakeCutReply, b.ReadCutReply, b.ResumeRestoredReply,
         r.FindTogetherReply, r.FindMessagesReply, r.TraceMessagesReply, r.RecordTraceReply,
         n.ListNodesReply, n.JoinClusterReply, n.NodesReply,
         DescribeTlsReply,

@@ -69,11 +69,15 @@ class Release(Service):
         self._host = host
         self._values = values
         self._terms: dict[GroupId, _Term] = {}
+        self._paused: set[GroupId] = set()  # restored groups whose timers wait for an operator to resume them
         self._released = self._late_ms = 0
 
     # -- events -------------------------------------------------------------------------------------------------------
 
     def applied(self, group: PaxosGroup) -> None:
+        if group.id in self._paused and not group.machine.backups.paused:
+            self._paused.remove(group.id)
+            self.leader_changed(group)
         timers = group.machine.timers
         if not timers.added and not timers.renewed:
             return
@@ -89,7 +93,9 @@ class Release(Service):
 
     def leader_changed(self, group: PaxosGroup) -> None:
         self._terms.pop(group.id, None)
-        if group.replica.leading and group.machine.timers.by_id:
+        if group.machine.backups.paused:
+            self._paused.add(group.id)
+        elif group.replica.leading and group.machine.timers.by_id:
             self._terms[group.id] = _Term(self._host.clock.now() + TAKEOVER_DELAY_S)
 
     def value_ready(self) -> None:

@@ -67,7 +67,8 @@ class ProducerExpiry(Service):
         if now - self._even_since < idle_s * EVEN_PART:
             return
         for group in self._host.groups:
-            if group.id not in self._busy and group.replica.leading and group.machine.level >= LEVEL:
+            expires = group.machine.level >= LEVEL and not group.machine.backups.paused
+            if group.id not in self._busy and group.replica.leading and expires:
                 self._busy.add(group.id)
                 self._host.steps.run(self._scan(group))
 

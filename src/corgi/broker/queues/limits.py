@@ -131,7 +131,7 @@ class Limits(Service):
             del self._checks[work]
             self._expire_before(work, Offset(0))
         for group in self._host.groups:
-            if group.replica.leading:
+            if group.replica.leading and not group.machine.backups.paused:
                 for topic, partition in [key for key in group.machine.settled.by_partition if key[0] in limited]:
                     self._led.with_partition(topic, partition, self._check, lambda _error, _text: None)
 

@@ -36,6 +36,7 @@ class Applier:
         self._work = work
         self._leader_changed = leader_changed
         self._meta_applied = meta_applied
+        self.on_replaced: Callable[[GroupId], None] = lambda _: None  # called when a group's state is replaced
         self.scanning = True  # the log is being read at startup: nobody waits for outcomes
         self.changed: set[int] = set()  # groups whose state changed in this iteration
 
@@ -79,6 +80,7 @@ class Applier:
 
     def state_replaced(self, group: Group) -> None:
         """Record that the group's state was replaced, by a peer's snapshot or by an empty state."""
+        self.on_replaced(group.id)
         self.changed.add(group.id)
         self._ctx.flush_again = True
         self._ctx.later(lambda: self._leader_changed(group))

@@ -36,6 +36,7 @@ class Group:
         "held",
         "id",
         "machine",
+        "paused_until",
         "proposals",
         "remote",
         "replica",
@@ -58,6 +59,7 @@ class Group:
         self.slots: SlotTable = values.tables[group]
         self.forwarded = ForwardedCommands(proposals.large_bytes)
         self.remote = RemoteOutcomes()
+        self.paused_until = 0.0  # the leader proposes no commands before this time, because of a backup's cut
         self.awaited_to = Slot(0)  # other nodes wait for outcomes in the slots up to here
 
     @property

@@ -1,7 +1,7 @@
 """Proposing and forwarding of queued commands at the end of an event loop iteration.
 
 The commands from one iteration, and those that waited for the group's window, become the group's next value. A timer
-(``due``) is needed only on high-latency links, where no other event would end the wait.
+(``due``) is needed only on high-latency links and during a backup's cut, where no other event would end the wait.
 """
 
 from __future__ import annotations
@@ -100,6 +100,9 @@ class Outgoing:
 
     def _propose(self, group: Group, tenure: Tenure) -> None:
         ctx = self._ctx
+        if group.paused_until and ctx.clock.now() < group.paused_until:
+            self.due = min(self.due, group.paused_until)
+            return
         if self._apply_queue.behind(group.id):
             return  # the value would only wait in the apply queue
         while (group.forwarded.waiting or group.proposals.queued) and self._may_open(group, tenure):

@@ -9,6 +9,7 @@ from typing import Any
 from corgi.base.command import peek_command, split_commands
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, NodeId
+from corgi.broker.backup.service import Backups
 from corgi.broker.context import NodeContext
 from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.election.gossip import GossipDriver
@@ -36,6 +37,8 @@ from corgi.paxos.messages import (
     AskMeta,
     AskSnapshot,
     Commit,
+    CutReply,
+    CutRequest,
     FeatureLevel,
     Forward,
     ForwardRefused,
@@ -66,7 +69,7 @@ from corgi.paxos.messages import (
 
 _WHERE_ABSENT = frozenset({
     Forward, ForwardRefused, Outcomes, Question, AskSnapshot, ReadSlot, ReadSlots, Rejoin, Rejoined, SnapshotOffer,
-    SnapshotPart,
+    SnapshotPart, CutReply,
 })  # fmt: skip
 SMALL_VALUE_BYTES = 4096  # smaller values are copied, so that they do not keep a receive buffer alive
 EARLY_MAX = 256  # Outcomes messages that wait for a `__meta` update; beyond this, commands are forwarded again
@@ -92,6 +95,7 @@ class PeerDispatch:
         installs: SnapshotInstaller,
         levels: FeatureLevels,
         gossip: GossipDriver,
+        backups: Backups,
         answers: Answers,
         queries: Queries,
     ) -> None:
@@ -143,6 +147,8 @@ class PeerDispatch:
             AskMeta: lambda sender, m, _: self._meta_sync.on_ask(sender, m),
             MetaUpdate: self._meta_update,
             FeatureLevel: lambda sender, m, _: self._levels.on_feature_level(sender, m),
+            CutRequest: lambda sender, m, _: backups.received(sender, m),
+            CutReply: lambda sender, m, _: backups.received(sender, m),
             Question: self._question,
             Answer: self._answer,
             Gossip: lambda sender, m, _: self._gossip.received(sender, m),

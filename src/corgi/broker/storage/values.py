@@ -81,6 +81,7 @@ class Values:
         self._placed: dict[tuple[GroupId, Slot], LogRecord] = {}  # on disk but not yet chosen; the latest write
         self._unplaced = _Unplaced()  # chosen, not yet on disk
         self._uncounted: deque[tuple[GroupId, Dropped, int]] = deque()  # index references to add (+1) or drop (-1)
+        self._pinned: dict[GroupId, list[Dropped]] = {}  # references that are kept for a backup
         self._unheld = 0  # the number of +1 entries in _uncounted
 
     def add_group(self) -> None:
@@ -183,8 +184,21 @@ class Values:
     def applied(self, group: GroupId, slot: Slot, batches: int, dropped: list[Dropped]) -> None:
         """Count references after applying ``slot``: ``batches`` of it entered an index, and ``dropped`` left one."""
         self.tables[group].hold(slot, batches)
-        if dropped:
+        if dropped and group in self._pinned:
+            self._pinned[group] += dropped
+        elif dropped:
             self._uncounted.extend((group, part, -1) for part in dropped)
+
+    def pin(self, group: GroupId) -> None:
+        """Keep the group's values live until ``unpin``, even if they leave its index."""
+        self._pinned.setdefault(group, [])
+
+    def unpin(self, group: GroupId) -> None:
+        self._uncounted.extend((group, part, -1) for part in self._pinned.pop(group, ()))
+
+    def withholds(self, group: GroupId) -> bool:
+        """Return whether a pin keeps batches that have left the group's index."""
+        return bool(self._pinned.get(group))
 
     def begin_from(
         self,
@@ -207,6 +221,7 @@ class Values:
                 del held[key]
         for gone in [gone for gone in self.faulty[group] if gone <= slot]:
             del self.faulty[group][gone]
+        self._pinned.pop(group, None)
         self._uncounted = deque(part for part in self._uncounted if part[0] != group)
         self._uncounted.extend((group, part, 1) for part in index)
         self._unheld = sum(1 for _, _, sign in self._uncounted if sign > 0)

@@ -171,7 +171,7 @@ class Compaction:
 
     def _partitions(self) -> Iterator[tuple[PaxosGroup, PartitionLog]]:
         for group in self._host.groups:
-            if group.replica.leading:
+            if group.replica.leading and not group.machine.backups.paused:
                 for log in list(group.machine.partitions.values()):
                     yield group, log
 

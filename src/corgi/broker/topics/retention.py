@@ -56,7 +56,7 @@ class Retention:
             group = self._host.groups[number]
             if number in self._busy:
                 continue
-            if not group.replica.leading:
+            if not group.replica.leading or group.machine.backups.paused:
                 del self._rounds[number]
                 continue
             allowance = self._check(group, self._rounds[number], allowance)

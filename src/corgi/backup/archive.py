@@ -1,0 +1,130 @@
+"""The backups in one location: listing, reading, verifying and pruning. Nothing here needs a running cluster."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Callable, Iterator
+from typing import NamedTuple
+
+from corgi.backup import layout
+from corgi.backup.layout import GroupBackup, Manifest, PackIndex, Stored
+from corgi.backup.stores import Store
+from corgi.base.command import check_value
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Slot
+from corgi.state.machine import Machine
+
+Advance = Callable[[int], None]  # receives the number of bytes just processed
+
+
+class Listing(NamedTuple):
+    """The complete backups, oldest first, and the error of each manifest that cannot be read, by name."""
+
+    backups: list[Manifest]
+    unreadable: dict[str, CorgiError]
+
+
+class Archive:
+    """Reads a store, and verifies everything that it returns. Raises the errors of ``Store`` and ``layout``."""
+
+    def __init__(self, store: Store, advance: Advance = lambda _: None) -> None:
+        self.store = store
+        self._advance = advance
+
+    def listing(self) -> Listing:
+        found = Listing([], {})
+        for name in sorted(name for name in self.store.sizes(layout.MANIFESTS) if name.endswith(".json")):
+            try:
+                found.backups.append(layout.decode_manifest(name, self.store.get(name)))
+            except CorgiError as error:
+                if error.code == "backup-store-failed":
+                    raise
+                found.unreadable[name] = error
+        found.backups.sort(key=lambda manifest: manifest.cut)
+        return found
+
+    def select(self, backup_id: str | None) -> Manifest:
+        """Return a backup, by default the newest. An unreadable newest one is an error. Raises "unknown-backup"."""
+        backups, unreadable = self.listing()
+        if backup_id is not None:
+            wanted = layout.manifest_name(backup_id)
+            backups = [manifest for manifest in backups if manifest.id == backup_id]
+        else:
+            wanted = max([*unreadable, *(layout.manifest_name(manifest.id) for manifest in backups)], default="")
+        if wanted in unreadable:
+            raise unreadable[wanted]
+        if not backups:
+            what = "complete backup" if backup_id is None else f"backup {backup_id!r}"
+            raise CorgiError("unknown-backup", f"{self.store.location} has no {what}")
+        return backups[-1]
+
+    def state(self, manifest: Manifest, part: GroupBackup) -> Machine:
+        """Return a group's state."""
+        first_groups = manifest.groups + manifest.memory_groups
+        return layout.decode_state(self._read(part.snapshot), part.group, part.slot, first_groups)
+
+    def values(self, part: GroupBackup, live: set[Slot]) -> Iterator[tuple[Slot, memoryview]]:
+        """Yield each live value of a group once, and then check that none was missing."""
+        missing = live.difference(part.lost)
+        for stored in part.indexes:
+            index = self._index(stored)
+            for slot, value in index.values(self._read(index.pack)):
+                if slot in missing:
+                    missing.remove(slot)
+                    try:
+                        check_value(value)
+                    except CorgiError as error:
+                        raise CorgiError("backup-damaged", f"{index.pack.name}: {error.message}") from None
+                    yield slot, value
+        if missing:
+            what = f"{len(missing)} values of Paxos group {part.group} are in no pack, such as slot {min(missing)}"
+            raise CorgiError("backup-damaged", what)
+
+    def verify(self, manifest: Manifest) -> list[str]:
+        """Read everything that a restore would read. Return the first problem of each damaged Paxos group."""
+        problems = []
+        for part in manifest.parts:
+            try:
+                for _ in self.values(part, layout.live_slots(self.state(manifest, part))):
+                    pass
+            except CorgiError as error:
+                if error.code != "backup-damaged":
+                    raise
+                problems.append(error.message)
+        return problems
+
+    def prune(self, keep: int) -> tuple[list[Manifest], int]:
+        """Delete all but the newest ``keep`` backups of each cluster. Return them and the bytes freed.
+
+        Objects that are newer than the newest backup stay, because a running or interrupted backup needs them.
+        """
+        backups, unreadable = self.listing()
+        for name, error in unreadable.items():
+            raise CorgiError(error.code, error.message, hint=f"nothing was deleted; remove {name} if it is not needed")
+        newer: Counter[str] = Counter()
+        deleted, needed = [], set()
+        for manifest in reversed(backups):
+            newer[manifest.cluster] += 1
+            if newer[manifest.cluster] > keep:
+                deleted.append(manifest)
+                continue
+            for part in manifest.parts:
+                needed.add(part.snapshot.name)
+                needed.update(name for one in part.indexes for name in (one.name, self._index(one).pack.name))
+        for manifest in deleted:
+            self.store.delete(layout.manifest_name(manifest.id))
+        freed = 0
+        for name, size in self.store.sizes(layout.GROUPS).items() if backups else ():
+            cut = layout.cut_of(name)
+            if name not in needed and cut is not None and cut < backups[-1].cut:
+                self.store.delete(name)
+                freed += size
+        return deleted, freed
+
+    def _index(self, stored: Stored) -> PackIndex:
+        return layout.decode_index(stored.name, self._read(stored))
+
+    def _read(self, stored: Stored) -> bytes:
+        content = stored.check(self.store.get(stored.name))
+        self._advance(len(content))
+        return content

@@ -1,0 +1,196 @@
+"""Building a node's data folder from a backup, without a running cluster.
+
+Every founder of the new cluster does this on its own. The result depends only on the backup and the list of founders,
+so they start as equal replicas of every Paxos group.
+
+Invariant: the folder gets its identity last. An interrupted restore leaves a folder that no node starts from.
+"""
+
+from __future__ import annotations
+
+import os
+import shutil
+from collections.abc import Iterable, Sequence
+from pathlib import Path
+
+from corgi.backup.archive import Archive
+from corgi.backup.layout import Manifest, live_slots
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Ballot, GroupId, NodeId, Slot
+from corgi.base.limits import FOUNDERS_MAX, SEGMENT_BYTES
+from corgi.base.ports import LogRecord, RecordKind, SnapshotName
+from corgi.base.replica_sets import ReplicaSet
+from corgi.log.record import LogIdentity
+from corgi.log.slots import SlotTable
+from corgi.log.snapshot import encode_snapshot, stem
+from corgi.log.writer import BATCH_BYTES_MAX, Journal
+from corgi.runtime import platform
+from corgi.runtime.durable import make_folder, replace_file, sync_folder
+from corgi.runtime.folder import IDENTITY, LOCK, SNAPSHOTS, WAL, Folder, lock_folder
+from corgi.runtime.segments import NO_SPACE, make_segment, segment_path, write_fully
+from corgi.runtime.snapshots import SUFFIX
+from corgi.state.machine import Machine
+from corgi.state.nodes import GroupPlacement, Nodes, Policy
+from corgi.state.snapshot import Capture
+
+STAGING = "restoring"  # the subfolder in which the node is built
+
+
+def restore(
+    archive: Archive,
+    manifest: Manifest,
+    path: Path,
+    *,
+    cluster: bytes,
+    node: NodeId,
+    founders: Sequence[NodeId],
+    segment_bytes: int = SEGMENT_BYTES,
+) -> None:
+    """Make the empty folder ``path`` a node of a new cluster that has the backup's data.
+
+    Raises:
+        CorgiError: "invalid-configuration", "data-folder-in-use", "disk-full", or the errors of ``Archive``.
+    """
+    if cluster.hex() == manifest.cluster:
+        what = f"cluster_id {manifest.cluster} is that of the cluster that was backed up, whose nodes could connect"
+        hint = f'set cluster_id = "{os.urandom(16).hex()}" (or 32 other random hex digits) on all nodes'
+        raise CorgiError("invalid-configuration", what, hint=hint)
+    if len(founders) > FOUNDERS_MAX:
+        what = f"members: a backup can be restored onto at most {FOUNDERS_MAX} nodes, not {len(founders)}"
+        raise CorgiError("invalid-configuration", what, hint="add the others afterwards with: corgi node invite")
+    try:
+        make_folder(path)
+        lock = lock_folder(path)
+        try:
+            _clear(path)
+            _build(archive, manifest, path / STAGING, LogIdentity(cluster, node), sorted(founders), segment_bytes)
+            for name in (WAL, SNAPSHOTS, IDENTITY):
+                (path / STAGING / name).rename(path / name)
+                sync_folder(path)
+            shutil.rmtree(path / STAGING)
+        finally:
+            os.close(lock)
+    except OSError as error:
+        if error.errno in NO_SPACE:
+            raise CorgiError("disk-full", f"{path} has no space for the backup", hint="use a larger disk") from None
+        raise CorgiError("invalid-configuration", f"the data folder {path} cannot be used: {error}") from None
+
+
+def prepare_state(machine: Machine, founders: Sequence[NodeId], added_replicas: int = 0) -> None:
+    """Remove everything about the old nodes from a group's state, and pause its retention and timers.
+
+    ``added_replicas`` is the replica count of a group that was added for topics with their own count. Like all groups,
+    it starts on every founder.
+    """
+    machine.windows = {}
+    machine.leader_node = machine.leader_ballot = 0
+    on_some = 0 < added_replicas < len(founders)
+    machine.replica_set = ReplicaSet(machine.applied, tuple(founders)) if on_some else ReplicaSet()
+    old = machine.nodes.view
+    further = tuple(GroupPlacement(tuple(founders[: len(place.nodes)])) for place in old.further)
+    machine.nodes.commit(Nodes().view._replace(policy=Policy(old.policy.replicas), further=further))
+    machine.backups = machine.backups._replace(paused=True)
+
+
+def _clear(path: Path) -> None:
+    """Remove the remains of an interrupted restore, and refuse a folder that holds anything else."""
+    names = {entry.name for entry in path.iterdir()} - {LOCK, "lost+found"}
+    ours = {STAGING, WAL, SNAPSHOTS} if STAGING in names else set()
+    if names - ours:
+        what = f"the data folder {path} is not empty: it contains {min(names - ours)!r}"
+        raise CorgiError("invalid-configuration", what, hint="restore into an empty folder")
+    for name in sorted(names, reverse=True):  # STAGING goes last
+        shutil.rmtree(path / name)
+
+
+def _build(
+    archive: Archive, manifest: Manifest, path: Path, identity: LogIdentity, founders: list[NodeId], segment_bytes: int
+) -> None:
+    first_groups = manifest.groups + manifest.memory_groups
+    with Folder.bootstrap(
+        path,
+        identity.cluster,
+        identity.node,
+        manifest.groups,
+        memory_groups=manifest.memory_groups,
+        founders=founders,
+        segment_bytes=segment_bytes,
+    ) as folder:
+        make_folder(path / SNAPSHOTS)
+        log = _LogWriter(path / WAL, identity, segment_bytes)
+        added: dict[int, int] = {}
+        written = []
+        for part in manifest.parts:
+            machine = archive.state(manifest, part)
+            added |= {first_groups + n: len(place.nodes) for n, place in enumerate(machine.nodes.view.further)}
+            prepare_state(machine, founders, added.get(part.group, 0))
+            table = log.store(part.group, archive.values(part, live_slots(machine)))
+            written.append(_write_snapshot(path, machine, table))
+        memory = [Machine(GroupId(number), first_groups) for number in range(manifest.groups, first_groups)]
+        written += [_write_snapshot(path, machine, SlotTable()) for machine in memory]
+        last_segment = log.close()
+        for name in written:  # a start then scans only the last segment
+            _snapshot_path(path, name).rename(_snapshot_path(path, name._replace(first_segment=last_segment)))
+        sync_folder(path / SNAPSHOTS)
+        folder.mark_clean()
+
+
+def _write_snapshot(path: Path, machine: Machine, table: SlotTable) -> SnapshotName:
+    name, capture = SnapshotName(machine.group, machine.applied, 1), Capture(machine)
+    sections = encode_snapshot(name.group, name.slot, Ballot(0), capture.sections(), table.runs(name.slot))
+    replace_file(_snapshot_path(path, name), b"".join([chunk for chunks in sections for chunk in chunks]))
+    capture.end()
+    return name
+
+
+def _snapshot_path(path: Path, name: SnapshotName) -> Path:
+    return path / SNAPSHOTS / f"{stem(name)}{SUFFIX}"
+
+
+class _LogWriter:
+    """Writes values into a new log. Nothing reads it before ``close``, so each segment is synced only once."""
+
+    def __init__(self, folder: Path, identity: LogIdentity, segment_bytes: int) -> None:
+        self._folder = folder
+        self._identity = identity
+        self._segment_bytes = segment_bytes
+        self._journal = Journal(list, segment_bytes=segment_bytes)
+        self._add_segment()
+
+    def store(self, group: GroupId, values: Iterable[tuple[Slot, memoryview]]) -> SlotTable:
+        """Write a group's values, and return their positions."""
+        table = SlotTable()
+        for slot, value in values:
+            self._journal.append(LogRecord(RecordKind.STORE, group, Ballot(0), slot, Slot(0), value))
+            if self._journal.pending_bytes >= BATCH_BYTES_MAX:
+                self._drain(table)
+        self._drain(table)
+        return table
+
+    def close(self) -> int:
+        """Make the log durable, and return its last segment."""
+        self._drain(SlotTable(), close=True)
+        last = max(1, self._journal.segment)
+        for number in range(1, last + 1):
+            with segment_path(self._folder, number).open("r+b") as file:
+                platform.sync_file(file.fileno())
+        return last
+
+    def _drain(self, table: SlotTable, *, close: bool = False) -> None:
+        journal = self._journal
+        while True:
+            if not journal.segments_ahead:
+                self._add_segment()
+            batch = journal.take(0.0, close=close)
+            if batch is None:
+                return
+            with segment_path(self._folder, batch.segment).open("r+b") as file:
+                write_fully(file.fileno(), batch.buffers, batch.offset)
+            journal.synced(batch)
+            for record in batch.records:
+                table.put(record.slot, record.position, len(record.payload))
+
+    def _add_segment(self) -> None:
+        number, salt = self._journal.next_segment, int.from_bytes(os.urandom(8), "big")
+        make_segment(self._folder, self._identity, number, self._segment_bytes, salt)
+        self._journal.prepared(number, salt)

@@ -1,0 +1,148 @@
+"""The locations that hold backups: a folder, or a prefix in an S3 bucket. All methods block and are thread-safe.
+
+Invariant: an object is either absent or complete, and it is durable when ``put`` returns.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from collections.abc import Iterator
+from datetime import timedelta
+from pathlib import Path
+from typing import Any, Protocol
+
+from corgi.base.errors import CorgiError
+from corgi.runtime.durable import UNFINISHED, make_folder, replace_file
+
+S3_RETRIES = 5
+S3_TIMEOUT = timedelta(minutes=5)  # per request
+
+
+class Store(Protocol):
+    """Objects by name. Every method raises CorgiError "backup-store-failed"."""
+
+    location: str
+
+    def put(self, name: str, content: bytes) -> None: ...
+
+    def get(self, name: str) -> bytes:
+        """Return an object. Raises CorgiError "backup-damaged" if it is missing."""
+        ...
+
+    def sizes(self, folder: str) -> dict[str, int]:
+        """Return the size of each object below ``folder``, by name."""
+        ...
+
+    def delete(self, name: str) -> None: ...
+
+
+def open_store(location: str, *, endpoint: str = "") -> Store:
+    """Return the store for a folder or for ``s3://bucket/prefix``. Raises CorgiError "invalid-argument"."""
+    if location.startswith("s3://"):
+        return BucketStore(location, endpoint)
+    if "://" in location or not location:
+        raise CorgiError("invalid-argument", f"a backup location is a folder or s3://BUCKET/PREFIX, not {location!r}")
+    if endpoint:
+        raise CorgiError("invalid-argument", "--endpoint applies only to s3:// locations")
+    return FolderStore(location)
+
+
+class FolderStore:
+    """A folder. Its files are readable only by their owner, because a backup contains credentials."""
+
+    def __init__(self, location: str) -> None:
+        self.location = location
+        self._root = Path(location)
+
+    def put(self, name: str, content: bytes) -> None:
+        path = self._root / name
+        with self._errors():
+            for folder in (self._root, path.parent):
+                if not folder.is_dir():
+                    make_folder(folder)
+            replace_file(path, content)
+
+    def get(self, name: str) -> bytes:
+        with self._errors():
+            try:
+                return (self._root / name).read_bytes()
+            except FileNotFoundError:
+                raise CorgiError("backup-damaged", f"{name} is missing from {self.location}") from None
+
+    def sizes(self, folder: str) -> dict[str, int]:
+        def refuse(error: OSError) -> None:
+            if not isinstance(error, FileNotFoundError):
+                raise error
+
+        with self._errors():
+            paths = [Path(at, name) for at, _, names in os.walk(self._root / folder, onerror=refuse) for name in names]
+            whole = [path for path in paths if not path.name.endswith(UNFINISHED)]
+            return {path.relative_to(self._root).as_posix(): path.stat().st_size for path in whole}
+
+    def delete(self, name: str) -> None:
+        with self._errors():
+            (self._root / name).unlink(missing_ok=True)
+
+    @contextlib.contextmanager
+    def _errors(self) -> Iterator[None]:
+        try:
+            yield
+        except OSError as error:
+            raise CorgiError("backup-store-failed", f"the folder {self.location} cannot be used: {error}") from None
+
+
+class BucketStore:
+    """A prefix in an S3 bucket. Credentials, region and default endpoint come from the AWS_* variables."""
+
+    def __init__(self, location: str, endpoint: str) -> None:
+        try:
+            from obstore.store import S3Store
+        except ImportError:
+            hint = "install it with: pip install 'corgi-mq[s3]'"
+            raise CorgiError("invalid-argument", "s3:// locations need the obstore package", hint=hint) from None
+        self.location = location
+        bucket, _, prefix = location.removeprefix("s3://").partition("/")
+        if not bucket:
+            raise CorgiError("invalid-argument", f"{location!r} names no bucket", hint="use s3://BUCKET/PREFIX")
+        endpoint = endpoint or os.environ.get("AWS_ENDPOINT_URL", "")
+        if endpoint and not endpoint.startswith(("http://", "https://")):
+            raise CorgiError("invalid-argument", f"the endpoint {endpoint!r} must start with http:// or https://")
+        settings: dict[str, Any] = {"endpoint": endpoint} if endpoint else {}
+        with self._errors():
+            self._store = S3Store(
+                bucket,
+                prefix=prefix.strip("/") or None,
+                client_options={"allow_http": endpoint.startswith("http://"), "timeout": S3_TIMEOUT},
+                retry_config={"max_retries": S3_RETRIES},
+                **settings,
+            )
+
+    def put(self, name: str, content: bytes) -> None:
+        with self._errors():
+            self._store.put(name, content)
+
+    def get(self, name: str) -> bytes:
+        with self._errors():
+            try:
+                return bytes(self._store.get(name).bytes())
+            except FileNotFoundError:
+                raise CorgiError("backup-damaged", f"{name} is missing from {self.location}") from None
+
+    def sizes(self, folder: str) -> dict[str, int]:
+        with self._errors():
+            return {found["path"]: found["size"] for page in self._store.list(folder) for found in page}
+
+    def delete(self, name: str) -> None:
+        with self._errors():
+            self._store.delete(name)
+
+    @contextlib.contextmanager
+    def _errors(self) -> Iterator[None]:
+        from obstore.exceptions import BaseError
+
+        try:
+            yield
+        except (BaseError, OSError, ValueError) as error:
+            reason = " ".join(str(error).partition("Debug source")[0].split())[:600]
+            raise CorgiError("backup-store-failed", f"{self.location} cannot be used: {reason}") from None

@@ -1,0 +1,222 @@
+"""Taking a backup: copying a cut into a store, except for the values that the store already has.
+
+If a node fails meanwhile, a new cut is taken, and the packs uploaded so far are reused like those of an earlier backup.
+
+Invariant: the manifest is written last, after a listing has shown every object that it needs.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, field
+
+from corgi.backup import layout
+from corgi.backup.archive import Archive
+from corgi.backup.layout import GroupBackup, Manifest, PackIndex, Stored
+from corgi.backup.source import Cut
+from corgi.backup.stores import Store
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Slot
+from corgi.base.limits import MIB
+from corgi.client.shell import Shell
+from corgi.state.machine import Machine
+from corgi.wire.backup_messages import PAUSE_MS, READ_SLOTS_MAX, CutPart
+
+PACK_BYTES = 16 * MIB
+REUSED_SHARE = 0.25  # a pack with a smaller live share is uploaded again, so that pruning can delete it
+GROUPS_AT_ONCE = 4
+CUTS_MAX = 5
+
+
+@dataclass(slots=True)
+class Progress:
+    """The state of a running backup. ``values`` and ``copied`` count the values that the current cut must upload."""
+
+    values: int = 0
+    copied: int = 0
+    uploaded_bytes: int = 0
+    cuts: int = 0
+    paused_ms: float = 0.0  # the longest pause of writes
+
+
+@dataclass(slots=True)
+class _Plan:
+    """One group of a cut: the objects that it refers to so far, and the slots left to copy."""
+
+    part: CutPart
+    level: int
+    snapshot: Stored
+    slots: list[Slot]
+    indexes: list[Stored] = field(default_factory=list)
+    packs: list[Stored] = field(default_factory=list)
+    lost: list[Slot] = field(default_factory=list)
+
+
+class Upload:
+    """One run of a backup.
+
+    Args:
+        full: Reuse nothing from earlier runs.
+        pause_ms: The longest pause of writes per attempt at a cut.
+        report: Called with ``progress`` whenever it changes.
+    """
+
+    def __init__(
+        self,
+        shell: Shell,
+        store: Store,
+        *,
+        full: bool = False,
+        pause_ms: int = PAUSE_MS,
+        report: Callable[[Progress], None] = lambda _: None,
+    ) -> None:
+        self._shell = shell
+        self._store = store
+        self._full = full
+        self._pause_ms = pause_ms
+        self._report = report
+        self._own_cuts: set[int] = set()
+        self._turns = asyncio.Semaphore(GROUPS_AT_ONCE)
+        self.progress = Progress()
+
+    async def run(self) -> Manifest:
+        """Take the backup. Raises the errors of ``Cut`` and ``Store``."""
+        earlier = (await asyncio.to_thread(Archive(self._store).listing)).backups
+        while True:
+            cut = await Cut.take(self._shell, self._pause_ms)
+            self._own_cuts.add(cut.taken.cut)
+            self.progress.cuts += 1
+            self.progress.paused_ms = max(self.progress.paused_ms, cut.taken.paused_us / 1000)
+            keeping = asyncio.create_task(cut.keep())
+            try:
+                return await self._copy(cut, earlier)
+            except ExceptionGroup as errors:
+                error = errors.exceptions[0]
+                interrupted = isinstance(error, CorgiError) and error.code == "backup-interrupted"
+                if not interrupted or self.progress.cuts >= CUTS_MAX:
+                    raise error from None
+            finally:
+                keeping.cancel()
+                await cut.release()
+
+    async def _copy(self, cut: Cut, earlier: list[Manifest]) -> Manifest:
+        sizes = await asyncio.to_thread(self._store.sizes, layout.GROUPS)
+        async with asyncio.TaskGroup() as tasks:
+            planning = [tasks.create_task(self._plan(cut, part, earlier, sizes)) for part in cut.taken.parts]
+        plans = [task.result() for task in planning]
+        self.progress.values, self.progress.copied = sum(len(plan.slots) for plan in plans), 0
+        self._report(self.progress)
+        async with asyncio.TaskGroup() as tasks:
+            for plan in plans:
+                tasks.create_task(self._copy_values(cut, plan))
+        return await asyncio.to_thread(self._commit, cut, plans)
+
+    async def _plan(self, cut: Cut, part: CutPart, earlier: list[Manifest], sizes: dict[str, int]) -> _Plan:
+        def plan(content: bytes) -> _Plan:
+            machine = layout.decode_state(content, part.group, part.slot, cut.taken.groups + cut.taken.memory_groups)
+            name = layout.object_name(part.group, cut.taken.cut, ".snapshot")
+            made = _Plan(part, machine.level, self._put(name, content), [])
+            missing = layout.live_slots(machine)
+            for stored, index in self._reusable(machine, earlier, sizes):
+                live = sum(n for slot, n in zip(index.slots, index.lengths, strict=True) if slot in missing)
+                if live >= REUSED_SHARE * index.pack.size:
+                    missing.difference_update(index.slots)
+                    made.indexes.append(stored)
+                    made.packs.append(index.pack)
+            made.slots = sorted(missing)
+            return made
+
+        async with self._turns:
+            made = await asyncio.to_thread(plan, await cut.snapshot(part))
+        self.progress.uploaded_bytes += made.snapshot.size
+        return made
+
+    def _reusable(
+        self, machine: Machine, earlier: list[Manifest], sizes: dict[str, int]
+    ) -> Iterator[tuple[Stored, PackIndex]]:
+        """Yield the packs that are known to come from this group's log: from its last backup, or from later cuts."""
+        cuts = self._own_cuts if self._full else set(machine.backups.cuts)
+        last = next((manifest for manifest in reversed(earlier) if manifest.cut in cuts), None)
+        later = {cut for cut in cuts if last is None or cut > last.cut}
+        parts = [part for part in (last.parts if last else ()) if part.group == machine.group]
+        names = {stored.name for part in parts for stored in part.indexes if stored.name in sizes}
+        folder = f"{layout.GROUPS}/{machine.group}/"
+        names |= {n for n in sizes if n.startswith(folder) and n.endswith(layout.INDEX) and layout.cut_of(n) in later}
+        for name in sorted(names, reverse=True):
+            try:
+                content = self._store.get(name)
+                index = layout.decode_index(name, content)
+            except CorgiError as error:
+                if error.code != "backup-damaged":
+                    raise
+                continue  # its values are uploaded again
+            if sizes.get(index.pack.name) == index.pack.size:
+                yield Stored.of(name, content), index
+
+    async def _copy_values(self, cut: Cut, plan: _Plan) -> None:
+        async with self._turns:
+            pack: dict[Slot, memoryview] = {}
+            at = size = 0
+            while at < len(plan.slots):
+                slots = plan.slots[at : at + READ_SLOTS_MAX]
+                values = await cut.values(plan.part, slots)
+                for slot, value in zip(slots, values, strict=False):
+                    if value:
+                        pack[slot] = value
+                    else:
+                        plan.lost.append(slot)
+                at, size = at + len(values), size + sum(map(len, values))
+                if pack and (size >= PACK_BYTES or at == len(plan.slots)):
+                    await asyncio.to_thread(self._put_pack, cut.taken.cut, plan, pack)
+                    self.progress.uploaded_bytes += size + plan.indexes[-1].size
+                    pack, size = {}, 0
+                self.progress.copied += len(values)
+                self._report(self.progress)
+
+    def _put_pack(self, cut: int, plan: _Plan, values: dict[Slot, memoryview]) -> None:
+        stem = layout.object_name(plan.part.group, cut, f"-{len(plan.packs)}")
+        pack = self._put(f"{stem}.pack", b"".join(values.values()))
+        index = PackIndex(pack, list(values), [len(value) for value in values.values()])
+        plan.indexes.append(self._put(stem + layout.INDEX, layout.encode_index(index)))
+        plan.packs.append(pack)
+
+    def _put(self, name: str, content: bytes) -> Stored:
+        self._store.put(name, content)
+        return Stored.of(name, content)
+
+    def _commit(self, cut: Cut, plans: list[_Plan]) -> Manifest:
+        needed = [stored for plan in plans for stored in (plan.snapshot, *plan.indexes, *plan.packs)]
+        sizes = self._store.sizes(layout.GROUPS)
+        for stored in needed:
+            if sizes.get(stored.name) != stored.size:
+                what = f"{stored.name} was deleted or changed in {self._store.location} during the backup"
+                raise CorgiError("backup-store-failed", what, hint="run the backup again, and do not prune meanwhile")
+        taken = cut.taken
+        manifest = Manifest(
+            cut=taken.cut,
+            time_ms=taken.time_ms,
+            cluster=taken.cluster,
+            groups=taken.groups,
+            memory_groups=taken.memory_groups,
+            level=max(plan.level for plan in plans),
+            size=sum(stored.size for stored in needed),
+            uploaded=self.progress.uploaded_bytes,
+            parts=tuple(
+                GroupBackup(
+                    plan.part.group,
+                    plan.part.slot,
+                    plan.snapshot,
+                    tuple(sorted(plan.indexes, key=_age)),
+                    tuple(plan.lost),
+                )
+                for plan in plans
+            ),
+        )
+        self._store.put(layout.manifest_name(manifest.id), layout.encode_manifest(manifest))
+        return manifest
+
+
+def _age(stored: Stored) -> tuple[int, int, str]:
+    """Order packs as they were written, so that a restored log is read sequentially."""
+    return layout.cut_of(stored.name) or 0, len(stored.name), stored.name

@@ -1,0 +1,165 @@
+"""The service that handles backup requests, and connects the coordinator, the leaders and the exports of a cut.
+
+It has no timer of its own. While it is ``busy``, the node calls ``proceed`` in every event loop iteration, and the
+heartbeats make those frequent enough.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Callable, Mapping
+from functools import partial
+
+from corgi.base import levels
+from corgi.base.command import CommandKind
+from corgi.base.errors import CorgiError
+from corgi.base.ids import NodeId
+from corgi.base.ports import ClientSession
+from corgi.broker.backup.barriers import CutBarriers
+from corgi.broker.backup.coordinator import CutCoordinator
+from corgi.broker.backup.exports import Export, Exports, Found
+from corgi.broker.context import NodeContext
+from corgi.broker.replication.submitter import Submitter
+from corgi.broker.service.all_of import AllOf
+from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.service import Handler, Service, plain
+from corgi.paxos.messages import CutReply, CutRequest
+from corgi.wire.backup_messages import (
+    CutAccess,
+    ReadCut,
+    ReadCutReply,
+    ResumeRestored,
+    ResumeRestoredReply,
+    TakeCut,
+    TakeCutReply,
+)
+
+LEASE_CHECK_S = 0.25
+READS_MAX = 64  # concurrent reads, for all clients
+
+
+class Backups(Service):
+    """Serves backups. It is built by the node, because it works on the replicas themselves."""
+
+    def __init__(
+        self,
+        ctx: NodeContext,
+        submitter: Submitter,
+        exports: Exports,
+        linked: Callable[[NodeId], bool],
+    ) -> None:
+        self._ctx = ctx
+        self._submitter = submitter
+        self._exports = exports
+        self._barriers = CutBarriers(ctx, exports, self._send)
+        self._coordinator = CutCoordinator(ctx, linked, self._send)
+        self._local: deque[CutRequest | CutReply] = deque()  # messages from this node to itself
+        self._reads = 0
+        self._check_at = 0.0
+        self.busy = False
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {TakeCut: plain(self._take), ReadCut: plain(self._read), ResumeRestored: plain(self._resume)}
+
+    def gauges(self) -> dict[str, float]:
+        return {
+            "backup_exports": len(self._exports.open),
+            "backup_pause_max_s": round(self._barriers.pause_max_s, 6),
+            "restore_paused_groups": sum(group.held and group.machine.backups.paused for group in self._ctx.groups),
+        }
+
+    # -- cuts ----------------------------------------------------------------------------------------------------------
+
+    def received(self, sender: NodeId, message: CutRequest | CutReply) -> None:
+        """Handle a message from a coordinator or a leader."""
+        self.busy = True
+        if isinstance(message, CutRequest):
+            self._barriers.on_request(sender, message)
+        else:
+            self._coordinator.on_reply(sender, message)
+
+    def _send(self, node: NodeId, message: CutRequest | CutReply) -> None:
+        if node == self._ctx.options.node:
+            self._local.append(message)
+        else:
+            self._ctx.network.send(node, message)
+
+    def proceed(self) -> None:
+        """Take the steps that this iteration's events allow."""
+        now = self._ctx.clock.now()
+        self._barriers.advance(now)
+        self._coordinator.advance(now)
+        while self._local:
+            self.received(self._ctx.options.node, self._local.popleft())
+        if now >= self._check_at:
+            self._check_at = now + LEASE_CHECK_S
+            self._exports.advance(now)
+        self.busy = bool(self._barriers.pending or self._coordinator.requests or self._exports.open)
+
+    # -- requests ------------------------------------------------------------------------------------------------------
+
+    def _take(self, client: ClientSession, correlation: int, message: TakeCut) -> None:
+        def done(result: TakeCutReply | CorgiError) -> None:
+            failed = isinstance(result, CorgiError)
+            reply = TakeCutReply(result.kind.number, result.message) if isinstance(result, CorgiError) else result
+            self._ctx.count("backup_cuts_failed", failed)
+            if not client.closed:
+                client.reply(correlation, reply)
+
+        self._require_level()
+        self._coordinator.take(client, message, done)
+        self.busy = True
+
+    def _read(self, client: ClientSession, correlation: int, message: ReadCut) -> None:
+        if message.access == CutAccess.RELEASE:
+            self._exports.release(message.cut)
+            client.reply(correlation, ReadCutReply(0))
+            return
+        export = self._exports.find(message.cut, message.group)
+        if message.access == CutAccess.KEEP:
+            client.reply(correlation, ReadCutReply(0))
+            return
+        if self._reads >= READS_MAX:
+            raise CorgiError("overloaded", f"this node is already serving {READS_MAX} reads for backups")
+        answer = partial(self._answer, client, correlation, export, message)
+        if message.access == CutAccess.VALUES:
+            self._exports.read_values(export, message.slots, answer)
+        elif export.waiting is None:
+            answer(export.snapshot_from(message.offset))
+        else:
+            export.waiting.append(lambda: answer(export.snapshot_from(message.offset)))
+        self._reads += 1  # only now, because an invalid request raises
+
+    def _answer(
+        self, client: ClientSession, correlation: int, export: Export, message: ReadCut, found: Found | CorgiError
+    ) -> None:
+        self._reads -= 1
+        if export.ended:
+            found = self._exports.gone(export.group)
+        if client.closed:
+            return
+        if isinstance(found, CorgiError):
+            client.reply(correlation, ReadCutReply(found.kind.number, found.message))
+            return
+        lengths = tuple(map(len, found))
+        self._ctx.count("backup_bytes", sum(lengths))
+        if message.access == CutAccess.VALUES:
+            client.reply(correlation, ReadCutReply(0, lengths=lengths), found)
+        else:
+            client.reply(correlation, ReadCutReply(0, size=export.size), [b"".join(found)])
+
+    def _resume(self, client: ClientSession, correlation: int, message: ResumeRestored) -> None:
+        def done(error: int, text: str) -> None:
+            if not client.closed:
+                client.reply(correlation, ResumeRestoredReply(error, text))
+
+        self._require_level()
+        groups = self._ctx.options.durable
+        outcomes, patience_s = AllOf(len(groups), done), timeout_s(message.timeout_ms)
+        for group in groups:
+            self._submitter.submit(
+                group, CommandKind.RESUME, b"", outcomes.ended, timeout_s=patience_s, frees_space=True
+            )
+
+    def _require_level(self) -> None:
+        self._ctx.require_level(self._ctx.meta.level, levels.BACKUPS, "backups")

@@ -1,0 +1,299 @@
+"""``corgi backup``: take, list, verify, prune and restore backups."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import sys
+from collections.abc import Callable, Iterator
+from datetime import UTC, datetime
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any
+
+from cyclopts import App, Parameter
+
+from corgi.base.errors import CorgiError
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
+from corgi.cli.output import OutputOption, print_json, print_table, stderr_console
+from corgi.cli.terminal import format_bytes, plural, printable, say
+
+if TYPE_CHECKING:
+    from corgi.backup.archive import Archive
+    from corgi.backup.layout import Manifest
+
+Location = Annotated[str, Parameter(help="A folder, or s3://BUCKET/PREFIX.")]
+Endpoint = Annotated[
+    str, Parameter(show_default=False, help="The URL of an S3-compatible server. Default: AWS_ENDPOINT_URL, then AWS.")
+]
+BackupId = Annotated[str | None, Parameter(name="--id", help="A backup from corgi backup list. Default: the newest.")]
+
+app = App(
+    name="backup",
+    help="Take, list, verify, prune and restore backups.",
+    help_epilogue="""Examples:
+
+corgi backup s3://bucket/corgi
+
+corgi backup verify /mnt/backups/corgi
+
+corgi backup restore s3://bucket/corgi --config node-1.toml""",
+    help_format="plaintext",
+)
+
+
+@app.default
+def take(
+    location: Location,
+    /,
+    *,
+    full: Annotated[bool, Parameter(negative=())] = False,
+    max_pause: int = 80,
+    endpoint: Endpoint = "",
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Back up a running cluster. Only the data that the location lacks is uploaded.
+
+    JSON: {"id", "time_ms", "cluster", "bytes", "uploaded_bytes", "lost_values", "paused_ms", "cuts"}
+
+    Parameters
+    ----------
+    full
+        Upload everything, without reusing earlier backups.
+    max_pause
+        The longest pause of writes in milliseconds, up to 5,000. Raise it for clusters that span regions.
+    """
+    from corgi.backup.stores import open_store
+    from corgi.backup.upload import Progress, Upload
+    from corgi.wire.backup_messages import PAUSE_MS_MAX
+
+    if not 1 <= max_pause <= PAUSE_MS_MAX:
+        raise CorgiError("invalid-argument", f"--max-pause must be 1 to {PAUSE_MS_MAX} milliseconds, not {max_pause}")
+    if location.isalpha() and not Path(location).is_dir():
+        raise CorgiError(
+            "invalid-argument", f"unknown command {location!r}", hint=f"for a new folder, use ./{location}"
+        )
+    store = open_store(location, endpoint=endpoint)
+
+    async def work() -> tuple[Manifest, Progress]:
+        async with connected(cluster) as mq:
+            with _progress_bar("backing up") as show:
+
+                def report(now: Progress) -> None:
+                    show(now.copied, now.values, now.uploaded_bytes)
+
+                upload = Upload(mq._shell, store, full=full, pause_ms=max_pause, report=report)
+                return await upload.run(), upload.progress
+
+    manifest, progress = run(work(), until_terminated=True)
+    _warn_of_lost(manifest)
+    if output == "json":
+        print_json(_document(manifest) | {"paused_ms": round(progress.paused_ms, 1), "cuts": progress.cuts})
+    else:
+        print(manifest.id)
+        sizes = f"{format_bytes(manifest.size)}, of which {format_bytes(manifest.uploaded)} was uploaded"
+        say(f"backed up {sizes}; writes paused for {progress.paused_ms:.0f} ms")
+    return Exit.OK
+
+
+@app.command(name="list", alias="ls", help_epilogue="")
+def list_(location: Location, /, *, endpoint: Endpoint = "", output: OutputOption = "table") -> int:
+    """List the complete backups, oldest first.
+
+    Example: corgi backup list s3://bucket/corgi
+
+    JSON: {"backups": [{"id", "time_ms", "cluster", "bytes", "uploaded_bytes", "lost_values"}], "unreadable"}
+    """
+    backups, unreadable = _archive(location, endpoint).listing()
+    for error in unreadable.values():
+        say(f"warning: {printable(error.message)}")
+    if output == "json":
+        print_json({"backups": [_document(one) for one in backups], "unreadable": list(unreadable)})
+    elif backups:
+        rows = [
+            (one.id, _time(one), one.cluster, format_bytes(one.size), format_bytes(one.uploaded)) for one in backups
+        ]
+        print_table(("id", "time", "cluster", ">size", ">uploaded"), rows)
+    else:
+        say(f"{location} has no backups")
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def verify(
+    location: Location, /, *, backup_id: BackupId = None, endpoint: Endpoint = "", output: OutputOption = "table"
+) -> int:
+    """Download a backup and check that it is complete and intact. Exits with 1 if it is not.
+
+    Example: corgi backup verify s3://bucket/corgi
+
+    JSON: {"id", "ok", "problems"}
+    """
+    archive = _archive(location, endpoint)
+    manifest = archive.select(backup_id)
+    with _reading(archive, manifest, "verifying") as reader:
+        problems = reader.verify(manifest)
+    _warn_of_lost(manifest)
+    if output == "json":
+        print_json({"id": manifest.id, "ok": not problems, "problems": problems})
+    if problems:
+        raise CorgiError("backup-damaged", f"the backup {manifest.id} is damaged: {'; '.join(problems)}")
+    if output != "json":
+        print(f"the backup {manifest.id} is intact ({format_bytes(manifest.size)})")
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def prune(location: Location, /, *, keep: int, endpoint: Endpoint = "", output: OutputOption = "table") -> int:
+    """Delete old backups, and the data that only they need.
+
+    Example: corgi backup prune s3://bucket/corgi --keep 14
+
+    JSON: {"deleted", "freed_bytes"}
+
+    Parameters
+    ----------
+    keep
+        How many of each cluster's newest backups to keep; at least 1.
+    """
+    if keep < 1:
+        raise CorgiError("invalid-argument", f"--keep must be at least 1, not {keep}")
+    deleted, freed = _archive(location, endpoint).prune(keep)
+    if output == "json":
+        print_json({"deleted": [one.id for one in deleted], "freed_bytes": freed})
+    else:
+        say(f"deleted {plural(len(deleted), 'backup')}, which freed {format_bytes(freed)}")
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def restore(
+    location: Location,
+    /,
+    *,
+    config: Path | None = None,
+    backup_id: BackupId = None,
+    endpoint: Endpoint = "",
+    output: OutputOption = "table",
+) -> int:
+    """Fill the empty data folder of one node of a new cluster from a backup.
+
+    Run it for every node in members, with the same backup, before starting any of them.
+
+    Example: corgi backup restore s3://bucket/corgi --config node-1.toml
+
+    JSON: {"id", "node", "cluster", "dir"}
+
+    Parameters
+    ----------
+    config
+        The node's configuration, with a new cluster_id. CORGI_* variables apply as for corgi server.
+    """
+    from corgi.backup.restore import restore as restore_folder
+    from corgi.base.ids import NodeId
+    from corgi.server.config import load
+
+    settings, _ = load(config, os.environ)
+    founders = [NodeId(member.node) for member in settings.everyone]
+    archive = _archive(location, endpoint)
+    manifest = archive.select(backup_id)
+    if len(founders) > 1 and backup_id is None and len(archive.listing().backups) > 1:
+        what = f"{location} has several backups, and all nodes must be restored from the same one"
+        raise CorgiError("invalid-argument", what, hint=f"for the newest, add --id {manifest.id} on every node")
+    if len(founders) > 1 and not settings.cluster_id:
+        hint = f'set cluster_id = "{os.urandom(16).hex()}" (or 32 other random hex digits) on all nodes'
+        raise CorgiError("invalid-configuration", "a restored cluster needs a new cluster_id", hint=hint)
+    for key in ("groups", "memory_groups"):
+        if getattr(settings, key) not in (None, getattr(manifest, key)):
+            what = f"{key} = {getattr(settings, key)}: the backup has {getattr(manifest, key)}"
+            raise CorgiError("invalid-configuration", what, hint="remove the key")
+    cluster = bytes.fromhex(settings.cluster_id) or os.urandom(16)
+    with _reading(archive, manifest, "restoring") as reader:
+        node = NodeId(settings.node)
+        restore_folder(reader, manifest, Path(settings.data), cluster=cluster, node=node, founders=founders)
+    _warn_of_lost(manifest)
+    if output == "json":
+        print_json({"id": manifest.id, "node": node, "cluster": cluster.hex(), "dir": settings.data})
+    else:
+        say(f"restored the backup {manifest.id} of {_time(manifest)} into {settings.data}")
+        say("next: restore the other nodes, start all of them without --bootstrap, and run: corgi backup resume")
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def resume(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Resume retention, compaction, queue limits and timers, which are paused after a restore.
+
+    Messages that are past their retention are then deleted, and overdue timers fire.
+
+    Example: corgi backup resume
+
+    JSON: {"resumed"}
+    """
+    from corgi.backup.source import resume_restored
+
+    async def work() -> None:
+        async with connected(cluster) as mq:
+            await resume_restored(mq._shell)
+
+    run(work())
+    if output == "json":
+        print_json({"resumed": True})
+    else:
+        say("retention and timers are running")
+    return Exit.OK
+
+
+def _archive(location: str, endpoint: str) -> Archive:
+    from corgi.backup.archive import Archive
+    from corgi.backup.stores import open_store
+
+    return Archive(open_store(location, endpoint=endpoint))
+
+
+@contextlib.contextmanager
+def _reading(archive: Archive, manifest: Manifest, title: str) -> Iterator[Archive]:
+    """Yield a reader of the archive that shows its progress through one backup."""
+    from corgi.backup.archive import Archive
+
+    read = 0
+
+    def advance(size: int) -> None:
+        nonlocal read
+        read += size
+        show(read, manifest.size, read)
+
+    with _progress_bar(title) as show:
+        yield Archive(archive.store, advance)
+
+
+@contextlib.contextmanager
+def _progress_bar(title: str) -> Iterator[Callable[[int, int, int], None]]:
+    """Yield a function that takes the work done, the total and the bytes moved. The bar needs a terminal."""
+    from rich.progress import Progress, TextColumn
+
+    columns = (*Progress.get_default_columns(), TextColumn("{task.fields[size]}"))
+    with Progress(*columns, console=stderr_console(), transient=True, disable=not sys.stderr.isatty()) as bar:
+        task = bar.add_task(title, total=None, size="")
+        yield lambda done, total, size: bar.update(task, completed=done, total=total, size=format_bytes(size))
+
+
+def _document(manifest: Manifest) -> dict[str, Any]:
+    return {
+        "id": manifest.id,
+        "time_ms": manifest.time_ms,
+        "cluster": manifest.cluster,
+        "bytes": manifest.size,
+        "uploaded_bytes": manifest.uploaded,
+        "lost_values": sum(len(part.lost) for part in manifest.parts),
+    }
+
+
+def _time(manifest: Manifest) -> str:
+    return datetime.fromtimestamp(manifest.time_ms // 1000, UTC).astimezone().isoformat(" ")
+
+
+def _warn_of_lost(manifest: Manifest) -> None:
+    if lost := sum(len(part.lost) for part in manifest.parts):
+        say(f"warning: the backup lacks {plural(lost, 'log record')} that the cluster had lost on every replica")

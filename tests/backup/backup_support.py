@@ -1,0 +1,86 @@
+"""Helpers for backup tests: running the commands, restoring a local cluster, and an S3 server."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import json
+import shutil
+import subprocess
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from corgi.backup.stores import open_store
+from corgi.base.errors import CorgiError
+from corgi.cli.main import main
+from corgi.server.local import LocalCluster, LocalOptions
+from corgi.server.ports import reserve_free
+
+S3_CREDENTIALS = {"AWS_ACCESS_KEY_ID": "corgi", "AWS_SECRET_ACCESS_KEY": "corgi-secret", "AWS_REGION": "us-east-1"}
+S3_START_POLLS = 120
+
+
+def command(*words: object) -> tuple[int, Any, str]:
+    """Run ``corgi backup``. Return its exit code, its JSON document if any, and its messages."""
+    out, err = io.StringIO(), io.StringIO()
+    with contextlib.redirect_stdout(out), contextlib.redirect_stderr(err):
+        code = main(["backup", *map(str, words), "-o", "json"])
+    return code, json.loads(out.getvalue() or "null"), err.getvalue()
+
+
+def succeeds(*words: object) -> Any:
+    code, document, messages = command(*words)
+    assert code == 0, messages
+    return document
+
+
+class RestoredCluster(LocalCluster):
+    """A new cluster whose nodes are restored with ``corgi backup restore WORDS`` before their first start."""
+
+    def __init__(self, options: LocalOptions, *words: object) -> None:
+        super().__init__(options)
+        self._words = words
+
+    def _write_files(self) -> None:
+        super()._write_files()
+        for node in self.nodes if self._words else ():
+            succeeds("restore", *self._words, "--config", node.config)
+        self._words = ()
+
+
+@contextlib.contextmanager
+def s3_server(folder: Path) -> Iterator[str]:
+    """Run SeaweedFS on the loopback, and yield its endpoint. The caller has set S3_CREDENTIALS in the environment."""
+    weed = shutil.which("weed")
+    if weed is None:
+        pytest.skip("needs weed (SeaweedFS)")
+    folder.mkdir()
+    keys = {"accessKey": S3_CREDENTIALS["AWS_ACCESS_KEY_ID"], "secretKey": S3_CREDENTIALS["AWS_SECRET_ACCESS_KEY"]}
+    identity = {"name": "corgi", "credentials": [keys], "actions": ["Admin", "Read", "Write", "List"]}
+    (folder / "s3.json").write_text(json.dumps({"identities": [identity]}))
+    names = [f"{part}.port{kind}" for part in ("master", "volume", "filer", "s3") for kind in ("", ".grpc")]
+    reserved = reserve_free(len(names))
+    ports = dict(zip(names, reserved.ports, strict=True))
+    reserved.release()
+    arguments = [
+        weed, "server", f"-dir={folder}", "-ip=127.0.0.1", "-ip.bind=127.0.0.1", "-master.telemetry=false", "-s3",
+        f"-s3.config={folder / 's3.json'}", "-s3.port.iceberg=0", "-master.volumeSizeLimitMB=64",
+        "-filer.localSocket=filer.sock", "-s3.localSocket=s3.sock",
+        *(f"-{name}={port}" for name, port in ports.items()),
+    ]  # fmt: skip
+    endpoint = f"http://127.0.0.1:{ports['s3.port']}"
+    with (folder / "log").open("w") as log, subprocess.Popen(arguments, stdout=log, stderr=log, cwd=folder) as server:
+        try:
+            for _ in range(S3_START_POLLS):
+                assert server.poll() is None, (folder / "log").read_text()[-2000:]
+                with contextlib.suppress(CorgiError):
+                    open_store("s3://backups/probe", endpoint=endpoint).put("ready", b"1")  # creates the bucket
+                    break
+                threading.Event().wait(0.25)
+            yield endpoint
+        finally:
+            server.kill()

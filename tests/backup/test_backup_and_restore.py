@@ -1,0 +1,201 @@
+"""Backups of real clusters, restored onto new ones."""
+
+from __future__ import annotations
+
+import asyncio
+import shutil
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from backup_support import S3_CREDENTIALS, RestoredCluster, command, s3_server, succeeds
+
+import corgi
+from corgi.backup.stores import FolderStore
+from corgi.backup.upload import Progress, Upload
+from corgi.base.errors import CorgiError
+from corgi.server.local import LocalCluster, LocalOptions
+
+GROUPS = 2
+
+
+@pytest.fixture(scope="module")
+def source(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
+    with LocalCluster(LocalOptions(tmp_path_factory.mktemp("source"), groups=GROUPS, suspicion_ms=1000)) as cluster:
+        fill(cluster, "base", 200)
+        yield cluster
+
+
+def fill(cluster: LocalCluster, topic: str, count: int) -> list[bytes]:
+    values = [b"%06d" % number * 200 for number in range(count)]
+
+    async def work() -> None:
+        async with corgi.connect(cluster.native) as mq:
+            await mq.topics.create(topic, partitions=GROUPS)
+            await asyncio.gather(*[mq.publish(topic, value, key=value[:6]) for value in values])
+
+    asyncio.run(work())
+    return values
+
+
+async def read_all(mq: corgi.Corgi, topic: str) -> list[bytes]:
+    return sorted([message.value or b"" async for message in mq.replay(topic)])
+
+
+def contents(cluster: LocalCluster, topic: str) -> list[bytes]:
+    async def work() -> list[bytes]:
+        async with corgi.connect(cluster.native) as mq:
+            return await read_all(mq, topic)
+
+    return asyncio.run(work())
+
+
+def take(cluster: LocalCluster, *words: object) -> dict[str, int]:
+    document: dict[str, int] = succeeds(*words, "--cluster", cluster.native, "--max-pause", 2000)
+    return document
+
+
+def test_an_incremental_backup_restores_and_a_lost_disk_rejoins(source: LocalCluster, tmp_path: Path) -> None:
+    store = tmp_path / "store"
+    first = take(source, store)
+    values = fill(source, "later", 20)
+    second = take(source, store)
+    assert second["uploaded_bytes"] < first["uploaded_bytes"] / 2 < second["bytes"]
+    assert take(source, store, "--full")["uploaded_bytes"] >= second["bytes"]
+    assert succeeds("prune", store, "--keep", 2)["deleted"] == [first["id"]]
+    assert succeeds("verify", store, "--id", second["id"])["ok"]
+    options = LocalOptions(tmp_path / "new", groups=GROUPS, suspicion_ms=1000)
+    with RestoredCluster(options, store, "--id", second["id"]) as restored:
+        assert contents(restored, "later") == values
+        more = fill(restored, "new", 5)
+        restored.kill(3)
+        shutil.rmtree(restored.node(3).folder)
+        restored.start_nodes([restored.node(3)])
+
+        async def replace_majority() -> None:
+            async with corgi.connect(restored.native) as mq, asyncio.timeout(60):
+                while not (await mq.nodes.safe_to_stop(1)).safe:
+                    await mq.nodes.list()
+
+        asyncio.run(replace_majority())
+        restored.kill(1)
+        assert (contents(restored, "later"), contents(restored, "new")) == (values, more)
+
+
+def test_retention_and_timers_wait_until_they_are_resumed(source: LocalCluster, tmp_path: Path) -> None:
+    async def prepare() -> None:
+        async with corgi.connect(source.native) as mq:
+            await mq.topics.create("jobs", queues=True)
+            await mq.topics.create("old")
+            await mq.publish("old", b"kept")
+            await mq.publish("jobs", b"waiting", key="a")
+
+    async def observe(address: str) -> None:
+        async with corgi.connect(address) as mq, asyncio.timeout(60):
+            await mq.topics.alter("old", retention_ms=1)
+            await mq.publish("jobs", b"due", key="a", delay=0.001)
+            until = asyncio.get_running_loop().time() + 2.5  # more than two retention intervals
+            while asyncio.get_running_loop().time() < until:
+                assert ((await mq.timers.list()).total, await read_all(mq, "old")) == (1, [b"kept"])
+            await asyncio.to_thread(succeeds, "resume", "--cluster", address)
+            while (await mq.timers.list()).total or await read_all(mq, "old"):
+                pass
+            assert [message.value for message in await mq.history("jobs", "a")] == [b"waiting", b"due"]
+
+    asyncio.run(prepare())
+    take(source, tmp_path / "store")
+    with RestoredCluster(LocalOptions(tmp_path / "new", nodes=1, groups=GROUPS), tmp_path / "store") as restored:
+        asyncio.run(observe(restored.native))
+
+
+def test_an_interrupted_backup_is_invisible_and_is_continued(source: LocalCluster, tmp_path: Path) -> None:
+    class Failing(FolderStore):
+        def put(self, name: str, content: bytes) -> None:
+            if name.startswith("backups/"):
+                raise CorgiError("backup-store-failed", "the disk is full")
+            super().put(name, content)
+
+    async def interrupted() -> None:
+        async with corgi.connect(source.native) as mq:
+            await Upload(mq._shell, Failing(str(tmp_path)), pause_ms=2000).run()
+
+    with pytest.raises(CorgiError, match="the disk is full"):
+        asyncio.run(interrupted())
+    assert succeeds("list", tmp_path)["backups"] == []
+    assert "unknown-backup" in command("verify", tmp_path)[2]
+    done = take(source, tmp_path)
+    assert done["uploaded_bytes"] < done["bytes"] / 4
+    assert succeeds("verify", tmp_path)["ok"]
+
+
+def test_a_backup_survives_the_loss_of_the_node_that_it_reads(source: LocalCluster, tmp_path: Path) -> None:
+    killed: list[int] = []
+
+    async def work() -> Progress:
+        async with corgi.connect(source.native) as mq:
+            leader = next(node.node for node in await mq.nodes.list() if node.leads > 1)
+
+            def report(_: Progress) -> None:
+                if not killed:
+                    killed.append(leader)
+                    source.kill(leader)
+
+            upload = Upload(mq._shell, FolderStore(str(tmp_path)), pause_ms=2000, report=report)
+            await upload.run()
+            return upload.progress
+
+    try:
+        progress = asyncio.run(work())
+    finally:
+        source.start_nodes([source.node(node) for node in killed])
+    assert killed
+    assert progress.copied == progress.values
+    assert succeeds("verify", tmp_path)["ok"]
+
+
+@pytest.mark.parametrize("pattern", ["*.pack", "*.index", "*.snapshot", "*.json"])
+@pytest.mark.parametrize("damage", ["flipped", "truncated", "deleted"])
+def test_damage_is_found(source: LocalCluster, tmp_path: Path, pattern: str, damage: str) -> None:
+    store, config = tmp_path / "store", tmp_path / "node.toml"
+    take(source, store)
+    victim = min(store.rglob(pattern))
+    content = bytearray(victim.read_bytes())
+    content[len(content) // 2] ^= 1
+    victim.write_bytes(content[:-9] if damage == "truncated" else content)
+    if damage == "deleted":
+        victim.unlink()
+    config.write_text(f'node = 1\ndata = "{tmp_path / "data"}"\n')
+    for words in (("verify", store), ("restore", store, "--config", config)):
+        code, _, messages = command(*words)
+        assert code == 1
+        assert victim.name in messages or (pattern, damage) == ("*.json", "deleted")
+    assert not (tmp_path / "data" / "node.json").exists()
+    take(source, store, *(["--full"] if (pattern, damage) == ("*.pack", "flipped") else []))
+    newest = succeeds("list", store)["backups"][-1]["id"]
+    assert succeeds("restore", store, "--config", config, "--id", newest)["node"] == 1
+
+
+def test_unsafe_restores_are_refused(source: LocalCluster, tmp_path: Path) -> None:
+    store, config = tmp_path / "store", tmp_path / "node.toml"
+    take(source, store)
+    config.write_text(f'node = 1\ndata = "{tmp_path / "data"}"\ncluster_id = "{source.cluster_id}"\n')
+    assert "cluster that was backed up" in command("restore", store, "--config", config)[2]
+    config.write_text(f'node = 1\ndata = "{store}"\n')
+    assert "is not empty" in command("restore", store, "--config", config)[2]
+    take(source, store)
+    assert "same one" in command("restore", store, "--config", source.node(1).config)[2]
+
+
+def test_a_backup_in_s3(source: LocalCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, value in S3_CREDENTIALS.items():
+        monkeypatch.setenv(name, value)
+    with s3_server(tmp_path / "s3") as endpoint:
+        where = ("s3://backups/corgi", "--endpoint", endpoint)
+        first, second = take(source, *where), take(source, *where)
+        assert second["uploaded_bytes"] < first["uploaded_bytes"] / 4
+        assert succeeds("prune", *where, "--keep", 1)["deleted"] == [first["id"]]
+        assert succeeds("verify", *where)["ok"]
+        with RestoredCluster(LocalOptions(tmp_path / "new", nodes=1, groups=GROUPS), *where) as restored:
+            assert contents(restored, "base") == contents(source, "base")
+        monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "wrong")
+        assert "backup-store-failed" in command("list", *where)[2]
