@@ -9,6 +9,7 @@ import sys
 import weakref
 from collections import Counter, defaultdict
 from collections.abc import AsyncIterator
+from pathlib import Path
 
 import msgspec
 import pytest
@@ -445,3 +446,61 @@ async def test_the_status_warns_of_unhandled_messages_that_were_deleted(mq: corg
     report = survey(mq.cluster, await mq.topics.nodes(), replies)
     assert any("unhandled message" in warning for warning in report["warnings"])
     assert any("1 full retry table" in problem for problem in report["problems"])
+
+
+async def test_jobs_are_paused_counted_traced_and_run_by_priority(mq: corgi.Corgi, name: str) -> None:
+    await mq.topics.create(name, queues=True, priorities=3)
+    for invalid in ({"rate": "fast"}, {"key_rate": "0/s"}, {"concurrency": 0}, {"speed": 1}):
+        with pytest.raises(CorgiError, match=next(iter(invalid))):
+            await mq.queues.configure(name, group="app", **invalid)  # type: ignore[arg-type]
+    with pytest.raises(CorgiError, match="0 to 2"):
+        await mq.publish(name, b"", priority=3)
+    await mq.queues.configure(name, group="app", key_concurrency=2)
+    await mq.queues.pause(name, group="app")
+    await mq.publish(name, b"stale", priority=2, expires=0.001)
+    await mq.publish_many(name, [("tenant", b"low")] * 2)
+    await mq.publish(name, b"high", priority=1)
+    assert await mq.queues.stats(name, group="app") == corgi.QueueStats(4, 0, 0, 0, 0, True)
+    (trace,) = await mq.trace(name, at=(0, 3))
+    assert [(event.kind, event.text) for event in trace.events] == [
+        ("published", "priority 1"),
+        ("paused", "its consumer group is paused"),
+    ]
+    await mq.queues.resume(name, group="app")
+    assert (await mq.trace(name, at=(0, 1)))[0].events[-1].kind == "limited"
+    started, together = [], asyncio.Event()
+
+    async def handle(message: corgi.Delivered[bytes]) -> None:
+        started.append((message.priority, message.value))
+        if message.key is None:
+            message.reject("no tenant")
+        elif len(started) == 3:
+            together.set()
+        else:
+            await together.wait()
+
+    await asyncio.wait_for(mq.run(handle, name, group="app", concurrency=4, stop=together), 20)
+    assert started == [(1, b"high"), (0, b"low"), (0, b"low")]
+    assert await mq.queues.stats(name, group="app") == corgi.QueueStats(0, 0, 0, 0, 1, False)
+    assert (await mq.trace(name, at=(0, 0)))[0].events[-1].kind == "expired"
+
+
+def test_the_commands_control_jobs(servers: str, name: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    def queue(*words: str) -> object:
+        capsys.readouterr()
+        assert main(["queue", *words, "--group", "app", "--cluster", servers, "-o", "json"]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    assert main(["topic", "create", name, "--queues", "--config", "priorities=2", "--cluster", servers]) == 0
+    (tmp_path / "jobs").write_text("one\ntwo\n")
+    publish = ["pub", name, str(tmp_path / "jobs"), "--expires", "1h", "--cluster", servers, "--priority"]
+    assert main([*publish, "2"]) != 0
+    assert main([*publish, "1"]) == 0
+    queue("pause", name, "tenant")
+    limits = {"key_concurrency": 1, "key_rate": None, "concurrency": 3, "rate": "5/m"}
+    configured = queue("configure", name, "--rate", "5/m", "--concurrency", "3", "--key-rate", "none")
+    assert configured == limits | {"paused": False, "paused_keys": ["tenant"]}
+    queue("resume", name, "tenant")
+    assert queue("stats", name) == {"ready": 2, "running": 0, "retrying": 0, "delayed": 0, "dead": 0, "paused": False}
+    assert main(["queue", "purge", name, "--group", "app", "--cluster", servers]) != 0
+    assert queue("purge", name, "--all") == {"purged": 2}

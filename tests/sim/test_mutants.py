@@ -4,6 +4,7 @@ import pytest
 from breadth import CAMPAIGN
 
 from corgi.sim.mutants import MUTANTS, Mutant
+from corgi.sim.mutants.jobs import JOB_MUTANTS
 from corgi.sim.run import Result, run_seed
 
 pytestmark = pytest.mark.timeout(900)
@@ -52,6 +53,7 @@ SLOW = {
     "retention-silent",
     "retention-skips-dead-letters",
     "trace-expired-as-done",
+    *JOB_MUTANTS,
     "hold-on-after-the-session",
     "settle-in-place",
     "spool-backwards",
@@ -79,6 +81,11 @@ def test_a_mutant_is_caught(name: str) -> None:
     result = caught_by(mutant, NOTICED.get(name, 1))
     assert result is not None, f"{mutant.rule}: nobody noticed in {mutant.seeds} seeds"
     assert result.violations[0].name in mutant.names, result.violations
+
+
+@pytest.mark.parametrize("seed", range(1, 40 if CAMPAIGN else 2))
+def test_jobs_pass_their_checks_without_a_mutant(seed: int) -> None:
+    assert run_seed(seed, JOB_MUTANTS["job-rate-ignored"].options).violations == []
 
 
 def test_the_code_is_whole_again_behind_a_mutant() -> None:

@@ -8,7 +8,7 @@ Both are decimal text, and stay on the message. If a header is repeated, the las
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from corgi.base.errors import CorgiError
 from corgi.base.records import Header
@@ -40,6 +40,19 @@ def check_job_headers(headers: Iterable[Header], priorities: int) -> None:
         elif name == EXPIRES_AT and _number(value) is None:
             what = "milliseconds since 1970 as decimal text"
             raise CorgiError("invalid-record", f"the header {name} must be {what}, not {(value or b'')[:40]!r}")
+
+
+def check_job_options(topic: str, config: Mapping[str, str], priority: int | None, *, expires: bool) -> None:
+    """Raise CorgiError "invalid-argument" if a topic with these settings has no such priority, or no expiry."""
+    priorities = int(config.get("priorities", "1"))
+    if expires and config.get("queues") != "true":
+        raise CorgiError("invalid-argument", f"expires needs a topic with queues, and {topic!r} has none")
+    if priority and priorities == 1:
+        hint = "create the topic with queues=True and priorities=N"
+        raise CorgiError("invalid-argument", f"the topic {topic!r} has no priorities", hint=hint)
+    if priority and priority >= priorities:
+        text = f"the topic {topic!r} has the priorities 0 to {priorities - 1}, not {priority}"
+        raise CorgiError("invalid-argument", text)
 
 
 def are_valid(headers: Iterable[Header], priorities: int) -> bool:

@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
+from corgi.base.job_headers import check_job_options
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.input_csv import CsvFormat
@@ -52,6 +53,8 @@ def pub(
     acks: Acks = "quorum",
     compression: Codec = "none",
     delay: str | None = None,
+    priority: int | None = None,
+    expires: str | None = None,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -101,8 +104,16 @@ def pub(
         The compression codec for batches.
     delay
         Deliver the messages after this delay, such as 30s or 2h. See corgi timer list.
+    priority
+        In a topic with priorities, from 0 (the default) upwards. Higher is sooner.
+    expires
+        In a topic with queues, drop the messages that no worker has received this long from now, such as 10m.
     """
     headers = [_header(pair) for pair in header]
+    if priority is not None or expires is not None:
+        from corgi.client.publish.job_options import job_headers
+
+        headers = job_headers(headers, priority, expires)
     _check_file_exists(topic, file)
     key_of = key_reader(key=key, column=key_column, separator=separator)
     if delay is not None:
@@ -116,6 +127,10 @@ def pub(
     async def work() -> None:
         async with connected(cluster, compression=compression) as mq:
             csv = None if key_column is None else CsvFormat(key_column, separator)
+            if priority is not None or expires is not None:
+                check_job_options(
+                    topic, (await mq.topics.describe(topic)).config, priority, expires=expires is not None
+                )
             await publisher.run(mq, read_chunks(file, csv=csv))
 
     if file in STDIN and sys.stdin is not None and sys.stdin.isatty():

@@ -8,10 +8,13 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import App, Parameter
 
+from corgi.base.errors import CorgiError
+from corgi.cli import queue_controls
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.message_format import as_json
 from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, table_in_place
+from corgi.cli.queue_controls import GroupOption
 from corgi.cli.terminal import plural, printable, say
 
 if TYPE_CHECKING:
@@ -22,7 +25,7 @@ if TYPE_CHECKING:
 
 app = App(
     name="queue",
-    help="List, watch, show, peek into and purge the queues of a topic.",
+    help="Inspect, purge, pause and limit the queues of a topic.",
     help_epilogue="""Examples:
 
 corgi topic create inbox --partitions 8 --queues
@@ -33,7 +36,9 @@ corgi queue peek inbox user-17 --group app""",
     help_format="plaintext",
 )
 NAME_CHARACTERS = 60
-GroupOption = Annotated[str, Parameter(name=("--group", "-g"))]
+
+for _command in (queue_controls.stats, queue_controls.pause, queue_controls.resume, queue_controls.configure):
+    app.command(_command, help_epilogue="")
 
 
 @app.command(name="list", alias="ls", help_epilogue="")
@@ -229,9 +234,17 @@ def peek(
 
 @app.command(help_epilogue="")
 def purge(
-    topic: str, key: str, /, *, group: GroupOption, cluster: ClusterOption = None, output: OutputOption = "table"
+    topic: str,
+    key: str | None = None,
+    /,
+    *,
+    group: GroupOption,
+    all_: Annotated[bool, Parameter(name="--all", negative=())] = False,
+    keep_delayed: Annotated[bool, Parameter(negative=())] = False,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
 ) -> int:
-    """Settle every message that a queue holds now, for one consumer group.
+    """Settle the messages of one queue, or of all queues, for one consumer group.
 
     Example: corgi queue purge inbox user-17 --group app
 
@@ -245,17 +258,23 @@ def purge(
         The key of the queue's messages.
     group
         The consumer group that will not receive them.
+    all_
+        Instead of a key: purge every message that is not in flight, and cancel the topic's delayed messages.
+    keep_delayed
+        With --all, keep the delayed messages, which other consumer groups would lose too.
     """
+    if all_ == (key is not None):
+        raise CorgiError("invalid-argument", "give either the key of a queue or --all")
 
     async def work() -> int:
         async with connected(cluster) as mq:
-            return await mq.queues.purge(topic, key, group=group)
+            return await mq.queues.purge(topic, ... if key is None else key, group=group, delayed=not keep_delayed)
 
     count = run(work())
     if output == "json":
         print_json({"purged": count})
     else:
-        say(f"purged {plural(count, 'message')} of {key} for consumer group {group}")
+        say(f"purged {plural(count, 'message')} of {topic if key is None else key} for consumer group {group}")
     return Exit.OK
 
 

@@ -9,6 +9,7 @@ from corgi.base.batch import ATTRIBUTE_CONTROL, ATTRIBUTE_TRANSACTIONAL, BatchHe
 from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
+from corgi.base.job_headers import priority_of
 from corgi.base.limits import MIB
 from corgi.base.offset_ranges import contains
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -18,6 +19,7 @@ from corgi.broker.trace.links import Command, command_of, sources_of
 from corgi.broker.trace.outcomes import Outcome, outcomes_of
 from corgi.broker.trace.timeline import Timeline
 from corgi.state.index import PartitionLog
+from corgi.state.settings import priorities
 from corgi.state.settled import Settlement
 from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history_batch
 from corgi.wire.trace_messages import EventInfo, RecordInfo, TraceInfo
@@ -102,6 +104,8 @@ class Assembly:
                 yield from self._spend(1)
             for name, settled in sets.items():
                 timeline.settled_state(name, now_ms, settled=settled.has(offset))
+                if not settled.has(offset) and name not in dict(holders[offset]):
+                    timeline.waiting_state(name, settled.controls, now_ms)
                 yield from self._spend(1)
             for name, worker in holders[offset]:
                 timeline.in_flight(name, worker, now_ms)
@@ -147,7 +151,9 @@ class Assembly:
         slot, header = batch.entry.slot if command.node else 0, parse_header(batch.data)
         if command.history:
             return _Message(record, (self._made(batch, command, offset, record.timestamp),), None, slot)
-        events = [EventInfo(record.timestamp, "published", node=command.node)]
+        priority = priority_of(record.headers) if priorities(self._log.config) > 1 else None
+        text = "" if priority is None else f"priority {priority}"
+        events = [EventInfo(record.timestamp, "published", text=text, node=command.node)]
         transactions = self._log.transactions
         if transactions is not None and header.attributes & ATTRIBUTE_TRANSACTIONAL:
             if transactions.hides(header.producer_id, Offset(offset)):

@@ -18,6 +18,7 @@ from operator import itemgetter
 from corgi.base import settled_by
 from corgi.base.murmur2 import slice_of
 from corgi.base.offset_ranges import contains
+from corgi.base.queue_controls import Controls
 from corgi.base.trace_records import DEAD, DROPPED, CommitDetail, FailedAttempt
 from corgi.broker.trace.outcomes import Outcome
 from corgi.state.settled import Settlement
@@ -191,6 +192,21 @@ class Timeline:
 
     def in_flight(self, name: str, worker: str, now_ms: int) -> None:
         self._current.append(EventInfo(now_ms, "in_flight", name, worker))
+
+    def waiting_state(self, name: str, controls: Controls, now_ms: int) -> None:
+        """Report the pause or the limits that apply to a message that waits for delivery."""
+        if self.record is None:
+            return
+        key = self.record.key
+        limits = {"concurrency": controls.concurrency, "rate": controls.rate}
+        if key is not None:
+            limits["key_concurrency"] = controls.key_concurrency if controls.key_concurrency > 1 else 0
+            limits["key_rate"] = controls.key_rate
+        if controls.paused or key in controls.paused_keys:
+            text = f"its {'consumer group' if controls.paused else 'key'} is paused"
+            self._current.append(EventInfo(now_ms, "paused", name, text=text))
+        elif text := ", ".join([f"{limit}={value}" for limit, value in limits.items() if value]):
+            self._current.append(EventInfo(now_ms, "limited", name, text=f"it waits under {text}"))
 
     def _state(self, unexplained: EventInfo, *, settled: bool) -> None:
         name, now_ms = unexplained.group, unexplained.timestamp

@@ -50,17 +50,6 @@ class TopicRoute:
         """Return the error for a record without a key. A node would reject its whole batch."""
         return CorgiError("invalid-record", f"the topic {self.name!r} is compacted by key, so every record needs a key")
 
-    def check_job_options(self, priority: int | None, *, expires: bool) -> None:
-        """Raise "invalid-argument" if the topic cannot honour this priority, or an expiry time."""
-        if expires and not self.queues:
-            raise CorgiError("invalid-argument", f"expires needs a topic with queues, and {self.name!r} has none")
-        if priority and self.priorities == 1:
-            hint = "create the topic with queues=True and priorities=N"
-            raise CorgiError("invalid-argument", f"the topic {self.name!r} has no priorities", hint=hint)
-        if priority and priority >= self.priorities:
-            text = f"the topic {self.name!r} has the priorities 0 to {self.priorities - 1}, not {priority}"
-            raise CorgiError("invalid-argument", text)
-
     def check_key_partition(self, key: bytes, partition: int) -> None:
         """Raise "invalid-record" if the topic has queues and ``partition`` is not the one that this key maps to."""
         if self.queues and self.keyed[key] != partition:

@@ -9,6 +9,7 @@ from time import time
 from typing import TypedDict, TypeVar, Unpack, overload
 
 from corgi.base.errors import CorgiError
+from corgi.base.job_headers import check_job_options
 from corgi.client.arguments import (
     Acks,
     Duration,
@@ -269,7 +270,7 @@ class Publisher:
     def _check_job_options(self, topic: str, priority: int | None, expires: Expiry | None) -> None:
         route = self._shell.core.routing.topics.get(topic)
         if route is not None:
-            route.check_job_options(priority, expires=expires is not None)
+            check_job_options(topic, route.info.config, priority, expires=expires is not None)
 
     def _enqueue(
         self,

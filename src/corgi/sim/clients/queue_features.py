@@ -18,6 +18,7 @@ LOOKUPS = "lookups"  # queries about single queues, checked against the ledger
 RECREATE = "recreate"  # the topic is deleted and created again
 SETTLED = "settled"  # cleanup="settled"
 SHARES = "shares"  # a Kafka share group
+JOBS = "jobs"  # a second topic with priorities, expiry, pauses and limits; only on request
 
 # The share of the seeds with queues that have each feature.
 FEATURES = {
@@ -31,6 +32,7 @@ FEATURES = {
     RECREATE: 0.15,
     SETTLED: 0.35,
     SHARES: 0.4,
+    JOBS: 0.0,
 }
 
 

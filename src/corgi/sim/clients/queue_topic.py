@@ -14,6 +14,7 @@ from corgi.sim.checks.queue_traces import check_traces
 from corgi.sim.checks.queues import check_queues
 from corgi.sim.clients import queue_features
 from corgi.sim.clients.context import RunContext
+from corgi.sim.clients.job_topic import JobTopic
 from corgi.sim.clients.machines import Machine, Program
 from corgi.sim.clients.queue_audit import audit
 from corgi.sim.clients.queue_context import RESULTS, TOPIC, QueueContext
@@ -89,6 +90,8 @@ class QueueTopic(QueueContext):
             self.world.after(self._chance.random() ** 2 * max(0.0, until - self.world.now), worker.begin)
         if self.shares is not None:
             self.shares.start()
+        if queue_features.JOBS in self.features:
+            self._drivers.append(self._spawn("job operator", JobTopic(self, self._spawn).run))
         operator = QueueOperator(self, until)
         if operator.tasks:
             self._drivers.append(self._spawn("queue operator", operator.run))

@@ -6,6 +6,7 @@ from corgi.sim.mutants.clocks import TIME_MUTANTS
 from corgi.sim.mutants.consensus import CONSENSUS_MUTANTS
 from corgi.sim.mutants.delays import DELAY_MUTANTS
 from corgi.sim.mutants.groups import GROUP_MUTANTS
+from corgi.sim.mutants.jobs import JOB_MUTANTS
 from corgi.sim.mutants.mutant import Mutant
 from corgi.sim.mutants.queue_features import QUEUE_FEATURE_MUTANTS
 from corgi.sim.mutants.queues import QUEUE_MUTANTS
@@ -27,6 +28,7 @@ MUTANTS: dict[str, Mutant] = {
     **DELAY_MUTANTS,
     **QUEUE_MUTANTS,
     **QUEUE_FEATURE_MUTANTS,
+    **JOB_MUTANTS,
     **CLEANUP_MUTANTS,
     **SPOOL_MUTANTS,
 }

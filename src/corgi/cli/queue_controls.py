@@ -1,0 +1,175 @@
+"""The subcommands of ``corgi queue`` that count, pause and limit a consumer group's queues."""
+
+from __future__ import annotations
+
+from typing import TYPE_CHECKING, Annotated, Any
+
+from cyclopts import Parameter
+
+from corgi.base.errors import CorgiError
+from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.exit_codes import Exit
+from corgi.cli.output import OutputOption, print_json, print_table
+from corgi.cli.terminal import printable, say
+
+if TYPE_CHECKING:
+    from corgi.client.queue_controls import QueueControls, QueueStats
+
+GroupOption = Annotated[str, Parameter(name=("--group", "-g"))]
+COUNTS = ("ready", "running", "retrying", "delayed", "dead")
+LIMITS = ("key_concurrency", "key_rate", "concurrency", "rate")
+
+
+def stats(topic: str, /, *, group: GroupOption, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Count a consumer group's messages in the whole topic.
+
+    JSON: {"ready", "running", "retrying", "delayed", "dead", "paused"}
+
+    Parameters
+    ----------
+    topic
+        A topic that was created with --queues.
+    group
+        The consumer group. It need not exist yet.
+    """
+
+    async def work() -> QueueStats:
+        async with connected(cluster) as mq:
+            return await mq.queues.stats(topic, group=group)
+
+    found = run(work())
+    counts = {name: getattr(found, name) for name in COUNTS}
+    if output == "json":
+        print_json(counts | {"paused": found.paused})
+    else:
+        print_table([f">{name}" for name in COUNTS], [tuple(counts.values())])
+        if found.paused:
+            say(f"consumer group {group} is paused")
+    return Exit.OK
+
+
+def pause(
+    topic: str,
+    key: str | None = None,
+    /,
+    *,
+    group: GroupOption,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Stop delivering messages to a consumer group, or only those of one key.
+
+    JSON: {"paused"}
+
+    Parameters
+    ----------
+    topic
+        The topic.
+    key
+        Pause only this queue.
+    group
+        The consumer group.
+    """
+    return _set_paused(topic, key, group, cluster, output, paused=True)
+
+
+def resume(
+    topic: str,
+    key: str | None = None,
+    /,
+    *,
+    group: GroupOption,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Undo corgi queue pause with the same arguments.
+
+    JSON: {"paused"}
+
+    Parameters
+    ----------
+    topic
+        The topic.
+    key
+        Resume only this queue.
+    group
+        The consumer group.
+    """
+    return _set_paused(topic, key, group, cluster, output, paused=False)
+
+
+def configure(
+    topic: str,
+    /,
+    *,
+    group: GroupOption,
+    key_concurrency: str | None = None,
+    key_rate: str | None = None,
+    concurrency: str | None = None,
+    rate: str | None = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Set or show a consumer group's limits. The value none removes a limit.
+
+    Example: corgi queue configure jobs --group workers --key-rate 10/s
+
+    JSON: {"key_concurrency", "key_rate", "concurrency", "rate", "paused",
+    "paused_keys"}
+
+    Parameters
+    ----------
+    topic
+        The topic.
+    group
+        The consumer group.
+    key_concurrency
+        How many messages of one key may run at once. More than 1 gives up their order.
+    key_rate
+        The rate for each key, such as 10/s, 100/m or 3/5m.
+    concurrency
+        How many messages the whole group may have in flight.
+    rate
+        The rate for the whole group.
+    """
+    given = zip(LIMITS, (key_concurrency, key_rate, concurrency, rate), strict=True)
+    limits: Any = {name: _limit(name, text) for name, text in given if text is not None}
+
+    async def work() -> QueueControls:
+        async with connected(cluster) as mq:
+            return await mq.queues.configure(topic, group=group, **limits)
+
+    found = run(work())
+    values = {name: getattr(found, name) for name in LIMITS}
+    keys = [key.decode(errors="replace") for key in found.paused_keys]
+    if output == "json":
+        print_json(values | {"paused": found.paused, "paused_keys": keys})
+    else:
+        rows = [(name, value or "none") for name, value in values.items()]
+        rows += [("paused", "yes" if found.paused else "no"), *[("paused key", printable(key)) for key in keys]]
+        print_table(("control", "value"), rows)
+    return Exit.OK
+
+
+def _set_paused(topic: str, key: str | None, group: str, cluster: ClusterOption, output: str, *, paused: bool) -> int:
+    async def work() -> None:
+        async with connected(cluster) as mq:
+            await (mq.queues.pause if paused else mq.queues.resume)(topic, group=group, key=key)
+
+    run(work())
+    if output == "json":
+        print_json({"paused": paused})
+    else:
+        what = topic if key is None else f"{printable(key)} in {topic}"
+        say(f"{'paused' if paused else 'resumed'} {what} for consumer group {group}")
+    return Exit.OK
+
+
+def _limit(name: str, text: str) -> int | str | None:
+    if text == "none":
+        return None
+    if name.endswith("rate"):
+        return text
+    if not (text.isascii() and text.isdigit() and len(text) < 20):
+        raise CorgiError("invalid-argument", f"--{name.replace('_', '-')} must be a number or none, not {text!r}")
+    return int(text)

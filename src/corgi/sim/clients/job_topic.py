@@ -1,0 +1,150 @@
+"""A job topic beside the queue topic: keyless messages, priorities, expiry, a purge, pauses and limits.
+
+An operator fills the topic while its consumer group is paused, starts a worker, and resumes the group. The worker
+checks each job as it starts. Order and limits are checked only during its first attachment, because a new leader
+starts its rate limits again, and may deliver what the worker has not received.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from datetime import UTC, datetime
+from functools import partial
+from math import inf
+from typing import Any, TypeVar
+
+from corgi.base.errors import CorgiError
+from corgi.client.consume.run import run_handler
+from corgi.client.core.links import Answer
+from corgi.client.publish.publishing import Publisher
+from corgi.client.queues import Queues
+from corgi.client.topics import Topics
+from corgi.sim.clients.machines import Machine, Program
+from corgi.sim.clients.queue_context import REFUSED, RETRY_S, QueueContext
+from corgi.sim.clients.queue_workers import ENDS
+from corgi.wire.messages import WireMessage
+from corgi.wire.queue_messages import PurgeQueues, WorkReply
+
+TOPIC, GROUP = "jobs", "job-workers"
+TENANT, PAUSED = b"tenant", b"paused"
+PER_SECOND, BURST, CONCURRENCY, KEY_CONCURRENCY = 10, 3, 6, 2
+JOB_S = 1.0
+POLLS_MAX = 50  # for the worker to attach, and to start a job
+_LONG_AGO = datetime(1971, 1, 1, tzinfo=UTC)
+
+T = TypeVar("T")
+
+
+class JobTopic:
+    """``spawn`` starts a client process."""
+
+    def __init__(self, topic: QueueContext, spawn: Callable[[str, Program], Machine]) -> None:
+        self._topic = topic
+        self._world = topic.world
+        self._spawn = spawn
+        self._published = self._purges = self._attachments = self._starts = 0
+        self._forbidden: dict[bytes, str] = {}  # jobs that must not start, and the check that they would fail
+        self._waiting: set[bytes] = set()
+        self._running: list[bytes | None] = []  # their keys
+        self._resumed_at: dict[bytes | None, float] = {}
+
+    async def run(self, machine: Machine) -> None:
+        machine.asked = self._count_request
+        queues, publish = Queues(machine.shell), partial(self._publish, Publisher(machine.shell))
+        await _repeat(lambda: Topics(machine.shell).create(TOPIC, exist_ok=True, queues=True, priorities=3))
+        self._forbidden |= dict.fromkeys(await publish(2), "job-purged")
+        await _repeat(lambda: queues.purge(TOPIC, group=GROUP, delayed=False))
+        limits: Any = {"rate": f"{PER_SECOND}/s", "concurrency": CONCURRENCY, "key_concurrency": KEY_CONCURRENCY}
+        await _repeat(lambda: queues.configure(TOPIC, group=GROUP, **limits))
+        for key in (None, PAUSED):
+            await _repeat(partial(queues.pause, TOPIC, group=GROUP, key=key))
+        self._forbidden |= dict.fromkeys(await publish(2, expires=_LONG_AGO), "job-expired")
+        for count, key, priority in ((8, None, 0), (6, TENANT, 0), (1, PAUSED, 1), (2, None, 2)):
+            self._waiting.update(await publish(count, key=key, priority=priority))
+        worker = self._spawn("job worker", self._work)
+        for key in (None, PAUSED):
+            for _ in range(POLLS_MAX):
+                if self._starts if key else self._attachments:
+                    break
+                await asyncio.sleep(RETRY_S)
+            await asyncio.sleep(JOB_S / 2)
+            self._resumed_at[key] = self._world.now
+            await _repeat(partial(queues.resume, TOPIC, group=GROUP, key=key))
+        while (left := await _repeat(lambda: queues.stats(TOPIC, group=GROUP))).ready + left.running + left.retrying:
+            for key in (None, PAUSED):  # a delayed copy of a request may have paused it again
+                await _repeat(partial(queues.resume, TOPIC, group=GROUP, key=key))
+            await asyncio.sleep(JOB_S / 2)
+        worker.ask_to_stop()
+        if self._waiting and self._purges == 1:  # a delayed copy of a repeated purge may take later jobs
+            self._topic.context.violate("job-lost", f"settled without having run: {sorted(self._waiting)}")
+
+    def _count_request(self, message: WireMessage) -> None:
+        self._purges += isinstance(message, PurgeQueues)
+
+    def _count_answer(self, _message: WireMessage, answer: Answer) -> None:
+        self._attachments += isinstance(answer, WorkReply) and not answer.error
+
+    async def _publish(self, publisher: Publisher, count: int, **options: Any) -> list[bytes]:
+        """Return the values of ``count`` stored jobs. A repeated attempt has a new value."""
+
+        async def one() -> bytes:
+            self._published += 1
+            value = b"job %d" % self._published
+            await publisher.publish(TOPIC, value, timestamp=0, **options)
+            return value
+
+        return list(await asyncio.gather(*[_repeat(one) for _ in range(count)]))
+
+    async def _work(self, machine: Machine) -> None:
+        machine.saw = self._count_answer
+        while not machine.stop.is_set():
+            try:
+                await run_handler(
+                    machine.shell, self._handle, TOPIC, group=GROUP, concurrency=20, order="key",
+                    semantics="at_least_once", sharing="partition", slices=0, start="earliest", instance="",
+                    mode="cluster", attempts=1_000, backoff="20ms", backoff_max="200ms", retry=None,
+                    handler_timeout=None, session_timeout="2.5s", rebalance_timeout="1s", commit_interval="1s",
+                    prefetch_bytes=0, read="committed", stop=machine.stop,
+                )  # fmt: skip
+            except CorgiError as error:
+                if error.code not in ENDS:
+                    raise
+                await asyncio.sleep(RETRY_S)
+
+    async def _handle(self, message: Any) -> None:
+        self._starts += 1
+        self._running.append(message.key)
+        try:
+            if check := self._failed_check(message):
+                self._topic.context.violate(check, f"job {message.offset} started with the keys {self._running}")
+            await asyncio.sleep(JOB_S)
+        finally:
+            self._running.remove(message.key)
+        if message.attempt == 1 and message.offset % 8 == 0:
+            raise ValueError("the first attempt fails")
+        self._waiting.discard(message.value)
+        self._topic.count("jobs_handled")
+
+    def _failed_check(self, message: Any) -> str | None:
+        elapsed_s = self._world.now - self._resumed_at.get(None, inf)
+        first = self._attachments == 1
+        failed = {
+            "job-paused": elapsed_s < 0 or (message.key == PAUSED and PAUSED not in self._resumed_at),
+            "job-priority": first and self._starts == 1 and message.priority != 2,
+            "job-rate": first and self._starts > 1.05 * PER_SECOND * elapsed_s + BURST,
+            "job-concurrency": first and len(self._running) > CONCURRENCY,
+            "job-key-concurrency": first and self._running.count(TENANT) > KEY_CONCURRENCY,
+        }
+        return self._forbidden.get(message.value) or next(filter(failed.__getitem__, failed), None)
+
+
+async def _repeat(call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a call until it succeeds."""
+    while True:
+        try:
+            return await call()
+        except CorgiError as error:
+            if not error.retryable and error.code not in (*REFUSED, "outcome-unknown", "unknown-topic"):
+                raise
+            await asyncio.sleep(RETRY_S)

@@ -1,0 +1,75 @@
+"""Mutants of the job features of queue topics. Each breaks one rule of ADR 25."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import replace
+from typing import Any
+
+import msgspec
+
+from corgi.base.queue_controls import NO_CONTROLS
+from corgi.broker.key_index.index import KeyIndex
+from corgi.broker.queues import priorities
+from corgi.broker.queues.controlled import ControlledDispatcher
+from corgi.broker.queues.management import Management
+from corgi.broker.queues.unordered import UnorderedDispatcher
+from corgi.sim.clients.queue_features import JOBS
+from corgi.sim.mutants.mutant import PLAIN, Mutant
+
+Patch = tuple[object, str, Callable[..., Any]]
+OPTIONS = replace(PLAIN, queues=True, queue_features=(JOBS,), background=False, short=True, nodes=3, faults=("kill",))
+
+
+def skip_unordered_messages() -> Patch:
+    def skip(self: UnorderedDispatcher, queue: Any, _taker: Any, _limit: int) -> list[int]:
+        for offset in queue.known:
+            self._skip(offset, offset + 1)
+        queue.known = []
+        return []
+
+    return UnorderedDispatcher, "_split_off", skip
+
+
+def ignore_priorities() -> Patch:
+    return priorities, "priority_in", lambda _name: 0
+
+
+def ignore_expiry() -> Patch:
+    return KeyIndex, "may_expire", lambda *_: False
+
+
+def purge_nothing() -> Patch:
+    return Management, "_purge_messages", lambda _self, _work, _message, done, _answer: done(0, 0, False)
+
+
+def overriding(**values: Any) -> Callable[[], Patch]:
+    """Return a change that makes dispatchers enforce these values instead of the stored ones."""
+
+    def change() -> Patch:
+        apply = ControlledDispatcher._apply
+
+        def wrong(self: ControlledDispatcher, controls: Any) -> None:
+            overridden = controls if controls is NO_CONTROLS else msgspec.structs.replace(controls, **values)
+            if overridden != self.controls:
+                apply(self, overridden)
+
+        return ControlledDispatcher, "_apply", wrong
+
+    return change
+
+
+JOB_MUTANTS: dict[str, Mutant] = {
+    f"{check}-{suffix}": Mutant(rule, (change,), (check,), rate=0.3, options=OPTIONS)
+    for check, suffix, rule, change in (
+        ("job-lost", "unordered", "an unordered queue delivers every message", skip_unordered_messages),
+        ("job-priority", "ignored", "the highest priority goes first", ignore_priorities),
+        ("job-expired", "delivered", "an expired message is not delivered", ignore_expiry),
+        ("job-purged", "delivered", "a purge settles the waiting messages", purge_nothing),
+        ("job-paused", "group", "a paused group receives nothing", overriding(paused=False)),
+        ("job-paused", "key", "a paused key delivers nothing", overriding(paused_keys=())),
+        ("job-rate", "ignored", "a group stays within its rate", overriding(rate="")),
+        ("job-concurrency", "ignored", "a group stays within its concurrency", overriding(concurrency=0)),
+        ("job-key-concurrency", "ignored", "a key stays within its concurrency", overriding(key_concurrency=99)),
+    )
+}
