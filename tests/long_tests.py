@@ -72,4 +72,5 @@ LONG = (
     "test_shutdown",
     "test_repair",
     "test_gateway_guard",
+    "test_http_api",
 )

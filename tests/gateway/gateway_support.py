@@ -1,6 +1,7 @@
 """Helpers for tests that talk to a gateway over HTTP."""
 
 import contextlib
+import json
 from collections.abc import AsyncIterator
 from typing import Any, NamedTuple
 
@@ -52,3 +53,31 @@ def problem(response: httpx.Response) -> tuple[int, str]:
     assert body["detail"]
     assert body["hint"]
     return response.status_code, body["code"]
+
+
+class Event(NamedTuple):
+    """A server-sent event. ``id`` is the last ID that the stream has set."""
+
+    name: str
+    id: str
+    data: Any
+
+
+@contextlib.asynccontextmanager
+async def events_of(http: httpx.AsyncClient, path: str, **options: Any) -> AsyncIterator[AsyncIterator[Event]]:
+    """Open an event stream, and parse it as a browser does."""
+
+    async def parse(chunks: AsyncIterator[bytes]) -> AsyncIterator[Event]:
+        rest, last_id = b"", ""
+        async for chunk in chunks:
+            *blocks, rest = (rest + chunk).split(b"\n\n")
+            for block in blocks:
+                fields = dict(line.decode().partition(": ")[::2] for line in block.splitlines())
+                last_id = fields.get("id", last_id)
+                if "data" in fields:
+                    yield Event(fields.get("event", "message"), last_id, json.loads(fields["data"]))
+
+    async with http.stream("GET", path, **options) as response:
+        assert response.status_code == 200, await response.aread()
+        async with contextlib.aclosing(response.aiter_raw()) as chunks, contextlib.aclosing(parse(chunks)) as events:
+            yield events

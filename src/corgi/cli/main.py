@@ -24,6 +24,7 @@ if TYPE_CHECKING:
 COMMANDS = {
     "dev": ("corgi.cli.dev:dev", "Run a local cluster in the foreground."),
     "server": ("corgi.cli.server:server", "Run one node."),
+    "gateway": ("corgi.cli.gateway:gateway", "Serve the HTTP API and the web console."),
     "topic": ("corgi.cli.topic:app", "Create, list, describe, alter, trim and delete topics."),
     "pub": ("corgi.cli.pub:pub", "Publish lines from stdin or a file."),
     "sub": ("corgi.cli.sub:sub", "Print messages as they arrive."),

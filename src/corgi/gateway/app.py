@@ -4,18 +4,22 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import functools
 from collections.abc import AsyncIterator
 from typing import Any
 
 from litestar import Litestar, Request, get
 from litestar.config.cors import CORSConfig
 from litestar.di import Provide
-from litestar.types import ControllerRouterHandler
+from litestar.types import ControllerRouterHandler, Scope
 
 from corgi.client.corgi import Corgi
-from corgi.gateway.context import Gateway
+from corgi.gateway.api.routes import api_router
+from corgi.gateway.bodies import GatewayRequest
+from corgi.gateway.context import Gateway, gateway_of
 from corgi.gateway.limits import BODY_BYTES_MAX
 from corgi.gateway.problems import problem_response
+from corgi.gateway.schema import build_schema
 
 SWEEP_S = 5.0
 
@@ -23,24 +27,43 @@ SWEEP_S = 5.0
 def create_app(gateway: Gateway) -> Litestar:
     """Build the application. Serve it behind ``guard.Guard``, as ``serving.serve`` does.
 
-    A handler can take the argument ``mq``, which is the caller's client.
+    A handler can take the arguments ``mq``, which is the caller's client, and ``gateway``.
     """
 
-    async def client(request: Request[Any, Any, Any]) -> Corgi:
-        return await gateway.client(request)
-
-    handlers: list[ControllerRouterHandler] = [livez]
+    handlers: list[ControllerRouterHandler] = [livez, api_router(), openapi]
     lifespans: list[Any] = [_maintained(gateway)]  # they are left in reverse order, so the pool closes last
     return Litestar(
         handlers,
         lifespan=lifespans,
-        dependencies={"mq": Provide(client)},
+        dependencies=_dependencies(),
+        request_class=GatewayRequest,
         exception_handlers={Exception: problem_response},
         cors_config=_cors(gateway),
         request_max_body_size=BODY_BYTES_MAX,
         openapi_config=None,
         logging_config=None,
     )
+
+
+@functools.cache
+def api_schema() -> dict[str, Any]:
+    """Return the OpenAPI document."""
+    return build_schema(api_router(), _dependencies())
+
+
+def _dependencies() -> dict[str, Provide]:
+    async def client(request: Request[Any, Any, Any]) -> Corgi:
+        return await gateway_of(request.scope).client(request)
+
+    async def shared(scope: Scope) -> Gateway:
+        return gateway_of(scope)
+
+    return {"mq": Provide(client), "gateway": Provide(shared)}
+
+
+@get("/openapi.json", include_in_schema=False)
+async def openapi() -> dict[str, Any]:
+    return await asyncio.to_thread(api_schema)
 
 
 @get("/livez", status_code=204, include_in_schema=False)
@@ -61,7 +84,7 @@ async def _maintained(gateway: Gateway) -> AsyncIterator[None]:
     finally:
         sweeping.cancel()
         await asyncio.wait([sweeping])
-        await gateway.pool.close()
+        await gateway.close()
 
 
 def _cors(gateway: Gateway) -> CORSConfig | None:

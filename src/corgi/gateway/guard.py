@@ -18,7 +18,8 @@ import msgspec
 from litestar.types import ASGIApp, Receive, Scope, Send
 
 from corgi.base.errors import CorgiError
-from corgi.gateway.context import Gateway
+from corgi.gateway.bodies import protect_slashes
+from corgi.gateway.context import GATEWAY, Gateway
 from corgi.gateway.problems import PROBLEM_JSON, problem_headers, problem_of
 
 API_PREFIX = "/v1/"
@@ -40,6 +41,8 @@ class Guard:
         if refusal is not None:
             await _refuse(scope, send, refusal)
             return
+        scope["state"][GATEWAY] = self._gateway
+        protect_slashes(scope)
         try:
             await self._app(scope, receive, send)
         finally:
@@ -82,7 +85,7 @@ class Guard:
 
 def _is_link(scope: Scope) -> bool:
     """Return whether the request only opens a page. The router ignores repeated slashes, so this does too."""
-    return scope.get("method") in ("GET", "HEAD") and scope["path"].lstrip("/").partition("/")[0] != "v1"
+    return scope.get("method") in ("GET", "HEAD") and scope["path"].strip().lstrip("/").partition("/")[0] != "v1"
 
 
 async def _refuse(scope: Scope, send: Any, error: CorgiError) -> None:

@@ -7,6 +7,7 @@ from pathlib import Path
 from urllib.parse import urlsplit
 
 from corgi.base.errors import CorgiError
+from corgi.client.endpoint import TLS
 from corgi.server.address import LOOPBACK, is_loopback
 
 GATEWAY_PORT = 7480
@@ -20,6 +21,7 @@ class GatewayOptions:
         servers: Addresses of the cluster's nodes, as ``host:port,host:port``.
         host: The address to listen on.
         port: The port to listen on. 0 selects a free one.
+        cluster_tls: How to verify the nodes. A client certificate in it is ignored.
         certificate: A PEM certificate chain. With it, the gateway serves HTTPS only.
         private_key: The certificate's PEM key, unless the certificate file contains it.
         behind_proxy: A reverse proxy terminates TLS, so plain HTTP is accepted off the loopback.
@@ -35,6 +37,7 @@ class GatewayOptions:
     servers: str
     host: str = LOOPBACK
     port: int = 0
+    cluster_tls: TLS | None = None
     certificate: Path | None = None
     private_key: Path | None = None
     behind_proxy: bool = False
@@ -48,6 +51,8 @@ class GatewayOptions:
 
     def __post_init__(self) -> None:
         """Validate the settings. Raises CorgiError "invalid-argument" or "unsafe-listener"."""
+        if "@" in self.servers or "?" in self.servers:
+            raise CorgiError("invalid-argument", "servers must list addresses only: a gateway has no credentials")
         if self.private_key is not None and self.certificate is None:
             raise CorgiError(
                 "invalid-argument", "a private key was given without a certificate", hint="add --https-cert"

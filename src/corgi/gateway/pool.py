@@ -13,6 +13,7 @@ from collections.abc import AsyncIterator
 from corgi.base.errors import CorgiError
 from corgi.base.limits import MIB
 from corgi.client.corgi import Corgi, connect
+from corgi.client.endpoint import TLS
 from corgi.gateway.callers import ANONYMOUS, Credentials
 from corgi.gateway.options import GatewayOptions
 
@@ -119,9 +120,13 @@ class ClientPool:
         return caller
 
     async def _connect(self, caller: Caller) -> None:
-        options = self._options
+        options, credentials, tls = self._options, caller.credentials, self._options.cluster_tls
         caller.mq = await connect(
             options.servers,
+            tls=None if tls is None else TLS(ca=tls.ca, server_name=tls.server_name),
+            user=credentials.user or None,
+            password=credentials.password or None,
+            token=credentials.token or None,
             connect_timeout=min(CONNECT_TIMEOUT_S, options.timeout_s),
             request_timeout=options.timeout_s,
             publish_timeout=options.timeout_s,

@@ -26,6 +26,7 @@ _CODES_BY_STATUS = {
     410: "offset-out-of-range record-lost",
     413: "request-too-large record-too-large frame-too-large",
     415: "unsupported-media-type",
+    429: "quota-exceeded",
     500: "internal-error invariant-failed",
     501: "unsupported-version",
     502: "malformed-frame wrong-cluster corrupt-batch",

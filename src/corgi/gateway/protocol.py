@@ -40,6 +40,10 @@ class LimitedProtocol(HttpToolsProtocol):
         self._head_bytes = 0
         super().on_message_complete()
 
+    def handle_websocket_upgrade(self) -> None:
+        self._head_bytes = None
+        super().handle_websocket_upgrade()
+
     def expire(self) -> None:
         """Drop the connection if no request was in progress at any time since the previous call."""
         idle = getattr(self.cycle, "response_complete", True)  # there is no cycle before the first request

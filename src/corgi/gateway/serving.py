@@ -65,7 +65,7 @@ async def serve(options: GatewayOptions, *, sock: socket.socket | None = None) -
             scheme = "http" if options.certificate is None else "https"
             yield Running(f"{scheme}://{Address(options.host, port)}", port, gateway)
         finally:
-            gateway.stopping.set()
+            gateway.stop()
             server.should_exit = True
             await asyncio.wait([serving])
         serving.result()

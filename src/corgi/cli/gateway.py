@@ -1,0 +1,110 @@
+"""``corgi gateway``: serve the HTTP API and the console."""
+
+from __future__ import annotations
+
+import contextlib
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Literal
+
+from cyclopts import Parameter
+
+from corgi.cli.connection import ClusterOption, endpoint_of, run
+from corgi.cli.exit_codes import TerminatedError
+from corgi.server.address import LOOPBACK, parse_address
+
+if TYPE_CHECKING:
+    from corgi.gateway.options import GatewayOptions
+
+Switch = Annotated[bool, Parameter(negative=())]
+Names = Annotated[tuple[str, ...], Parameter(negative=(), show_default=False)]
+
+
+def gateway(
+    *,
+    listen: str = f"{LOOPBACK}:7480",
+    cluster: ClusterOption = None,
+    https_cert: Path | None = None,
+    https_key: Path | None = None,
+    behind_proxy: Switch = False,
+    allow_anonymous: Switch = False,
+    allow_host: Names = (),
+    allow_origin: Names = (),
+    max_callers: int = 2_000,
+    max_streams: int = 20_000,
+    log_format: Literal["text", "json"] = "text",
+) -> None:
+    """Serve the HTTP API and the web console, and print their URL.
+
+    The gateway has no rights of its own. It uses each caller's token or password, and ignores the credentials and the
+    client certificate of your profile.
+
+    Example: corgi gateway --listen 0.0.0.0:443 --https-cert site.pem --https-key site.key --allow-host mq.example.com
+
+    Parameters
+    ----------
+    listen
+        HOST:PORT to listen on. Port 0 picks a free one.
+    https_cert
+        A PEM certificate chain, to serve HTTPS. Required off the loopback, unless --behind-proxy is set.
+    https_key
+        The certificate's PEM key.
+    behind_proxy
+        A reverse proxy terminates TLS.
+    allow_anonymous
+        Accept requests without credentials off the loopback, or behind a proxy.
+    allow_host
+        A host name that clients use for the gateway. IP addresses and localhost always work. Repeatable.
+    allow_origin
+        Another site whose pages may call the API, such as https://app.example.com. Repeatable.
+    max_callers
+        The maximum number of users and tokens that are active at once.
+    max_streams
+        The maximum number of event streams, WebSockets and long polls.
+    log_format
+        The format of the log on stderr.
+    """
+    from corgi.gateway.options import GatewayOptions
+    from corgi.server import logs
+
+    any_port = listen.endswith(":0")
+    address = parse_address(f"{listen[:-1]}1" if any_port else listen, what="--listen")
+    endpoint = endpoint_of(cluster)
+    options = GatewayOptions(
+        endpoint.servers,
+        address.host,
+        0 if any_port else address.port,
+        cluster_tls=endpoint.tls,
+        certificate=https_cert,
+        private_key=https_key,
+        behind_proxy=behind_proxy,
+        allow_anonymous=allow_anonymous,
+        allowed_hosts=allow_host,
+        allowed_origins=allow_origin,
+        callers_max=max_callers,
+        streams_max=max_streams,
+    )
+    logs.configure("warning", log_format)
+    _raise_file_limit()
+    with contextlib.suppress(TerminatedError):
+        run(_serve(options), until_terminated=True)
+
+
+async def _serve(options: GatewayOptions) -> None:
+    import asyncio
+    import gc
+
+    from corgi.gateway.serving import serve
+
+    async with serve(options) as running:
+        gc.freeze()
+        print(running.url, flush=True)
+        await asyncio.Event().wait()
+
+
+def _raise_file_limit() -> None:
+    """Allow as many sockets as the system permits, since each stream needs one."""
+    with contextlib.suppress(ImportError, ValueError, OSError):
+        import resource
+
+        _, hard = resource.getrlimit(resource.RLIMIT_NOFILE)
+        resource.setrlimit(resource.RLIMIT_NOFILE, (hard, hard))

@@ -1,0 +1,266 @@
+"""Publishing one message or a batch."""
+
+from __future__ import annotations
+
+import asyncio
+import inspect
+from itertools import repeat
+from operator import attrgetter
+from typing import Annotated, Any
+from urllib.parse import parse_qsl
+
+import msgspec
+from litestar import post
+from litestar.params import JSONBody
+from msgspec import Meta
+
+from corgi.base.errors import CorgiError
+from corgi.client.corgi import Corgi
+from corgi.client.messages import Receipt
+from corgi.client.timers import Timer
+from corgi.gateway.api.common import Client, Duration, PartitionNumber, TopicPath, bytes_of, seconds_of
+from corgi.gateway.bodies import GatewayRequest, decode_json, read_body
+from corgi.gateway.context import gateway_of
+from corgi.gateway.limits import BATCH_MESSAGES_MAX
+from corgi.gateway.problems import Problem, problem_of
+from corgi.gateway.responses import Encoded
+
+TASKS_AT_ONCE = 500  # messages with options that are published concurrently
+_ABSENT = msgspec.Raw(b"")
+_options_of = attrgetter(
+    "key_base64", "partition", "timestamp", "delay", "deliver_at", "priority", "expires", "headers", "dedup_id"
+)
+_NO_OPTIONS = (None,) * 9
+_SDK_ARGUMENTS = frozenset(inspect.signature(Corgi.publish).parameters)
+_Time = Annotated[int, Meta(ge=0, le=2**53)]
+
+
+class Options(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    """How to publish a message.
+
+    Attributes:
+        key: The key, as text. Messages with the same key stay in order.
+        key_base64: The key in Base64, if it is not text.
+        partition: The partition. By default, the key selects it.
+        timestamp: The message's time in milliseconds since 1970. By default, now.
+        delay: Store the message now, and publish it after this duration, such as `30s` or `1h30m`.
+        deliver_at: Store the message now, and publish it at this time, in milliseconds since 1970.
+        priority: On a topic with priorities, higher ones are delivered sooner.
+        expires: On a topic with queues, do not deliver the message after this duration.
+    """
+
+    key: str | None = None
+    key_base64: str | None = None
+    partition: PartitionNumber | None = None
+    timestamp: _Time | None = None
+    delay: Duration | None = None
+    deliver_at: _Time | None = None
+    priority: Annotated[int, Meta(ge=0, le=15)] | None = None
+    expires: Duration | None = None
+
+
+class NewMessage(Options, gc=False):
+    """A message to publish. It has one of the three value fields, or none for a tombstone.
+
+    Attributes:
+        value: The value, as text.
+        value_base64: The value in Base64.
+        json: The value as any JSON, which is stored as it was written.
+        headers: The headers.
+        dedup_id: A message with the same ID as a recent one is not stored again.
+    """
+
+    value: str | None = None
+    value_base64: str | None = None
+    json: msgspec.Raw = _ABSENT
+    headers: dict[str, str | None] | None = None
+    dedup_id: str | None = None
+
+
+class Batch(msgspec.Struct, forbid_unknown_fields=True):
+    """Messages to publish. Each is stored or refused on its own.
+
+    Attributes:
+        messages: The messages, in order.
+    """
+
+    messages: Annotated[list[NewMessage], Meta(min_length=1, max_length=BATCH_MESSAGES_MAX)]
+
+
+class Published(msgspec.Struct, omit_defaults=True, gc=False):
+    """The outcome of publishing one message.
+
+    Attributes:
+        partition: The partition.
+        offset: The offset. Delayed and spooled messages have none yet.
+        duplicate: An earlier message had the same deduplication ID, so this one was not stored.
+        timer: The ID with which a delayed message can be cancelled.
+        due: When a delayed message will be published, in milliseconds since 1970.
+        spooled_on: The node that accepted the message without a quorum.
+        error: In a batch, why this message failed.
+    """
+
+    partition: int | None = None
+    offset: int | None = None
+    duplicate: bool = False
+    timer: str | None = None
+    due: int | None = None
+    spooled_on: int | None = None
+    error: Problem | None = None
+
+
+class BatchResult(msgspec.Struct):
+    """The outcomes of a batch.
+
+    Attributes:
+        failed: The number of messages that failed.
+        results: The outcome of each message, in order.
+    """
+
+    failed: int
+    results: list[Published]
+
+
+@post("/topics/{topic:str}/messages", opt={"raw_body": True, "query": Options, "idempotent": True})
+async def publish_message(request: GatewayRequest) -> Encoded[Published]:
+    """Publish a message
+
+    The request body is the value, whatever its type. JSON is checked for syntax. The response is sent once the message
+    is durable.
+    """
+    scope = request.scope  # this is the hot path, so it reads its own parameters
+    mq = (await gateway_of(scope).caller(scope)).mq
+    arguments = _query_arguments(scope["query_string"]) if scope["query_string"] else {}
+    is_json = False
+    for name, value in scope["headers"]:
+        if name == b"content-type":
+            is_json = value.lower().startswith(b"application/json")
+        elif name == b"idempotency-key":
+            arguments["dedup_id"] = value.decode("latin-1")
+        elif name == b"content-encoding" and value != b"identity":
+            raise CorgiError("unsupported-media-type", "the body must not be compressed")
+    body = await read_body(scope, request.receive)
+    if is_json:
+        decode_json(body, msgspec.Raw)
+    return Encoded(_published(await mq.publish(request.path_params["topic"], body, **_supported(arguments))), 201)
+
+
+@post("/topics/{topic:str}/batch", opt={"partial": True, "idempotent": True})
+async def publish_batch(
+    request: GatewayRequest, mq: Client, topic: TopicPath, data: JSONBody[Batch]
+) -> Encoded[BatchResult]:
+    """Publish a batch
+
+    The status is 207 if only some messages were stored, and that of the first error if none was. With an
+    `Idempotency-Key`, each message without a `dedup_id` gets that key and its position as its ID.
+    """
+    messages, prefix = data.messages, request.headers.get("idempotency-key")
+    values = [one.value.encode() if _is_text(one) else _value_of(one) for one in messages]  # type: ignore[union-attr]
+    if prefix is None and all(map(_NO_OPTIONS.__eq__, map(_options_of, messages))):
+        results, errors = await _publish_plain(mq, topic, messages, values)
+    else:
+        results, errors = await _publish_each(mq, topic, messages, values, prefix)
+    if len(errors) == len(messages):
+        raise errors[0]
+    return Encoded(BatchResult(len(errors), results), 207 if errors else 201)
+
+
+def _is_text(one: NewMessage) -> bool:
+    return one.value is not None and one.value_base64 is None and one.json is _ABSENT
+
+
+def _value_of(message: NewMessage) -> bytes | None:
+    if message.json is _ABSENT:
+        return bytes_of(message.value, message.value_base64, "value")
+    if message.value is not None or message.value_base64 is not None:
+        raise CorgiError("invalid-argument", "give only one of value, value_base64 and json")
+    return bytes(message.json)
+
+
+async def _publish_plain(
+    mq: Corgi, topic: str, messages: list[NewMessage], values: list[bytes | None]
+) -> tuple[list[Published], list[CorgiError]]:
+    """Publish keys and values. The results are built for each run of offsets, not for each message."""
+    items: list[Any] = values
+    if None in values or any([one.key is not None for one in messages]):  # noqa: C419 - a list is faster
+        items = [(None if one.key is None else one.key.encode(), v) for one, v in zip(messages, values, strict=True)]
+    results: list[Published] = []
+    errors: list[CorgiError] = []
+    for outcome, position, count in (await mq.publish_many(topic, items))._runs():
+        if (error := outcome.observe_error()) is not None:
+            errors += [error] * count
+            results += [Published(error=problem_of(error))] * count
+        elif (first := outcome.base_offset + position) >= position:
+            results += map(Published, repeat(outcome.partition), range(first, first + count))
+        else:
+            results += [Published(outcome.partition, spooled_on=outcome.spooled_on or None)] * count
+    return results, errors
+
+
+async def _publish_each(
+    mq: Corgi, topic: str, messages: list[NewMessage], values: list[bytes | None], prefix: str | None
+) -> tuple[list[Published], list[CorgiError]]:
+    errors: list[CorgiError] = []
+
+    async def publish(index: int) -> Published:
+        message = messages[index]
+        try:
+            arguments = _arguments(message)
+            if message.headers:
+                arguments["headers"] = {name: v if v is None else v.encode() for name, v in message.headers.items()}
+            if message.dedup_id is not None or prefix is not None:
+                arguments["dedup_id"] = f"{prefix}:{index}" if message.dedup_id is None else message.dedup_id
+            return _published(await mq.publish(topic, values[index], **_supported(arguments)))
+        except CorgiError as error:
+            errors.append(error)
+            return Published(error=problem_of(error))
+
+    await mq.topic_known(topic)
+    results: list[Published] = []
+    for first in range(0, len(messages), TASKS_AT_ONCE):
+        results += await asyncio.gather(*map(publish, range(first, min(first + TASKS_AT_ONCE, len(messages)))))
+    return results, errors
+
+
+def _query_arguments(query: bytes) -> dict[str, Any]:
+    try:
+        pairs = parse_qsl(query.decode(), keep_blank_values=True, errors="strict")
+        options = msgspec.convert({name: text for name, text in pairs if name != "header"}, Options, strict=False)
+    except (msgspec.ValidationError, ValueError) as error:
+        raise CorgiError("invalid-argument", f"the query is invalid: {error}") from None
+    arguments = _arguments(options)
+    if headers := [text.partition(":") for name, text in pairs if name == "header"]:
+        arguments["headers"] = [(name, value.encode() if colon else None) for name, colon, value in headers]
+    return arguments
+
+
+def _arguments(options: Options) -> dict[str, Any]:
+    """Return the keyword arguments of ``Corgi.publish``."""
+    arguments = {
+        "key": bytes_of(options.key, options.key_base64, "key"),
+        "partition": options.partition,
+        "timestamp": options.timestamp,
+        "delay": options.delay and (seconds_of(options.delay, "delay") or None),
+        "deliver_at": options.deliver_at,
+        "priority": options.priority,
+        "expires": options.expires and seconds_of(options.expires, "expires"),
+    }
+    return {name: value for name, value in arguments.items() if value is not None}
+
+
+def _supported(arguments: dict[str, Any]) -> dict[str, Any]:
+    if not arguments.keys() <= _SDK_ARGUMENTS:
+        names = ", ".join(sorted(arguments.keys() - _SDK_ARGUMENTS))
+        raise CorgiError("unsupported-version", f"this release cannot publish with {names}", hint="omit the option")
+    return arguments
+
+
+def _published(result: Receipt | Timer) -> Published:
+    duplicate = getattr(result, "duplicate", False)
+    if isinstance(result, Timer):
+        return Published(result.partition, None, duplicate, result.id, result.due)
+    offset = result.offset if result.offset >= 0 else None
+    return Published(result.partition, offset, duplicate, None, None, result.spooled_on or None)
+
+
+HANDLERS = (publish_message, publish_batch)

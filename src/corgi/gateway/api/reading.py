@@ -1,0 +1,127 @@
+"""Reading a topic without a consumer group: pages with long polling, and server-sent events."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+import msgspec
+from litestar import get
+from litestar.params import HeaderParameter, QueryParameter
+
+from corgi.gateway.api.common import (
+    DURATION_PATTERN,
+    Client,
+    Key,
+    KeyBase64,
+    Limit,
+    Shared,
+    TopicPath,
+    bytes_of,
+    seconds_of,
+)
+from corgi.gateway.bodies import GatewayRequest
+from corgi.gateway.cursors import format_cursor
+from corgi.gateway.limits import WAIT_S_MAX
+from corgi.gateway.messages import StoredMessage
+from corgi.gateway.readers import Run, TopicReader
+from corgi.gateway.responses import Encoded, EventStream, event
+
+EVENTS_AT_ONCE = 1_000
+ID_PER_EVENT_PARTITIONS_MAX = 64  # with more partitions, cursors are long, so only the last event of a write has one
+
+Start = Annotated[str, QueryParameter(description="`earliest`, `latest`, an RFC 3339 time, or a cursor.")]
+Wait = Annotated[
+    str, QueryParameter(description="How long to wait for a message, at most `60s`.", pattern=DURATION_PATTERN)
+]
+
+
+class Messages(msgspec.Struct):
+    """Messages of a topic.
+
+    Attributes:
+        messages: The messages. Those of one partition are in order.
+        cursor: The `start` of the next request.
+    """
+
+    messages: list[StoredMessage]
+    cursor: str
+
+
+@get("/topics/{topic:str}/messages")
+async def read_messages(
+    request: GatewayRequest,
+    gateway: Shared,
+    mq: Client,
+    topic: TopicPath,
+    start: Start = "earliest",
+    limit: Limit = 100,
+    wait: Wait = "0s",
+    key: Key = None,
+    key_base64: KeyBase64 = None,
+) -> Encoded[Messages]:
+    """Read messages
+
+    Reads committed messages, optionally only those with one key, and changes no consumer group. With a key, a page can
+    be empty although more follow: continue until the cursor no longer changes.
+    """
+    wait_s = seconds_of(wait, "wait", WAIT_S_MAX)
+    stream = gateway.open_stream(request.scope)
+    reader = TopicReader(mq, gateway.feeds, topic, bytes_of(key, key_base64, "key"))
+    stream.cleanups.append(reader.close)
+    await reader.seek(start)
+    runs: list[Run] = []
+    async with stream.running(request.receive):
+        runs = await reader.read(limit, wait_s)
+    messages = [msgspec.Raw(entry.document) for run in runs for entry in run.entries]
+    return Encoded({"messages": messages, "cursor": reader.cursor})
+
+
+@get("/topics/{topic:str}/stream", media_type="text/event-stream")
+async def stream_topic(
+    request: GatewayRequest,
+    gateway: Shared,
+    mq: Client,
+    topic: TopicPath,
+    start: Start = "latest",
+    key: Key = None,
+    key_base64: KeyBase64 = None,
+    last_event_id: Annotated[
+        str | None,
+        HeaderParameter(name="Last-Event-ID", description="The cursor to resume from. It overrides `start`."),
+    ] = None,
+) -> EventStream[StoredMessage]:
+    """Stream a topic
+
+    Sends a `ready` event, then one event for each message, optionally only for one key. An event's ID is a cursor,
+    which any gateway can resume from. An error ends the stream with a `problem` event.
+    """
+    reader = TopicReader(mq, gateway.feeds, topic, bytes_of(key, key_base64, "key"))
+    stream = gateway.open_stream(request.scope)
+    stream.cleanups.append(reader.close)
+    await reader.seek(last_event_id or start)
+    await reader.follow()
+
+    async def read(wait_s: float) -> bytes:
+        before = list(reader.offsets)
+        runs = await reader.read(EVENTS_AT_ONCE, wait_s)
+        if not runs:
+            return b"" if reader.offsets == before else b"id: %b\n\n" % reader.cursor.encode()
+        return _events(reader.topic_id, before + [0] * (len(reader.offsets) - len(before)), runs)
+
+    return EventStream(stream, event(b"{}", reader.cursor.encode(), name=b"ready"), read)
+
+
+def _events(topic_id: int, offsets: list[int], runs: list[Run]) -> bytes:
+    """Encode messages, each with the cursor that follows it. ``offsets`` is the position before them."""
+    each = len(offsets) <= ID_PER_EVENT_PARTITIONS_MAX
+    last = runs[-1].entries[-1]
+    events = []
+    for partition, entries in runs:
+        for entry in entries:
+            offsets[partition] = entry.offset + 1
+            cursor = format_cursor(topic_id, offsets).encode() if each or entry is last else b""
+            events.append(event(entry.document, cursor))
+    return b"".join(events)
+
+
+HANDLERS = (read_messages, stream_topic)

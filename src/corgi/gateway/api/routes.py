@@ -1,0 +1,23 @@
+"""The routes of the API."""
+
+from __future__ import annotations
+
+from litestar import Router
+
+from corgi.gateway.api import consuming, delays, failures, nodes, publishing, queues, reading, topics
+
+SUBJECTS = {
+    "Publishing": publishing.HANDLERS,
+    "Reading": reading.HANDLERS,
+    "Consuming": consuming.HANDLERS,
+    "Topics and consumer groups": topics.HANDLERS,
+    "Queues": queues.HANDLERS,
+    "Dead letters and traces": failures.HANDLERS,
+    "Timers and schedules": delays.HANDLERS,
+    "Cluster": nodes.HANDLERS,
+}
+
+
+def api_router() -> Router:
+    subjects = [Router("/", route_handlers=list(handlers), tags=[tag]) for tag, handlers in SUBJECTS.items()]
+    return Router("/v1", route_handlers=subjects)

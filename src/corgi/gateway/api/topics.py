@@ -1,0 +1,147 @@
+"""Administration of topics and consumer groups."""
+
+from __future__ import annotations
+
+from datetime import datetime
+from typing import Annotated, Any, Literal
+
+import msgspec
+from litestar import delete, get, patch, post
+from litestar.params import JSONBody
+from msgspec import Meta
+
+from corgi.base.errors import CorgiError
+from corgi.client.arguments import as_datetime
+from corgi.client.groups import GroupDescription, GroupSummary
+from corgi.client.lateness import Lateness
+from corgi.client.messages import TopicDescription
+from corgi.client.topics import TopicSettings
+from corgi.gateway.api.common import After, Client, GroupPath, Limit, Name, Offset, Page, TopicPath, page_of
+
+Settings = dict[str, str | int | float | bool | None]
+_Partitions = Annotated[int, Meta(ge=1, lt=2**31)]
+
+
+class NewTopic(msgspec.Struct, forbid_unknown_fields=True):
+    """A topic to create.
+
+    Attributes:
+        name: Its name.
+        partitions: The number of partitions.
+        config: Its settings, such as `{"queues": true}`.
+        colocate_with: A topic whose Paxos groups it shares.
+        exist_ok: Succeed if the topic exists.
+    """
+
+    name: Name
+    partitions: _Partitions = 1
+    config: Settings = {}
+    colocate_with: Name | None = None
+    exist_ok: bool = False
+
+
+class TopicChange(msgspec.Struct, forbid_unknown_fields=True):
+    """A change of a topic.
+
+    Attributes:
+        partitions: The new, higher number of partitions.
+        config: The settings to change. Null restores a default.
+    """
+
+    partitions: _Partitions | None = None
+    config: Settings = {}
+
+
+class Reset(msgspec.Struct, forbid_unknown_fields=True):
+    """A new position for a consumer group.
+
+    Attributes:
+        topic: The topic.
+        to: `earliest`, `latest`, or a time in milliseconds since 1970.
+    """
+
+    topic: Name
+    to: Literal["earliest", "latest"] | Offset
+
+
+@get("/topics")
+async def list_topics(mq: Client, after: After = None, limit: Limit = 100) -> Page[TopicDescription]:
+    """List topics"""
+    return page_of(await mq.topics.list(), lambda topic: topic.name, after, limit)
+
+
+@post("/topics")
+async def create_topic(mq: Client, data: JSONBody[NewTopic]) -> TopicDescription:
+    """Create a topic"""
+    return await mq.topics.create(
+        data.name,
+        partitions=data.partitions,
+        colocate_with=data.colocate_with or "",
+        exist_ok=data.exist_ok,
+        **_settings(data.config),
+    )
+
+
+@get("/topics/{topic:str}")
+async def describe_topic(mq: Client, topic: TopicPath) -> TopicDescription:
+    """Describe a topic"""
+    return await mq.topics.describe(topic)
+
+
+@patch("/topics/{topic:str}")
+async def alter_topic(mq: Client, topic: TopicPath, data: JSONBody[TopicChange]) -> TopicDescription:
+    """Change a topic"""
+    return await mq.topics.alter(topic, partitions=data.partitions or 0, **_settings(data.config))
+
+
+@delete("/topics/{topic:str}")
+async def delete_topic(mq: Client, topic: TopicPath) -> None:
+    """Delete a topic and its messages"""
+    await mq.topics.delete(topic)
+
+
+@get("/groups")
+async def list_groups(mq: Client, after: After = None, limit: Limit = 100) -> Page[GroupSummary]:
+    """List consumer groups"""
+    return page_of(await mq.groups.list(), lambda group: group.name, after, limit)
+
+
+@get("/groups/{group:str}")
+async def describe_group(mq: Client, group: GroupPath) -> GroupDescription:
+    """Describe a consumer group"""
+    return await mq.groups.describe(group)
+
+
+@get("/groups/{group:str}/lag")
+async def measure_lag(mq: Client, group: GroupPath) -> Lateness:
+    """Estimate a consumer group's lag in seconds"""
+    return await mq.lateness(group)
+
+
+@post("/groups/{group:str}/reset", status_code=200)
+async def reset_group(mq: Client, group: GroupPath, data: JSONBody[Reset]) -> dict[str, int]:
+    """Reset a consumer group
+
+    Returns the new offset of each partition.
+    """
+    to: Literal["earliest", "latest"] | datetime = as_datetime(data.to) if isinstance(data.to, int) else data.to
+    return {str(partition): offset for partition, offset in (await mq.groups.reset(group, data.topic, to)).items()}
+
+
+@delete("/groups/{group:str}")
+async def delete_group(mq: Client, group: GroupPath) -> None:
+    """Delete a consumer group that has no members"""
+    await mq.groups.delete(group)
+
+
+def _settings(config: Settings) -> dict[str, Any]:
+    known = TopicSettings.__annotations__
+    if unknown := [name for name in config if name not in known]:
+        raise CorgiError("invalid-argument", f"{unknown[0]!r} is not a topic setting", hint=f"use {', '.join(known)}")
+    return config
+
+
+HANDLERS = (
+    list_topics, create_topic, describe_topic, alter_topic, delete_topic,
+    list_groups, describe_group, measure_lag, reset_group, delete_group,
+)  # fmt: skip

@@ -1,0 +1,78 @@
+"""Responses that bypass the framework's encoding: pre-encoded JSON, and server-sent events."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from typing import Any, Generic, TypeVar
+
+import msgspec
+from litestar import Response
+
+from corgi.gateway.problems import error_of, problem_of
+from corgi.gateway.streams import Stream
+
+T = TypeVar("T")
+KEEP_ALIVE_S = 15.0  # between comments on an idle event stream, so that proxies keep it open
+RECONNECT_MS = 1_000
+_JSON_TYPE = (b"content-type", b"application/json")
+_EVENT_HEADERS = (
+    (b"content-type", b"text/event-stream; charset=utf-8"),
+    (b"cache-control", b"no-store"),
+    (b"x-accel-buffering", b"no"),  # for nginx
+)
+
+
+class _Direct(Response[T], Generic[T]):
+    """A response that is its own ASGI application. ``T`` only describes it in the schema."""
+
+    def to_asgi_response(self, *_: Any, **__: Any) -> Any:
+        return self
+
+
+class Encoded(_Direct[T], Generic[T]):
+    """A JSON response for the hot paths."""
+
+    def __init__(self, content: object, status: int = 200) -> None:
+        self._body = msgspec.json.encode(content)
+        self._status = status
+
+    async def __call__(self, _scope: Any, _receive: Any, send: Any) -> None:
+        headers = [_JSON_TYPE, (b"content-length", b"%d" % len(self._body))]
+        await send({"type": "http.response.start", "status": self._status, "headers": headers})
+        await send({"type": "http.response.body", "body": self._body})
+
+
+class EventStream(_Direct[T], Generic[T]):
+    """Server-sent events. An error ends the stream with a ``problem`` event.
+
+    Args:
+        stream: The open stream.
+        first: The ``ready`` event.
+        read: Waits up to the given seconds, and returns encoded events or nothing.
+    """
+
+    def __init__(self, stream: Stream, first: bytes, read: Callable[[float], Awaitable[bytes]]) -> None:
+        self._stream = stream
+        self._first = first
+        self._read = read
+
+    async def __call__(self, _scope: Any, receive: Any, send: Any) -> None:
+        async def write(data: bytes, *, more: bool = True) -> None:
+            with self._stream.writing():
+                await send({"type": "http.response.body", "body": data, "more_body": more})
+
+        await send({"type": "http.response.start", "status": 200, "headers": list(_EVENT_HEADERS)})
+        last = b""
+        async with self._stream.running(receive):
+            try:
+                await write(b"retry: %d\n%b" % (RECONNECT_MS, self._first))
+                while True:
+                    await write(await self._read(KEEP_ALIVE_S) or b":\n\n")
+            except Exception as error:  # noqa: BLE001 - the status line has been sent
+                last = event(msgspec.json.encode(problem_of(error_of(error))), name=b"problem")
+        await write(last, more=False)
+
+
+def event(document: bytes, event_id: bytes = b"", *, name: bytes = b"") -> bytes:
+    """Encode an event. The document must be compact JSON, which has no line breaks and so cannot forge a field."""
+    return b"%b%bdata: %b\n\n" % (name and b"event: %b\n" % name, event_id and b"id: %b\n" % event_id, document)

@@ -1,0 +1,123 @@
+"""The OpenAPI document: what the framework derives from the handlers, plus errors, security and field descriptions.
+
+A handler's ``opt`` can add what its signature does not show:
+
+- ``raw_body``: the body is a message value of any type.
+- ``query``: a struct whose fields are query parameters.
+- ``idempotent``: it accepts ``Idempotency-Key``.
+- ``partial``: it can answer 207.
+"""
+
+from __future__ import annotations
+
+import inspect
+import re
+from collections.abc import Iterable, Iterator
+from importlib.metadata import version
+from typing import Any
+
+import msgspec
+from litestar import Litestar
+from litestar.handlers import HTTPRouteHandler
+from litestar.openapi import OpenAPIConfig
+from litestar.routes import HTTPRoute
+
+from corgi.gateway.bodies import GatewayRequest
+from corgi.gateway.problems import PROBLEM_JSON, Problem
+
+Json = dict[str, Any]
+_REFERENCE = "#/components/schemas/{name}"
+_ATTRIBUTE = re.compile(r"^    (\w+): (.+(?:\n        .+)*)", re.MULTILINE)
+_PARAMETERS: dict[str, Json] = {
+    "raw_body": {
+        "name": "header",
+        "in": "query",
+        "description": "A message header, as `NAME:VALUE`. Repeat it for more headers.",
+        "schema": {"type": "array", "items": {"type": "string"}},
+    },
+    "idempotent": {
+        "name": "Idempotency-Key",
+        "in": "header",
+        "description": "A deduplication ID. A repeated request stores nothing.",
+        "schema": {"type": "string"},
+    },
+}
+
+
+def build_schema(router: Any, dependencies: Json) -> Json:
+    """Describe the API's router. It is mounted in an application of its own, so the served one has no viewer pages."""
+    config = OpenAPIConfig("Corgi HTTP API", version("corgi-mq"), render_plugins=[], create_examples=False)
+    app = Litestar(
+        [router], dependencies=dependencies, request_class=GatewayRequest, openapi_config=config, logging_config=None
+    )
+    document: Json = msgspec.json.decode(msgspec.json.encode(app.openapi_schema.to_schema(), enc_hook=lambda _: None))
+    components = document["components"]
+    components["schemas"] |= msgspec.json.schema_components([Problem], ref_template=_REFERENCE)[1]
+    components["securitySchemes"] = {
+        "token": {"type": "http", "scheme": "bearer"},
+        "password": {"type": "http", "scheme": "basic"},
+    }
+    document["security"] = [{"token": []}, {"password": []}, {}]
+    for route in app.routes:
+        if isinstance(route, HTTPRoute):
+            for method, (handler, _) in route.route_handler_map.items():
+                if operation := document["paths"].get(route.path_format, {}).get(method.lower()):
+                    _complete(operation, handler)
+    structs = {kind.__name__: kind for kind in _structs(msgspec.Struct.__subclasses__())}
+    for schema in components["schemas"].values():
+        if kind := structs.get(schema.get("title", "").partition("[")[0]):
+            _describe(schema, kind)
+    return document
+
+
+def _complete(operation: Json, handler: HTTPRouteHandler) -> None:
+    summary, _, description = (inspect.getdoc(handler.fn) or "").partition("\n\n")
+    operation |= {"operationId": handler.handler_name, "summary": summary, "description": " ".join(description.split())}
+    ((status, success),) = [(status, one) for status, one in operation["responses"].items() if status < "300"]
+    problem = {PROBLEM_JSON: {"schema": {"$ref": _REFERENCE.format(name="Problem")}}}
+    operation["responses"] = {
+        status: success | {"description": "Success."},
+        **({"207": success | {"description": "Some items failed."}} if handler.opt.get("partial") else {}),
+        "4XX": {"description": "The request was refused.", "content": problem},
+        "5XX": {"description": "The cluster could not serve the request.", "content": problem},
+    }
+    parameters = operation.setdefault("parameters", [])
+    if kind := handler.opt.get("query"):
+        fields = msgspec.json.schema_components([kind])[1][kind.__name__]
+        _describe(fields, kind)
+        for name, field in fields["properties"].items():
+            schema = field["anyOf"][0]  # without null
+            parameters.append({"name": name, "in": "query", "description": field["description"], "schema": schema})
+    parameters += [parameter for option, parameter in _PARAMETERS.items() if handler.opt.get(option)]
+    if handler.opt.get("raw_body"):
+        parameters[0]["description"] = "The topic."
+        operation["requestBody"] = {
+            "content": {
+                "application/json": {"schema": {}},
+                "text/plain": {"schema": {"type": "string"}},
+                "application/octet-stream": {"schema": {"type": "string", "format": "binary"}},
+            }
+        }
+
+
+def _structs(kinds: Iterable[type[msgspec.Struct]]) -> Iterator[type[msgspec.Struct]]:
+    """Yield the structs of the SDK and then of the gateway, which take precedence if names collide."""
+    found = list(kinds)
+    for kind in found:
+        found += kind.__subclasses__()
+    for package in ("corgi.client.", "corgi.gateway."):
+        yield from [kind for kind in found if kind.__module__.startswith(package)]
+
+
+def _describe(schema: Json, kind: type[msgspec.Struct]) -> None:
+    """Copy the summary and the ``Attributes:`` of a struct's docstring, and those of its bases, into its schema."""
+    properties = schema.get("properties", {})
+    if set(properties) != set(kind.__struct_fields__):
+        return
+    schema["description"] = " ".join(inspect.cleandoc(kind.__doc__ or "").partition("\n\n")[0].split())
+    if kind.__struct_config__.forbid_unknown_fields:
+        schema["additionalProperties"] = False
+    for base in kind.__mro__:
+        for name, text in _ATTRIBUTE.findall(inspect.cleandoc(base.__doc__ or "")):
+            if name in properties:
+                properties[name].setdefault("description", " ".join(text.split()))

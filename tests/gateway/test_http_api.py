@@ -1,0 +1,256 @@
+"""The HTTP API against one node, through two gateways."""
+
+import asyncio
+import contextlib
+import json
+import secrets
+import socket
+from collections.abc import AsyncIterator
+from typing import Any
+from urllib.parse import quote
+
+import httpx
+import pytest
+import pytest_asyncio
+from gateway_support import Site, embedded_site, events_of, gateway_for, problem
+from websockets.asyncio.client import connect
+
+from corgi.gateway.limits import BODY_BYTES_MAX, JSON_DEPTH_MAX
+
+pytestmark = pytest.mark.asyncio(loop_scope="module")
+HOSTILE = 'a\r\n\r\ndata: forged\nid: 9\r\nSet-Cookie: x=1\x00\x1b[2J\u2028</script>"%2F/../é'
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def site() -> AsyncIterator[Site]:
+    async with embedded_site() as running:
+        yield running
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def other(site: Site) -> AsyncIterator[httpx.AsyncClient]:
+    async with gateway_for(site.mq.servers) as (_, http):
+        yield http
+
+
+async def new_topic(site: Site, partitions: int = 2, **config: Any) -> str:
+    """Create a topic, and return its path."""
+    name = secrets.token_hex(4)
+    response = await site.http.post("/v1/topics", json={"name": name, "partitions": partitions, "config": config})
+    assert response.status_code == 201, response.text
+    return f"/v1/topics/{name}"
+
+
+async def publish(http: httpx.AsyncClient, topic: str, *pairs: tuple[str, str]) -> None:
+    response = await http.post(f"{topic}/batch", json={"messages": [{"key": k, "value": v} for k, v in pairs]})
+    assert response.status_code == 201, response.text
+
+
+async def receive(http: httpx.AsyncClient, topic: str, **parameters: Any) -> list[dict[str, Any]]:
+    response = await http.post(f"{topic}/receive", params={"group": "app", "limit": 10, **parameters})
+    assert response.status_code == 200, response.text
+    return response.json()["messages"]
+
+
+async def settle(http: httpx.AsyncClient, topic: str, **body: Any) -> None:
+    response = await http.post(f"{topic}/settle", json=body)
+    assert response.status_code == 200, response.text
+
+
+async def test_json_text_and_bytes_arrive_unchanged(site: Site) -> None:
+    topic = await new_topic(site, 1)
+    first = await site.http.post(f"{topic}/messages", params={"key": HOSTILE, "header": f"h:{HOSTILE}"}, json=[1])
+    assert (first.status_code, first.json()) == (201, {"partition": 0, "offset": 0})
+    await site.http.post(f"{topic}/messages", params={"key_base64": "/w=="}, content=b"\xff\x00")
+    batch = [{"json": {"a": None}}, {"value": HOSTILE, "headers": {HOSTILE: None}}, {"partition": 7}, {"key": "gone"}]
+    response = await site.http.post(f"{topic}/batch", json={"messages": batch})
+    assert (response.status_code, response.json()["results"][2]["error"]["code"]) == (207, "unknown-partition")
+
+    page = (await site.http.get(f"{topic}/messages", params={"limit": 2})).json()
+    rest = (await site.http.get(f"{topic}/messages", params={"start": page["cursor"]})).json()
+    place = ("topic", "partition", "offset", "timestamp")
+    assert [{k: v for k, v in one.items() if k not in place} for one in page["messages"] + rest["messages"]] == [
+        {"key": HOSTILE, "value": "[1]", "headers": {"h": HOSTILE}},
+        {"key_base64": "/w==", "value_base64": "/wA="},
+        {"value": '{"a":null}'},
+        {"value": HOSTILE, "headers": {HOSTILE: None}},
+        {"key": "gone"},
+    ]
+
+
+@pytest.mark.parametrize("path", ["messages", "batch", "settle"])
+@pytest.mark.parametrize("depth", [JSON_DEPTH_MAX + 1, 500_000])
+async def test_deep_json_is_refused_with_the_limit(site: Site, path: str, depth: int) -> None:
+    body = b'["\\\\", "\\"]]]", ' + b"[" * (depth - 1) + b"]" * depth
+    response = await site.http.post(f"/v1/topics/t/{path}", content=body, headers={"content-type": "application/json"})
+    assert problem(response) == (400, "invalid-argument")
+    assert f"limit of {JSON_DEPTH_MAX}" in response.text
+
+
+async def test_brackets_in_strings_are_not_nesting(site: Site) -> None:
+    await publish(site.http, await new_topic(site), ("k", '"[' * 100), ("k", "\\[" * 30_000))
+
+
+@pytest.mark.parametrize("path", ["messages", "batch"])
+async def test_an_oversized_body_is_refused_before_it_is_sent(site: Site, path: str) -> None:
+    reader, writer = await asyncio.open_connection("127.0.0.1", site.running.port)
+    writer.write(f"POST /v1/topics/t/{path} HTTP/1.1\r\nhost: localhost\r\ncontent-length: {10**12}\r\n\r\n".encode())
+    answer = await reader.read()
+    writer.close()
+    assert answer.startswith(b"HTTP/1.1 413")
+    assert b"%d bytes" % BODY_BYTES_MAX in answer
+
+
+async def test_a_hostile_name_stays_text_in_errors(site: Site, caplog: pytest.LogCaptureFixture) -> None:
+    for path in (f"/v1/topics/{quote(HOSTILE, safe='')}", f"/v1/groups/{quote(HOSTILE, safe='')}"):
+        response = await site.http.get(path)
+        assert problem(response)[1] in ("invalid-topic-name", "unknown-topic", "unknown-group")
+        assert "set-cookie" not in response.headers
+    assert not [record for record in caplog.records if "\n" in record.getMessage()]
+
+
+async def test_a_stream_resumes_on_another_gateway_without_a_gap(site: Site, other: httpx.AsyncClient) -> None:
+    topic = await new_topic(site, 3)
+    sent = [(str(number), f"{number}{HOSTILE}") for number in range(20)]
+    async with events_of(site.http, f"{topic}/stream") as events:
+        assert (await anext(events)).name == "ready"
+        await publish(site.http, topic, *sent[:10])
+        seen = [await anext(events) for _ in range(4)]
+    await publish(site.http, topic, *sent[10:15])
+    async with events_of(other, f"{topic}/stream", headers={"last-event-id": seen[-1].id}) as events:
+        await anext(events)
+        await publish(site.http, topic, *sent[15:])
+        seen += [await anext(events) for _ in range(16)]
+        await site.http.delete(topic)
+        assert (await anext(events)).data["code"] == "unknown-topic"
+    assert sorted([(event.data["key"], event.data["value"]) for event in seen]) == sorted(sent)
+
+
+async def test_a_cursor_never_skips_deleted_messages(site: Site) -> None:
+    topic = await new_topic(site, 1)
+    cursor = (await site.http.get(f"{topic}/messages")).json()["cursor"]
+    poll = asyncio.create_task(site.http.get(f"{topic}/messages", params={"start": cursor, "wait": 30, "key": "b"}))
+    await publish(site.http, topic, ("a", "1"), ("b", "2"))
+    assert [one["value"] for one in (await poll).json()["messages"]] == ["2"]
+    await site.mq.topics.trim(topic.rpartition("/")[2], {0: 2})
+    assert problem(await site.http.get(f"{topic}/stream", params={"start": cursor})) == (410, "offset-out-of-range")
+
+
+async def test_a_reader_that_accepts_nothing_is_disconnected(site: Site) -> None:
+    topic = await new_topic(site, 1)
+    await site.mq.publish_many(topic.rpartition("/")[2], [b"\x01" * 100_000] * 30)  # 18 MB as JSON
+    async with gateway_for(site.mq.servers, slow_reader_s=0.2) as (running, _):
+        with socket.socket() as slow:
+            slow.connect(("127.0.0.1", running.port))
+            slow.sendall(f"GET {topic}/stream?start=earliest HTTP/1.1\r\nhost: localhost\r\n\r\n".encode())
+            for expected in (1, 0):
+                while len(running.gateway.streams) != expected:  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+        assert len(running.gateway.feeds) == 0
+
+
+async def test_an_ack_through_another_gateway_frees_the_queue(site: Site, other: httpx.AsyncClient) -> None:
+    topic = await new_topic(site, queues=True)
+    await publish(site.http, topic, ("a", "1"), ("a", "2"))
+    (first,) = await receive(site.http, topic, lease="1h")
+    assert await receive(other, topic, wait=0) == []
+    await settle(other, topic, ack=[first["receipt"]])
+    (second,) = await receive(other, topic)
+    assert (first["value"], second["value"], second["attempt"]) == ("1", "2", 1)
+    partial = await site.http.post(f"{topic}/settle", json={"ack": ["junk", second["receipt"]]})
+    assert (partial.status_code, partial.json()["settled"]) == (207, 1)
+    assert (await site.http.get(f"{topic}/queues", params={"group": "app"})).json()["total"] == 0
+
+
+async def test_failures_end_as_dead_letters_that_can_be_retried(site: Site, other: httpx.AsyncClient) -> None:
+    topic, group = await new_topic(site, 1, queues=True), {"group": "app"}
+    await publish(site.http, topic, ("a", "poison"))
+    await receive(site.http, topic, lease="100ms", attempts=2)
+    (again,) = await receive(other, topic, attempts=2)
+    assert again["attempt"] == 2
+    await settle(site.http, topic, retry=[{"receipt": again["receipt"], "reason": HOSTILE}])
+    await publish(site.http, topic, ("b", "bad"))
+    (bad,) = await receive(other, topic)
+    for _ in range(2):  # a repeated request must not write a second letter
+        await settle(site.http, topic, reject=[{"receipt": bad["receipt"]}])
+
+    first = (await site.http.get(f"{topic}/dead-letters", params={**group, "limit": 1})).json()
+    second = (await site.http.get(f"{topic}/dead-letters", params={**group, "after": first["next"]})).json()
+    assert [(one["value"], one["error"]) for one in first["items"] + second["items"]] == [
+        ("poison", HOSTILE),
+        ("bad", "rejected"),
+    ]
+    (trace,) = (await site.http.get(f"{topic}/traces", params={"at": "0-0"})).json()
+    assert {"failed", "dead"} <= {event["kind"] for event in trace["events"]}
+    resolution = {"action": "retry", "ids": [second["items"][0]["id"]]}
+    assert (await site.http.post(f"{topic}/dead-letters/resolve", params=group, json=resolution)).json()[
+        "resolved"
+    ] == 1
+    assert [one["value"] for one in await receive(other, topic)] == ["bad"]
+
+
+async def test_a_lease_outlasts_a_gateway_that_stops(site: Site) -> None:
+    topic = await new_topic(site, queues=True)
+    await publish(site.http, topic, ("a", "1"), ("a", "2"))
+    async with gateway_for(site.mq.servers) as (_, leaving):
+        (first,) = await receive(leaving, topic, lease="1h")
+    assert await receive(site.http, topic, wait=0) == []
+    await settle(site.http, topic, ack=[first["receipt"]])
+    assert [one["value"] for one in await receive(site.http, topic)] == ["2"]
+
+
+async def test_a_queue_stream_resumes_at_the_first_unacknowledged_message(site: Site, other: httpx.AsyncClient) -> None:
+    topic, queue = await new_topic(site, queues=True), {"group": "app", "key": HOSTILE, "prefetch": 2}
+    await publish(site.http, topic, (HOSTILE, "1"), ("other", "x"), (HOSTILE, "2"), (HOSTILE, "3"))
+    async with events_of(site.http, f"{topic}/queue/stream", params=queue) as events:
+        _, first, _ = [await anext(events) for _ in range(3)]
+        await settle(other, topic, ack=[first.data["receipt"]])
+        assert (await anext(events)).data["value"] == "3"
+    async with events_of(other, f"{topic}/queue/stream", params=queue) as events:
+        assert [(await anext(events)).data.get("value") for _ in range(3)] == [None, "2", "3"]
+        async with events_of(site.http, f"{topic}/queue/stream", params=queue):
+            assert (await anext(events)).data["code"] == "consumer-fenced"
+
+
+async def test_a_websocket_delivers_each_queue_in_order(site: Site) -> None:
+    topic = await new_topic(site, queues=True)
+    await publish(site.http, topic, *[(key, str(number)) for number in range(5) for key in "abc"])
+    seen: dict[str, list[str]] = {}
+    async with connect(f"ws://127.0.0.1:{site.running.port}{topic}/socket?group=app", proxy=None) as ws:
+        settled = 0
+        while settled < 15:
+            frame = json.loads(await ws.recv())
+            settled += frame.get("result", {}).get("settled", 0)
+            if messages := frame.get("messages"):
+                assert len({one["key"] for one in messages}) == len(messages)
+                for one in messages:
+                    seen.setdefault(one["key"], []).append(one["value"])
+                await ws.send(json.dumps({"ack": [one["receipt"] for one in messages]}))
+        await ws.send("[" * 1_000)
+        assert json.loads(await ws.recv())["problem"]["code"] == "invalid-argument"
+        with contextlib.suppress(Exception):
+            await ws.recv()
+    assert (seen, ws.close_code) == ({key: list("01234") for key in "abc"}, 4400)
+
+
+async def test_a_delayed_message_can_be_listed_and_cancelled(site: Site) -> None:
+    topic = await new_topic(site, delays=True)
+    only = {"topic": topic.rpartition("/")[2]}
+    timer = (await site.http.post(f"{topic}/messages", params={"delay": "1h"}, content="x")).json()["timer"]
+    assert [one["id"] for one in (await site.http.get("/v1/timers", params=only)).json()["items"]] == [timer]
+    assert (await site.http.delete(f"/v1/timers/{quote(timer, safe='')}")).status_code == 204
+    assert (await site.http.get("/v1/timers", params=only)).json()["total"] == 0
+
+
+async def test_pages_cover_a_list_once(site: Site) -> None:
+    for _ in range(3):
+        await new_topic(site)
+    names, after = [], {}
+    while after.get("after", "") is not None:
+        page = (await site.http.get("/v1/topics", params={"limit": 2, **after})).json()
+        names += [one["name"] for one in page["items"]]
+        after = {"after": page["next"]}
+    assert names == [topic.name for topic in await site.mq.topics.list()]
+    assert [one["node"] for one in (await site.http.get("/v1/nodes")).json()["items"]] == [1]
+    assert (await site.http.get("/v1/status")).json()["cluster"] == site.mq.cluster
+    assert "/v1/topics/{topic}/receive" in (await site.http.get("/openapi.json")).json()["paths"]
