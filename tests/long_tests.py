@@ -32,6 +32,7 @@ LONG = (
     "test_other_platforms",
     "test_sqlalchemy",
     "test_jobs",
+    "test_celery",
     "test_runner_contract",
     "test_pull_receiver",
     "test_key_lookups",

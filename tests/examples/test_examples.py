@@ -118,6 +118,12 @@ def test_a_subscription_without_a_count_says_that_it_stays(corgi_embedded: Runni
         assert (process.returncode, err) == (0, "")
 
 
+def test_celery(corgi_embedded: RunningBroker, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("CORGI_CLUSTER", corgi_embedded.servers)
+    monkeypatch.setenv("PYTHONWARNINGS", "ignore")  # Celery warns if it runs as root
+    assert "sum of squares: 285" in run("celery_app.py")
+
+
 def test_every_example_runs_here() -> None:
     tested = Path(__file__).read_text(encoding="utf-8")
     assert not [path.name for path in EXAMPLES.glob("*.py") if f'"{path.name}"' not in tested]

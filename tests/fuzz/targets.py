@@ -301,6 +301,22 @@ def restore(data: bytes) -> None:
     _take(list(read_sections(content)))
 
 
+CELERY_ENVELOPE = (
+    b'{"headers":{"task":"add","eta":"2030-01-01T00:00:00+00:00","n":{"__type__":"decimal","__value__":"1.5"}},'
+    b'"properties":{"priority":1},"encoding":"utf-8","route":["","celery"],"sent":1}'
+)
+
+
+def read_celery_envelope(data: bytes) -> None:
+    from corgi.contrib.celery import records
+
+    try:
+        envelope = records.decode(b"", [(records.ENVELOPE, data)])
+    except ValueError as error:
+        raise CorgiError("invalid-record", str(error)) from None
+    records.due_time(envelope)
+
+
 def restore_signed(data: bytes) -> None:
     """With checksums that hold."""
     sections, at = [], HEADER_BYTES
@@ -460,6 +476,7 @@ TARGETS = {
         Target("signed-snapshot", snapshots, restore_signed, ("snapshot-damaged",)),
         Target("log", logs, scan, ("log-damaged", "wrong-cluster", "unsupported-version")),
         Target("log-records", log_records, recover, ("log-damaged", "record-damaged", "unsupported-version")),
+        Target("celery-envelope", lambda: [CELERY_ENVELOPE], read_celery_envelope, ("invalid-record",)),
         Target("spool", spools, drain, ()),
         Target("configuration", lambda: [CONFIGURATION], configure, ("invalid-configuration", "unsafe-listener")),
         Target(

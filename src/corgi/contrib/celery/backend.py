@@ -1,0 +1,251 @@
+"""The Celery result backend. Clients wait for results without polling, and chords need no `chord_unlock` task."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import math
+import time
+from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
+from contextlib import closing
+from typing import Any, TypeVar
+
+from celery import maybe_signature, states
+from celery.backends.base import KeyValueStoreBackend
+from celery.exceptions import BackendStoreError, ChordError, TimeoutError
+from celery.result import GroupResult, allow_join_result
+
+from corgi.base.errors import CorgiError
+from corgi.client.corgi import Corgi
+from corgi.contrib import jobs
+from corgi.contrib.celery.chords import Chords
+from corgi.contrib.celery.errors import is_transient
+from corgi.contrib.celery.settings import Cluster, masked
+from corgi.contrib.celery.watch import Watch
+
+logger = logging.getLogger("corgi.celery")
+T = TypeVar("T")
+READS_AT_ONCE = 500
+INTERVAL_S = 0.5  # between calls of `on_interval`
+
+
+class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
+    """Stores results in the compacted topic `PREFIX-results`."""
+
+    supports_autoexpire = True
+    supports_native_join = True
+    supports_result_compression = True
+    supports_failure_expires = True
+
+    def __init__(self, app: Any, url: str | None = None, **options: Any) -> None:
+        super().__init__(app, url=url, **options)
+        conf = app.conf
+        self._cluster = Cluster(
+            (url or "corgi://").split(";"),
+            conf.get("result_backend_transport_options") or {},
+            connect_timeout_s=conf.broker_connection_timeout,
+        )
+        failures = conf.get("result_failure_expires")
+        self._failure_expires = None if failures is None else self.prepare_expires(failures)
+        self._chords_expire = getattr(self, "chord_expires", self.expires)
+
+    def __reduce__(self, args: tuple[Any, ...] = (), kwargs: dict[str, Any] | None = None) -> Any:
+        return super().__reduce__(args, {**(kwargs or {}), "url": self.url, "expires": self.expires})
+
+    def as_uri(self, include_password: bool = False) -> str:
+        url: str = self.url or "corgi://"
+        return url if include_password else masked(url)
+
+    def exception_safe_to_retry(self, exc: BaseException) -> bool:
+        return is_transient(exc)
+
+    # Keys and values
+
+    def get(self, key: bytes) -> bytes | None:
+        results = self._results
+        return self._call(lambda mq: results.get(mq, key))
+
+    def mget(self, keys: list[bytes]) -> list[bytes | None]:
+        results = self._results
+
+        async def read(mq: Corgi) -> list[bytes | None]:
+            values: list[bytes | None] = []
+            for at in range(0, len(keys), READS_AT_ONCE):
+                values += await asyncio.gather(*[results.get(mq, key) for key in keys[at : at + READS_AT_ONCE]])
+            return values
+
+        return self._call(read)
+
+    def set(self, key: bytes, value: str | bytes, expires_s: float | None = None) -> None:
+        results = self._results
+        try:
+            self._call(lambda mq: results.put(mq, key, _bytes(value), expires_s=expires_s))
+        except CorgiError as error:
+            if error.code != "record-too-large":
+                raise
+            raise BackendStoreError(f"the result is too large: {error.message}") from None
+
+    def _set_with_state(self, key: bytes, value: str | bytes, state: str) -> None:
+        self.set(key, value, self._failure_expires if state == states.FAILURE else None)
+
+    def delete(self, key: bytes) -> None:
+        results = self._results
+        self._call(lambda mq: results.delete(mq, key))
+
+    # Waiting
+
+    def wait_for_pending(
+        self,
+        result: Any,
+        timeout: float | None = None,
+        interval: float | None = INTERVAL_S,
+        no_ack: bool = True,
+        on_message: Callable[[Any], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        callback: Any = None,
+        propagate: bool = True,
+    ) -> Any:
+        result._maybe_set_cache(self.wait_for(result.id, timeout, interval, no_ack, on_interval, on_message))
+        return result.maybe_throw(propagate=propagate, callback=callback)
+
+    def wait_for(
+        self,
+        task_id: str,
+        timeout: float | None = None,
+        interval: float | None = INTERVAL_S,
+        no_ack: bool = True,
+        on_interval: Callable[[], object] | None = None,
+        on_message: Callable[[Any], object] | None = None,
+    ) -> Any:
+        self._ensure_not_eager()
+        with closing(self.get_many([task_id], timeout, interval, no_ack, on_message, on_interval)) as ready:
+            return next(ready)[1]
+
+    def get_many(
+        self,
+        task_ids: Iterable[str],
+        timeout: float | None = None,
+        interval: float | None = INTERVAL_S,
+        no_ack: bool = True,
+        on_message: Callable[[Any], object] | None = None,
+        on_interval: Callable[[], object] | None = None,
+        max_iterations: int | None = None,
+        READY_STATES: Any = states.READY_STATES,  # noqa: N803 - Celery's name
+    ) -> Generator[tuple[str, Any], None, None]:
+        """Yield the id and the result of each task as it finishes. `on_message` also sees the states before that."""
+        waiting = {self.get_key_for_task(task_id): task_id for task_id in task_ids}
+        deadline = math.inf if timeout is None else time.monotonic() + timeout
+        interval_s = interval or INTERVAL_S
+        with closing(Watch(self._cluster.client, self._results, list(waiting))) as watch:
+            changes = watch.current(history=on_message is not None)
+            while True:
+                newest = dict(changes)
+                for key, value in changes:
+                    if key in waiting:
+                        meta = self.decode_result(value)
+                        if on_message is not None:
+                            on_message(meta)
+                        if meta["status"] in READY_STATES and value is newest[key]:
+                            watch.drop(key)
+                            yield waiting.pop(key), meta
+                if not waiting or max_iterations:
+                    return
+                if on_interval is not None:
+                    on_interval()
+                left = deadline - time.monotonic()
+                if left <= 0:
+                    raise TimeoutError("The operation timed out.")
+                changes = watch.next(min(left, interval_s))
+
+    def iter_native(self, result: Any, **options: Any) -> Iterator[tuple[str, Any]]:
+        """Yield the results of a group's members, and cache them in the members."""
+        self._ensure_not_eager()
+        members = {}
+        for member in result.results:
+            if not hasattr(member, "_cache"):
+                yield member.id, member.results  # a nested group
+            elif member._cache is not None:
+                yield member.id, member._cache
+            else:
+                members[member.id] = member
+        for task_id, meta in self.get_many(members, **options):
+            yield task_id, members[task_id]._maybe_set_cache(meta)
+
+    # Chords
+
+    def apply_chord(self, header_result_args: Any, body: Any, **_: Any) -> None:
+        """Save a header with nested groups, because the body's argument must have the same structure."""
+        members = header_result_args[1]
+        lazy = type(members) is not list and type(members) is not tuple  # reading it would run a generator early
+        if not lazy and any(isinstance(member, GroupResult) for member in members):
+            self.app.GroupResult(*header_result_args).save(backend=self)
+
+    def set_chord_size(self, group_id: str, chord_size: int) -> None:
+        chords = self._chords
+        self._call(lambda mq: chords.set_size(mq, group_id, chord_size))
+
+    def add_to_chord(self, group_id: str, result: Any) -> None:
+        chords = self._chords
+        self._call(lambda mq: chords.add(mq, group_id))
+
+    def on_chord_part_return(self, request: Any, state: str, result: Any, **_: Any) -> None:
+        chord, task_id, chords = request.group, request.id, self._chords
+        if not chord or not task_id:
+            return
+        part = _bytes(self.encode([task_id, request.group_index, state, self.encode_result(result, state)]))
+        parts = self._ensure_retryable(self._call, lambda mq: chords.finish_part(mq, chord, task_id, part))
+        if parts is None:
+            return
+        body = maybe_signature(request.chord, app=self.app)
+        try:
+            body.delay(self._header_results(chord, parts))
+        except Exception as error:
+            logger.exception("Chord %r raised: %r", chord, error)
+            if not isinstance(error, ChordError):
+                error = _chord_error(f"Callback error: {error!r}", error)
+            self.chord_error_from_stack(body, error)
+        self._ensure_retryable(self._call, lambda mq: chords.end(mq, chord))
+
+    def _header_results(self, chord: str, parts: list[bytes]) -> list[Any]:
+        """Return the argument of a chord's body. Raises ChordError if a header task has failed."""
+        by_task = {task_id: rest for task_id, *rest in map(self.decode, parts)}
+        ordered = sorted(by_task.items(), key=lambda part: math.inf if part[1][0] is None else part[1][0])
+        for task_id, (_, state, value) in ordered:
+            if state in states.PROPAGATE_STATES:
+                error = self.exception_to_python(value)
+                raise _chord_error(f"Dependency {task_id} raised {error!r}", error)
+        header = self.restore_group(chord, cache=False)
+        if header is None:
+            return [value for _, (_, _, value) in ordered]
+        with allow_join_result():
+            joined: list[Any] = header.join(timeout=self.app.conf.result_chord_join_timeout)
+        return joined
+
+    # Internals
+
+    @property
+    def _results(self) -> jobs.ResultStore:
+        return self._shared(jobs.ResultStore, self._cluster.results, self.expires)
+
+    @property
+    def _chords(self) -> Chords:
+        return self._shared(Chords, self._cluster.chords, self._chords_expire)
+
+    def _shared(self, kind: Callable[[str, float | None], T], topic: str, expires_s: float | None) -> T:
+        """Return an object for the whole process. Celery creates a backend for each thread and greenlet."""
+        shared, key = self._cluster.client.shared, (kind, topic, expires_s)
+        found: T = shared.get(key) or shared.setdefault(key, kind(topic, expires_s))
+        return found
+
+    def _call(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
+        return self._cluster.client.call(function)
+
+
+def _bytes(value: str | bytes) -> bytes:
+    return value.encode() if isinstance(value, str) else value
+
+
+def _chord_error(text: str, cause: object) -> Any:
+    error = ChordError(text)
+    error.__cause__ = cause if isinstance(cause, Exception) else None
+    return error

@@ -1,0 +1,470 @@
+"""Kombu's channel: the AMQP methods that its queues, producers and consumers call.
+
+A channel belongs to one thread at a time, as with other transports. Messages may be settled from any thread.
+"""
+
+from __future__ import annotations
+
+import itertools
+import sys
+import time
+import uuid
+from collections import defaultdict
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
+from functools import partial
+from typing import Any, NamedTuple, Protocol, TypeVar
+
+import kombu.message
+from amqp.protocol import queue_declare_ok_t
+from kombu.exceptions import ChannelError, DecodeError
+from kombu.transport.base import StdChannel, to_rabbitmq_queue_arguments
+
+from corgi.base.errors import CorgiError
+from corgi.client.corgi import Corgi
+from corgi.contrib.celery.broker import Broker, reply_key
+from corgi.contrib.celery.errors import ClusterUnavailable, translated
+from corgi.contrib.celery.records import Envelope
+from corgi.contrib.celery.routes import is_reply_name
+from corgi.contrib.celery.settings import Options
+from corgi.contrib.celery.sources import Arrival, Broadcasts, Mailbox, Queues, Source, Waker
+
+T = TypeVar("T")
+EXCHANGE_TYPES = frozenset(("direct", "topic", "fanout"))
+NOT_FOUND = 404
+REQUEUE_S = 0.001
+_delivery_tags = itertools.count(1)
+
+
+class Owner(Protocol):
+    """The transport, as its channels see it."""
+
+    client: Any
+    temporary: dict[str, list[tuple[str, str]]]
+
+    @property
+    def broker(self) -> Broker: ...
+
+    @property
+    def waker(self) -> Waker: ...
+
+    def close_channel(self, channel: Channel) -> None: ...
+
+
+class Consumer(NamedTuple):
+    queue: str
+    source: Source
+    callback: Callable[[Any], object]
+    no_ack: bool
+
+
+class Message(kombu.message.Message):  # type: ignore[misc]
+    """A received message.
+
+    Attributes:
+        arrival: The message as its source delivered it.
+    """
+
+    def __init__(self, channel: Channel, source: Source, arrival: Arrival) -> None:
+        envelope = arrival.envelope
+        self.source = source
+        self.arrival = arrival
+        exchange, routing_key = envelope.route
+        super().__init__(
+            envelope.body,
+            next(_delivery_tags),
+            envelope.content_type,
+            envelope.content_encoding,
+            {"exchange": exchange, "routing_key": routing_key, "redelivered": arrival.redelivered},
+            envelope.properties,
+            envelope.headers,
+            channel=channel,
+        )
+
+
+class Channel(StdChannel):  # type: ignore[misc]
+    """A set of consumers with one prefetch limit."""
+
+    def __init__(self, transport: Owner, channel_id: int) -> None:
+        self.connection: Any = transport
+        self.channel_id = channel_id
+        self.closed = False
+        self.events: dict[str, set[Any]] = defaultdict(set)
+        self._owner = transport
+        self._consumers: dict[str, Consumer] = {}  # by tag
+        self._by_topic: dict[str, Consumer] = {}
+        self._sources: list[tuple[Source, Consumer | None]] = []  # None for the durable queues
+        self._unsettled: dict[int, Message] = {}
+        self._prefetch = 0
+        self._queues: Queues | None = None
+        self._polled: Queues | None = None  # for basic_get
+        self._consuming: Broker | None = None  # the broker object of the process that has used the sources
+
+    @property
+    def options(self) -> Options:
+        return self._owner.broker.cluster.options
+
+    @property
+    def topics(self) -> list[str]:
+        """The topics of the durable queues that have consumers."""
+        return list(self._by_topic)
+
+    # Declarations
+
+    def prepare_queue_arguments(self, arguments: dict[str, Any], **options: Any) -> Any:
+        return to_rabbitmq_queue_arguments(arguments, **options)
+
+    def exchange_declare(self, exchange: str = "", type: str = "direct", *, passive: bool = False, **_: Any) -> None:
+        kind, broker = type or "direct", self._owner.broker
+        if not exchange:
+            return
+        if passive:
+            if self._call(lambda mq: broker.exchange_kind(mq, exchange)) is None:
+                raise _not_found("exchange", exchange)
+        elif kind not in EXCHANGE_TYPES:
+            hint = "use a direct, topic or fanout exchange"
+            raise CorgiError(
+                "invalid-argument", f"the exchange {exchange!r} has the unsupported type {kind!r}", hint=hint
+            )
+        elif broker.routes.kind(exchange) != kind:
+            self._call(lambda mq: broker.declare_exchange(mq, exchange, kind))
+
+    def exchange_delete(self, exchange: str, **_: Any) -> None:
+        self._call(lambda mq: self._owner.broker.delete_exchange(mq, exchange))
+
+    def queue_declare(
+        self,
+        queue: str = "",
+        passive: bool = False,
+        *,
+        exclusive: bool = False,
+        auto_delete: bool = False,
+        arguments: dict[str, Any] | None = None,
+        **_: Any,
+    ) -> Any:
+        """Declare a queue. What a temporary queue needs depends on its bindings, so that is created later."""
+        queue, broker = queue or f"amq.gen-{uuid.uuid4()}", self._owner.broker
+        if queue in self._owner.temporary or ((exclusive or auto_delete) and not passive):
+            if not is_reply_name(queue):
+                self._owner.temporary.setdefault(queue, [])
+            return queue_declare_ok_t(queue, 0, 0)
+
+        async def declare(mq: Corgi) -> int:
+            if not passive:
+                await broker.create_queue(mq, queue, (arguments or {}).get("x-message-ttl"))
+            return await broker.length(mq, queue)
+
+        try:
+            length = self._call(declare)
+        except CorgiError as error:
+            raise (_not_found("queue", queue) if error.code == "unknown-topic" else error) from None
+        if is_reply_name(queue):
+            broker.durable.add(queue)
+        return queue_declare_ok_t(queue, length, 0)
+
+    def queue_bind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        broker, binding = self._owner.broker, (exchange, routing_key or "")
+        if not exchange:
+            return
+        if self._is_temporary(queue):
+            kind = broker.routes.kind(exchange) or self._call(lambda mq: broker.exchange_kind(mq, exchange))
+            bindings = self._owner.temporary.setdefault(queue, [])
+            if binding in bindings:
+                return
+            if kind in ("fanout", "topic") or is_reply_name(binding[1]):
+                bindings.append(binding)
+                return
+            self._call(lambda mq: broker.create_queue(mq, queue))
+        self._call(lambda mq: broker.bind(mq, exchange, queue, binding[1]))
+
+    def queue_unbind(self, queue: str, exchange: str = "", routing_key: str = "", **_: Any) -> None:
+        bindings = self._owner.temporary.get(queue, [])
+        if (exchange, routing_key) in bindings:
+            bindings.remove((exchange, routing_key))
+        else:
+            self._call(lambda mq: self._owner.broker.unbind(mq, lambda *key: key == (exchange, queue, routing_key)))
+
+    def queue_purge(self, queue: str, **_: Any) -> int:
+        if not self._has_topic(queue):
+            return 0
+        return self._call(lambda mq: self._owner.broker.purge(mq, queue))
+
+    def queue_delete(self, queue: str, if_unused: bool = False, if_empty: bool = False, **_: Any) -> None:
+        if not self._has_topic(queue):
+            self.after_reply_message_received(queue)
+        elif not (if_empty and self.queue_declare(queue, passive=True).message_count):
+            self._owner.temporary.pop(queue, None)
+            self._call(lambda mq: self._owner.broker.delete_queue(mq, queue))
+
+    def after_reply_message_received(self, queue: str) -> None:
+        self._owner.temporary.pop(queue, None)
+
+    def get_bindings(self) -> list[dict[str, str]]:
+        routes = self._owner.broker.routes
+
+        async def bindings(mq: Corgi) -> list[tuple[str, ...]]:
+            await routes.refresh(mq)
+            return sorted(routes.bindings())
+
+        return [dict(zip(("source", "destination", "routing_key"), key, strict=True)) for key in self._call(bindings)]
+
+    # Publishing
+
+    def prepare_message(
+        self,
+        body: str | bytes,
+        priority: int | None = None,
+        content_type: str | None = None,
+        content_encoding: str | None = None,
+        headers: dict[str, Any] | None = None,
+        properties: dict[str, Any] | None = None,
+    ) -> Envelope:
+        properties = {} if properties is None else properties
+        if priority is not None:
+            properties["priority"] = priority
+        if isinstance(body, str):
+            body = body.encode(content_encoding if content_encoding not in (None, "binary") else "utf-8")
+        return Envelope(bytes(body), content_type, content_encoding, headers or {}, properties)
+
+    def basic_publish(
+        self,
+        message: Envelope,
+        exchange: str = "",
+        routing_key: str = "",
+        *,
+        timeout: float | None = None,
+        confirm_timeout: float | None = None,
+        **_: Any,
+    ) -> None:
+        message = Envelope(*message[:5], (exchange or "", routing_key or ""), int(time.time() * 1000))
+        try:
+            self._owner.broker.publish(message, confirm_timeout or timeout)
+        except CorgiError as error:
+            raise translated(error) from None
+
+    # Consuming
+
+    def basic_qos(self, prefetch_size: int = 0, prefetch_count: int = 0, a_global: bool = False) -> None:
+        self._prefetch = prefetch_count
+        if self._queues is not None:
+            self._post(self._queues.set_prefetch, prefetch_count)
+
+    def basic_consume(
+        self, queue: str, no_ack: bool, callback: Callable[[Any], object], consumer_tag: str = "", **_: Any
+    ) -> str:
+        broker, tag = self._use_sources(), consumer_tag or str(uuid.uuid4())
+        source: Source
+        if self._has_topic(queue):
+            self._call(lambda mq: broker.create_queue(mq, queue))
+            source = self._queues = self._queues or Queues(broker, self._prefetch)
+        elif (key := self._reply_key(queue)) is not None:
+            source = self._call(lambda mq: Mailbox.open(broker, mq, key))
+        else:
+            source = broadcasts = Broadcasts(broker)
+            self._call(lambda mq: broadcasts.open(mq, list(self._owner.temporary[queue])))
+        self._consumers[tag] = Consumer(queue, source, callback, bool(no_ack))
+        source.watch(self._owner.waker)
+        self._consumers_changed(source)
+        return tag
+
+    def basic_cancel(self, consumer_tag: str, **_: Any) -> None:
+        """Stop a consumer. The messages that it has received can still be settled."""
+        consumer = self._consumers.pop(consumer_tag, None)
+        if consumer is None or self._inherited:
+            return
+        source = consumer.source
+        self._consumers_changed(source)
+        if isinstance(source, Mailbox):
+            source.unwatch(self._owner.waker)
+        elif isinstance(source, Broadcasts):
+            self._call(lambda _: source.close())
+        else:
+            for _held in range(len(source.buffer)):
+                self._pass_on(source.buffer.popleft(), source.buffer.append)
+
+    def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Message | None:
+        broker = self._use_sources()
+        source: Source
+        if self._has_topic(queue):
+            source = polled = self._polled = self._polled or Queues(broker, 1)
+            arrival = self._call(lambda mq: polled.get(mq, queue))
+        elif (key := self._reply_key(queue)) is not None:
+            source = self._call(lambda mq: Mailbox.open(broker, mq, key))
+            arrival = source.buffer.popleft() if source.buffer else None
+        else:
+            hint = "use a consumer, or make the queue durable"
+            raise CorgiError("invalid-argument", f"the temporary queue {queue!r} cannot be polled", hint=hint)
+        return None if arrival is None else self._message(source, arrival, no_ack=no_ack)
+
+    @property
+    def has_messages(self) -> bool:
+        return any(source.buffer or source.error for source, _ in self._sources)
+
+    def deliver_one(self) -> bool:
+        """Call a consumer with the next message, and return whether there was one. The sources take turns."""
+        sources = self._sources
+        for at, (source, consumer) in enumerate(sources):
+            while source.buffer:
+                try:
+                    arrival = source.buffer.popleft()
+                except IndexError:  # another connection reads the same reply queue
+                    break
+                receiver = consumer or self._by_topic.get(arrival.lease.topic)  # type: ignore[union-attr]
+                if receiver is None:
+                    self._post(arrival.lease.release)  # type: ignore[union-attr]
+                    continue
+                if len(sources) > 1:
+                    self._sources = sources[at + 1 :] + sources[: at + 1]
+                receiver.callback(self._message(source, arrival, no_ack=receiver.no_ack))
+                return True
+            if source.error is not None:
+                raise ClusterUnavailable(str(source.error)) from source.error
+        return False
+
+    def message_to_python(self, message: Message) -> Message:
+        return message
+
+    def _message(self, source: Source, arrival: Arrival, *, no_ack: bool) -> Message:
+        message = Message(self, source, arrival)
+        if not no_ack:
+            self._unsettled[message.delivery_tag] = message
+        elif arrival.lease is not None:
+            self.settle(arrival.lease.ack)
+        return message
+
+    def _pass_on(self, arrival: Arrival, keep: Callable[[Arrival], None]) -> None:
+        """Release a buffered message, unless its queue still has a consumer."""
+        assert arrival.lease is not None
+        if arrival.lease.topic in self._by_topic:
+            keep(arrival)
+        else:
+            self._post(arrival.lease.release)
+
+    def _consumers_changed(self, source: Source) -> None:
+        queues, cluster = self._queues, self._owner.broker.cluster
+        consumers = self._consumers.values()
+        self._by_topic = {cluster.queue(one.queue): one for one in consumers if one.source is queues}
+        self._sources = [(one.source, one) for one in consumers if one.source is not queues]
+        if queues is not None:
+            self._sources.append((queues, None))
+            if source is queues:
+                self._call(lambda mq: queues.select(mq, list(self._by_topic)))
+
+    # Settling
+
+    def basic_ack(self, delivery_tag: int, multiple: bool = False) -> None:
+        for tag in [tag for tag in list(self._unsettled) if tag <= delivery_tag] if multiple else (delivery_tag,):
+            message = self._unsettled.pop(tag, None)
+            if message is not None and (lease := message.arrival.lease) is not None:
+                error = sys.exception()
+                if isinstance(error, DecodeError):  # Celery acknowledges what it cannot decode, in its handler
+                    self.settle(lease.reject, f"DecodeError: {error}")
+                else:
+                    self.settle(lease.ack)
+
+    def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
+        message = self._unsettled.pop(delivery_tag, None)
+        if message is None:
+            return
+        lease = message.arrival.lease
+        if lease is None:
+            if requeue:
+                message.source.requeue(message.arrival)
+        elif requeue and lease.attempt == 1 < self.options.attempts:
+            # Only a counted attempt lets the next worker see that the message is redelivered.
+            self.settle(partial(lease.retry, REQUEUE_S, reason="requeued by the consumer"))
+        elif requeue:
+            self.settle(lease.release)
+        else:
+            self.settle(lease.reject, _rejection(message))
+
+    def basic_recover(self, requeue: bool = False) -> None:
+        for tag in reversed(list(self._unsettled)):
+            self.basic_reject(tag, requeue=True)
+
+    def forget(self, message: Message) -> None:
+        """Note that the caller settles a message through its lease."""
+        self._unsettled.pop(message.delivery_tag, None)
+
+    def settle(self, method: Callable[..., object], *arguments: object) -> None:
+        """Call a method of a lease, from any thread."""
+        if self._consuming is not None and not self._consuming.client.closed:
+            if self._consuming.client.green:
+                self._post(method, *arguments)
+            else:
+                method(*arguments)
+
+    def close(self) -> None:
+        """Stop the consumers, and return the unsettled messages to their queues."""
+        if self.closed:
+            return
+        self.closed = True
+        try:
+            if self._consuming is not None and not self._inherited:
+                self._close_sources(self._consuming)
+        finally:
+            self._consumers, self._by_topic, self._sources, self._unsettled = {}, {}, [], {}
+            self._owner.close_channel(self)
+            self.connection = None
+
+    def _close_sources(self, broker: Broker) -> None:
+        for tag, message in reversed(list(self._unsettled.items())):
+            if message.arrival.lease is None:
+                self.basic_reject(tag, requeue=True)
+        sources = {self._queues, self._polled, *[consumer.source for consumer in self._consumers.values()]}
+        for source in sources:
+            if isinstance(source, Mailbox):
+                source.unwatch(self._owner.waker)
+            elif source is not None:
+                with suppress(CorgiError):  # the cluster redelivers the messages when the session ends
+                    broker.client.call(lambda _, source=source: source.close())  # type: ignore[misc]
+
+    # Internals
+
+    @property
+    def _inherited(self) -> bool:
+        """Whether the sources belong to the parent process, or to a client that was closed."""
+        return self._consuming is not None and self._consuming.client.closed
+
+    def _use_sources(self) -> Broker:
+        if self._inherited:
+            self._consumers, self._by_topic, self._sources, self._unsettled = {}, {}, [], {}
+            self._queues = self._polled = None
+        self._consuming = self._owner.broker
+        return self._consuming
+
+    def _is_temporary(self, queue: str) -> bool:
+        return queue in self._owner.temporary or (is_reply_name(queue) and queue not in self._owner.broker.durable)
+
+    def _has_topic(self, queue: str) -> bool:
+        """Return whether a queue is a topic. That includes a temporary queue that workers may share."""
+        return not self._is_temporary(queue) or not (self._owner.temporary.get(queue) or is_reply_name(queue))
+
+    def _reply_key(self, queue: str) -> str | None:
+        """Return the key of a reply queue, or None for a queue of broadcasts."""
+        exchange, routing_key = next(iter(self._owner.temporary.get(queue, ())), ("", queue))
+        broadcast = self._owner.broker.routes.kind(exchange) in ("fanout", "topic")
+        return None if broadcast else reply_key(exchange, routing_key)
+
+    def _call(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
+        try:
+            return self._owner.broker.client.call(function)
+        except CorgiError as error:
+            raise translated(error) from None
+
+    def _post(self, function: Callable[..., object], *arguments: object) -> None:
+        if self._consuming is not None:
+            with suppress(CorgiError):
+                self._consuming.client.post(function, *arguments)
+
+
+def _rejection(message: Message) -> str:
+    """Return the reason for a dead letter. Celery rejects an invalid task while it handles the exception."""
+    error = sys.exception()
+    if isinstance(error, KeyError) and error.args == (message.headers.get("task"),):
+        return f"NotRegistered: {error}"
+    return "rejected by the consumer" if error is None else f"{type(error).__name__}: {error}"
+
+
+def _not_found(kind: str, name: str) -> Any:
+    return ChannelError(f"NOT_FOUND - no {kind} {name!r}", None, f"Channel.{kind}_declare", NOT_FOUND)

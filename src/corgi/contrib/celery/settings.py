@@ -1,0 +1,158 @@
+"""Celery's connection settings, translated to those of a Corgi client and to topic names."""
+
+from __future__ import annotations
+
+import difflib
+import re
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import Any
+from urllib.parse import unquote
+
+from corgi.base.errors import CorgiError
+from corgi.client.arguments import between, seconds
+from corgi.client.consume.options import session_milliseconds
+from corgi.client.consume.retry_policy import ATTEMPTS_MAX
+from corgi.client.endpoint import TLS, Endpoint, resolve
+from corgi.contrib import jobs
+
+DEFAULT_PREFIX = "celery"
+CONNECT_TIMEOUT_S = 4.0  # Celery's default
+
+_URL = re.compile(
+    r"(?P<scheme>corgis?)://(?P<login>[^?]*@)?(?P<hosts>[^/?]*)(?:/(?P<path>[^?]*))?(?P<query>\?.*)?", re.S
+)
+_TOKEN = re.compile(r"(?<=[?&])token=([^&]*)&?")
+_SSL_KEYS = {"ca_certs": "ca", "certfile": "cert", "keyfile": "key", "server_hostname": "server_name"}
+
+
+@dataclass(frozen=True, slots=True)
+class Options:
+    """The contents of `broker_transport_options`. The Celery guide describes them."""
+
+    attempts: int = 5
+    dead_letter_failures: bool = True
+    partitions: int = 1
+    publish_timeout: float | str = "30s"
+    session_timeout: float | str = "10s"
+    compression: str = "none"
+    profile: str | None = None
+
+    @classmethod
+    def parse(cls, given: Mapping[str, Any]) -> Options:
+        """Validate the options. Those of Kombu and of other transports are ignored, but a likely typo is refused."""
+        names = cls.__dataclass_fields__.keys()
+        for name in given.keys() - names:
+            for close in difflib.get_close_matches(name, names, 1, 0.85):
+                raise CorgiError(
+                    "invalid-argument", f"unknown transport option {name!r}", hint=f"did you mean {close}?"
+                )
+        options = cls(**{name: given[name] for name in names & given.keys()})
+        between(options.attempts, "attempts", 1, ATTEMPTS_MAX)
+        between(options.partitions, "partitions", 1, 1_000)
+        seconds(options.publish_timeout, "publish_timeout")
+        session_milliseconds(options.session_timeout)
+        return options
+
+
+class Cluster:
+    """A cluster, and the topics of one application in it.
+
+    Args:
+        urls: URLs of the same cluster. The first one gives the credentials, the TLS settings and the topic prefix.
+        options: The transport options.
+        ssl: Celery's `broker_use_ssl`.
+        user: A user name that is not in the URL.
+        secret: That user's password, or a token if there is no user.
+        connect_timeout_s: How long to wait for the first node.
+
+    Raises:
+        CorgiError: `invalid-argument` or `invalid-configuration`.
+    """
+
+    def __init__(
+        self,
+        urls: Sequence[str],
+        options: Mapping[str, Any],
+        *,
+        ssl: object = None,
+        user: str | None = None,
+        secret: str | None = None,
+        connect_timeout_s: float | None = None,
+    ) -> None:
+        self.options = Options.parse(options)
+        first, *others = [_split(url) for url in urls]
+        self.prefix = jobs.check_prefix(unquote(first["path"] or "").strip("/") or DEFAULT_PREFIX)
+        self.results = f"{self.prefix}-results"
+        self.chords = f"{self.prefix}-chords"
+        self.routes = f"{self.prefix}-routes"
+        self.replies = f"{self.prefix}-replies"
+        self.revoked = f"{self.prefix}-revoked"
+        hosts = ",".join(url["hosts"] for url in (first, *others) if url["hosts"])
+        if not hosts and (first["login"] or first["query"]):
+            raise CorgiError("invalid-argument", "a Corgi URL with credentials or options needs a host")
+        self.endpoint: Endpoint = resolve(
+            f"{first['scheme']}://{first['login'] or ''}{hosts}{first['query'] or ''}" if hosts else None,
+            profile=self.options.profile,
+            tls=_tls(ssl) or (first["scheme"] == "corgis" or None),
+            user=user or None,
+            password=secret if user else None,
+            token=None if user else secret or None,
+        )
+        self._url = self.endpoint.url()
+        self._connect_timeout_s = connect_timeout_s or CONNECT_TIMEOUT_S
+        self._client: jobs.ProcessClient | None = None
+
+    @property
+    def client(self) -> jobs.ProcessClient:
+        """This process's client."""
+        if self._client is None or self._client.closed:
+            self._client = jobs.client_for(
+                self._url,
+                connect_timeout=self._connect_timeout_s,
+                publish_timeout=self.options.publish_timeout,
+                compression=self.options.compression,
+            )
+        return self._client
+
+    def queue(self, name: str) -> str:
+        """Return the topic of a durable queue."""
+        return jobs.queue_topic(self.prefix, name)
+
+    def broadcast(self, exchange: str) -> str:
+        """Return the topic that carries an exchange's messages to temporary queues."""
+        return jobs.queue_topic(f"{self.prefix}-broadcast", exchange)
+
+
+def masked(url: str, mask: str = "**") -> str:
+    """Return URLs, which may be separated by semicolons, with their passwords and tokens replaced."""
+    return ";".join(_masked(one, mask) for one in re.split(r";(?=corgis?://)", url))
+
+
+def without_secrets(url: str) -> str:
+    """Return a URL without its user, password and token."""
+    parts = _URL.fullmatch(url)
+    if parts is None:
+        return url
+    return _TOKEN.sub("", url.replace(parts["login"] or "", "", 1)).rstrip("?&")
+
+
+def _masked(url: str, mask: str) -> str:
+    url = re.sub(r"(?<=://)([^:@/]*):.*@", lambda found: f"{found[1]}:{mask}@", url, count=1)
+    return re.sub(r"(?<=[?&]token=)[^&]*", lambda _: mask, url)
+
+
+def _split(url: str) -> re.Match[str]:
+    parts = _URL.fullmatch(url.strip() if "://" in url else f"corgi://{url}")
+    if parts is None:
+        hint = "write corgi://user:password@host:port/prefix, or corgis://... for TLS"
+        raise CorgiError("invalid-argument", f"{masked(url)!r} is not a Corgi URL", hint=hint)
+    return parts
+
+
+def _tls(ssl: object) -> TLS | bool:
+    """Translate `broker_use_ssl`, in the form for RabbitMQ or Redis. Certificates are always verified."""
+    if not isinstance(ssl, Mapping):
+        return bool(ssl)
+    given = {name.removeprefix("ssl_"): value for name, value in ssl.items()}
+    return bool(ssl) and TLS(**{ours: given[theirs] for theirs, ours in _SSL_KEYS.items() if theirs in given})

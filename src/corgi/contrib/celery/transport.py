@@ -1,0 +1,155 @@
+"""The Kombu transport. All connections of a process share one Corgi client, which reconnects on its own."""
+
+from __future__ import annotations
+
+import itertools
+import os
+import time
+from importlib import metadata
+from typing import Any
+
+from kombu.exceptions import ChannelError
+from kombu.transport import base
+
+from corgi.base.errors import CorgiError
+from corgi.contrib.celery.broker import Broker, broker_of
+from corgi.contrib.celery.channel import EXCHANGE_TYPES, Channel
+from corgi.contrib.celery.errors import ClusterUnavailable, translated
+from corgi.contrib.celery.settings import Cluster, masked, without_secrets
+from corgi.contrib.celery.sources import Waker
+
+DRIVER = "corgi"
+DELIVERING_S = 0.005  # how long deliveries may keep the worker's event loop from its other work
+
+
+class Management(base.Management):  # type: ignore[misc]
+    """The source of `celery list bindings`."""
+
+    def get_bindings(self) -> Any:
+        return self.transport.client.default_channel.get_bindings()
+
+
+class Transport(base.Transport):  # type: ignore[misc]
+    """A Kombu connection to a Corgi cluster.
+
+    Attributes:
+        temporary: The exchanges and routing keys that each temporary queue of this connection is bound to.
+    """
+
+    Management = Management
+    can_parse_url = True
+    driver_type = driver_name = DRIVER
+    implements = base.Transport.implements.extend(asynchronous=True, exchange_type=EXCHANGE_TYPES)
+    connection_errors = recoverable_connection_errors = (ClusterUnavailable,)
+    channel_errors = (ChannelError,)
+    recoverable_channel_errors = ()
+
+    def __init__(self, client: Any, **_: Any) -> None:
+        super().__init__(client)
+        self.temporary: dict[str, list[tuple[str, str]]] = {}
+        self._channels: list[Channel] = []
+        self._turn = 0  # the channel that delivers next
+        self._channel_ids = itertools.count(1)
+        self._cluster: Cluster | None = None
+        self._broker: Broker | None = None
+        self._waker: tuple[int, Waker] | None = None  # with the process that it belongs to
+        self._hub: Any = None
+
+    @property
+    def broker(self) -> Broker:
+        if self._broker is None or self._broker.client.closed:
+            self._cluster = self._cluster or _cluster_of(self.client)
+            self._broker = broker_of(self._cluster)
+        return self._broker
+
+    @property
+    def waker(self) -> Waker:
+        if self._waker is None or self._waker[0] != os.getpid():
+            self._waker = os.getpid(), Waker()
+        return self._waker[1]
+
+    def driver_version(self) -> str:
+        return metadata.version("corgi-mq")
+
+    def as_uri(self, uri: str, include_password: bool = False, mask: str = "**") -> str:
+        url = self.client.alt[0] if self.client.alt else uri or ""
+        url = url if "://" in url else f"corgi://{url}"
+        return url if include_password else masked(url, mask)
+
+    def establish_connection(self) -> Transport:
+        client = self.broker.client
+        try:
+            client.call(lambda _: client.connected())
+        except CorgiError as error:
+            raise translated(error) from None
+        return self
+
+    def close_connection(self, connection: Transport) -> None:
+        self.unregister_from_event_loop(connection, self._hub)
+        for channel in list(self._channels):
+            channel.close()
+
+    def create_channel(self, connection: Transport) -> Channel:
+        channel = Channel(self, next(self._channel_ids))
+        self._channels = [*self._channels, channel]
+        return channel
+
+    def close_channel(self, channel: Channel) -> None:
+        self._channels = [one for one in self._channels if one is not channel]
+
+    def drain_events(self, connection: Transport, timeout: float | None = None, **_: Any) -> None:
+        """Deliver one message. Raises TimeoutError, which is `socket.timeout`, if none arrives in time."""
+        waker, deadline = self.waker, None if timeout is None else time.monotonic() + timeout
+        while not self._deliver_one(waker):
+            left = None if deadline is None else deadline - time.monotonic()
+            if left is not None and left <= 0:
+                raise TimeoutError
+            waker.wait(left)
+        if self.broker.client.green:
+            time.sleep(0)  # a full buffer must not starve the other greenlets
+
+    def register_with_event_loop(self, connection: Transport, loop: Any) -> None:
+        self._hub = loop
+        loop.add_reader(self.waker.fd, self._on_readable, self.waker)
+
+    def unregister_from_event_loop(self, connection: Transport, loop: Any) -> None:
+        hub, self._hub = self._hub, None
+        if hub is not None and self._waker is not None and self._waker[0] == os.getpid():
+            hub.remove(self._waker[1].fd)
+
+    def _on_readable(self, waker: Waker) -> None:
+        deadline = time.monotonic() + DELIVERING_S
+        while self._deliver_one(waker) and time.monotonic() < deadline:
+            pass
+
+    def _deliver_one(self, waker: Waker) -> bool:
+        """Deliver a message if there is one. Afterwards the waker is readable if more are waiting."""
+        channels = self._channels
+        for at in range(self._turn, self._turn + len(channels)):
+            if channels[at % len(channels)].deliver_one():
+                self._turn = at % len(channels) + 1
+                return True
+        waker.clear()
+        if any(channel.has_messages for channel in self._channels):
+            waker.wake()
+        return False
+
+
+def _cluster_of(connection: Any) -> Cluster:
+    """Read a Kombu connection's settings, and move secrets out of its `hostname`, which `inspect stats` publishes."""
+    host = connection.hostname or ""
+    if host and connection.port and "://" not in host:
+        host = f"{host}:{connection.port}"
+    cluster = Cluster(
+        connection.alt or [host],
+        connection.transport_options,
+        ssl=connection.ssl,
+        user=connection.userid,
+        secret=connection.password,
+        connect_timeout_s=connection.connect_timeout,
+    )
+    if connection.hostname != (public := without_secrets(connection.hostname or "")) and public:
+        endpoint = cluster.endpoint
+        connection.hostname = public
+        connection.userid, connection.password = endpoint.user or None, endpoint.password or endpoint.token
+    return cluster

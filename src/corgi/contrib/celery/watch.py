@@ -1,0 +1,118 @@
+"""Following the values of many keys in a result store, from a synchronous caller."""
+
+from __future__ import annotations
+
+import asyncio
+from collections import deque
+from collections.abc import Sequence
+from contextlib import suppress
+
+from corgi.base.errors import CorgiError
+from corgi.client.corgi import Corgi
+from corgi.client.messages import Message
+from corgi.contrib import jobs
+from corgi.contrib.celery.errors import is_transient
+
+AT_ONCE = 256  # concurrent requests; further keys take turns
+WAIT_S = 10.0
+TURN_S = 0.25  # the wait for one key while others have to take turns
+RETRY_S = 0.1
+
+Change = tuple[bytes, bytes]  # a key and its value
+
+
+class Watch:
+    """Reports the current value of each key, and then every new value."""
+
+    def __init__(self, client: jobs.ProcessClient, store: jobs.ResultStore, keys: list[bytes]) -> None:
+        self._client = client
+        self._store = store
+        self._offsets = dict.fromkeys(keys, -1)  # of the last record seen, for the keys that are still wanted
+        self._changes: list[Change] = []
+        self._changed = asyncio.Event()
+        self._error: CorgiError | None = None
+        self._tasks: list[asyncio.Task[None]] = []
+
+    def current(self, *, history: bool) -> list[Change]:
+        """Return the values that the keys have now. With `history`, earlier stored values come first."""
+        return self._client.call(lambda mq: self._current(mq, history)) if self._offsets else []
+
+    def next(self, timeout_s: float) -> list[Change]:
+        """Return the values that were stored since the last call. Wait for one until the timeout."""
+        return self._client.call(lambda mq: self._next(mq, timeout_s))
+
+    def drop(self, key: bytes) -> None:
+        """Stop following a key."""
+        self._offsets.pop(key, None)
+
+    def close(self) -> None:
+        """Stop following all keys. This does not wait, so the garbage collector may call it in any thread."""
+        self._offsets = {}
+        if self._tasks:
+            with suppress(CorgiError):
+                self._client.post(self._cancel)
+
+    # In the client's thread
+
+    async def _current(self, mq: Corgi, history: bool) -> list[Change]:
+        async def read(key: bytes) -> None:
+            if history:
+                while messages := await self._store.changes(mq, key, self._offsets[key]):
+                    self._note(key, messages)
+            elif (message := await self._store.newest(mq, key)) is not None:
+                self._note(key, [message])
+
+        first, *rest = self._offsets
+        await read(first)  # creates the topic
+        for at in range(0, len(rest), AT_ONCE):
+            await asyncio.gather(*map(read, rest[at : at + AT_ONCE]))
+        return self._take()
+
+    async def _next(self, mq: Corgi, timeout_s: float) -> list[Change]:
+        if not self._tasks:
+            turns = deque(self._offsets)
+            self._tasks = [self._client.spawn(self._follow(mq, turns)) for _ in range(min(len(turns), AT_ONCE))]
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_s):
+                await self._changed.wait()
+        if self._error is not None:
+            raise self._error
+        return self._take()
+
+    def _take(self) -> list[Change]:
+        self._changed.clear()
+        changes, self._changes = self._changes, []
+        return changes
+
+    async def _follow(self, mq: Corgi, turns: deque[bytes]) -> None:
+        while turns:
+            key = turns.popleft()
+            if (after := self._offsets.get(key)) is None:
+                continue
+            try:
+                messages = await self._store.changes(mq, key, after, wait_s=TURN_S if turns else WAIT_S)
+            except CorgiError as error:
+                if error.code == "closed" or not is_transient(error):
+                    self._error = error
+                    self._changed.set()
+                    return
+                await asyncio.sleep(RETRY_S)
+                messages = []
+            if messages and key in self._offsets:
+                self._note(key, messages)
+            turns.append(key)
+
+    def _note(self, key: bytes, messages: Sequence[Message[bytes]]) -> None:
+        self._offsets[key] = messages[-1].offset
+        values: list[bytes] = []
+        for value in map(jobs.live_value, messages):
+            if value is None:
+                values.clear()  # a deletion also hides what came before it
+            else:
+                values.append(value)
+        self._changes += [(key, value) for value in values]
+        self._changed.set()
+
+    def _cancel(self) -> None:
+        for task in self._tasks:
+            task.cancel()

@@ -1,0 +1,219 @@
+"""What a Celery worker does differently for tasks from Corgi.
+
+Celery gives a transport no way to learn why a task failed, so the worker's `Request` of each task gets a subclass that
+reports it. Tasks from other brokers are not affected.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+import time
+from collections.abc import Callable
+from datetime import datetime
+from functools import cache, partial
+from typing import Any
+
+import kombu.message
+from billiard.einfo import ExceptionInfo
+from celery import signals
+from celery.exceptions import Ignore, Reject, Retry, TaskRevokedError, Terminated, TimeLimitExceeded, WorkerLostError
+from celery.worker import state
+from celery.worker.consumer import Gossip, Mingle
+from celery.worker.control import Panel
+from kombu.exceptions import KombuError
+
+from corgi.client.corgi import Corgi
+from corgi.contrib.celery import records
+from corgi.contrib.celery.channel import Message
+from corgi.contrib.celery.records import Envelope
+from corgi.contrib.celery.transport import DRIVER, Transport
+
+logger = logging.getLogger("corgi.celery")
+SCHEDULED_MAX = 100  # delayed tasks that `inspect scheduled` lists per queue
+SCHEDULED_S = 0.8  # less than the default timeout of `inspect`
+ETA_TIMER_PRIORITY = 6  # what Celery reports for the tasks in its own timer
+
+
+@cache
+def install() -> None:
+    """Enable mingle and gossip for this transport, and connect the hooks."""
+    Mingle.compatible_transports.add(DRIVER)
+    Gossip.compatible_transports.add(DRIVER)
+    signals.task_received.connect(_task_received)
+    Panel.data["scheduled"] = Panel.data["dump_schedule"] = partial(_scheduled, Panel.data["scheduled"])
+
+
+def _task_received(sender: Any, request: Any, **_: Any) -> None:
+    message = request.message
+    if not isinstance(message, Message) or message.arrival.lease is None:
+        return
+    request.__class__ = _reporting(request.__class__)
+    # Celery would wait for its event loop, which the solo pool blocks. The exception is after a reconnection, when
+    # its own callbacks also restore the prefetch limit.
+    if sender._maximum_prefetch_restored:
+        request._on_ack, request.on_reject = message.ack_log_error, message.reject_log_error
+    if request.eta is not None:
+        if message.arrival.revoked:
+            state.revoked.add(request.id)
+        if request.eta.timestamp() <= time.time():
+            request._eta = None  # the worker would raise its prefetch limit by one for each such task
+
+
+@cache
+def _reporting(base: type) -> type:
+    return type(base.__name__, (base,), {"__slots__": (), **_methods(base)})
+
+
+def _methods(base: Any) -> dict[str, Callable[..., Any]]:
+    def execute_using_pool(request: Any, pool: Any, **options: Any) -> Any:
+        if request.message.arrival.lease.exhausted and not request.revoked():
+            _give_up(request, "the worker that had it died or lost its connection")
+            raise TaskRevokedError(request.id)  # the worker's signal that the task does not enter the pool
+        return base.execute_using_pool(request, pool, **options)
+
+    def on_failure(request: Any, info: Any, *arguments: Any, **options: Any) -> Any:
+        error = info.exception
+        error = error.exc if type(error).__name__ == "ExceptionWithTraceback" else error
+        return _report(request, error, lambda: base.on_failure(request, info, *arguments, **options))
+
+    def on_timeout(request: Any, soft: bool, timeout: float) -> Any:
+        handle = partial(base.on_timeout, request, soft, timeout)
+        return handle() if soft else _report(request, TimeLimitExceeded(timeout), handle)
+
+    def _retry_worker_lost(request: Any, *arguments: Any) -> Any:
+        request.corgi_retried = base._retry_worker_lost(request, *arguments)
+        return request.corgi_retried
+
+    def _success_was_stored(request: Any) -> Any:
+        request.corgi_succeeded = base._success_was_stored(request)
+        return request.corgi_succeeded
+
+    methods = (execute_using_pool, on_failure, on_timeout, _retry_worker_lost, _success_was_stored)
+    return {method.__name__: method for method in methods if hasattr(base, method.__name__)}
+
+
+def _report(request: Any, error: BaseException, handle: Callable[[], Any]) -> Any:
+    """Let Celery handle a failure and store the result. Then settle the message as it decided, with the error."""
+    harmless = isinstance(error, Ignore | Terminated) or (isinstance(error, Reject) and error.requeue)
+    if harmless or getattr(request, "corgi_reported", False):
+        return handle()
+    acknowledged_early, requeued = request.acknowledged, []
+    callbacks = request._on_ack, request.on_reject
+    request._on_ack, request.on_reject = lambda *_: None, lambda _, __, requeue: requeued.append(requeue)
+    try:
+        return handle()
+    finally:
+        request._on_ack, request.on_reject = callbacks
+        if request.acknowledged:
+            request.corgi_reported = True
+            _settle(request, error, held=not acknowledged_early, requeue=any(requeued))
+
+
+def _settle(request: Any, error: BaseException, *, held: bool, requeue: bool) -> None:
+    message = request.message
+    channel, lease = message.channel, message.arrival.lease
+    options = channel.options
+    retried = isinstance(error, Retry) or getattr(request, "corgi_retried", False)
+    reason = _text(error)
+    if held:
+        channel.forget(message)
+    if getattr(request, "corgi_succeeded", False):
+        if held:
+            channel.settle(lease.ack)
+    elif requeue and lease.attempt >= options.attempts:
+        _give_up(request, reason)
+    elif requeue:
+        channel.settle(partial(lease.retry, reason=reason))
+    elif held and not retried and (options.dead_letter_failures or isinstance(error, Reject)):
+        channel.settle(lease.reject, reason)
+    else:
+        if held:
+            channel.settle(lease.ack)
+        channel.settle(partial(lease.record_failure, reason, dead_letter=options.dead_letter_failures and not retried))
+
+
+def _give_up(request: Any, cause: str) -> None:
+    """Fail a task that has no attempts left, as if it had raised, and then move it to the dead letters."""
+    message = request.message
+    try:
+        raise WorkerLostError(f"gave up after {message.channel.options.attempts} attempts; the last time, {cause}")
+    except WorkerLostError as raised:
+        error, info = raised, ExceptionInfo()
+    logger.error("Task %s[%s] is dead-lettered: %s", request.name, request.id, error)
+    state.task_ready(request)
+    request.acknowledged = True
+    try:
+        request.task.backend.mark_as_failure(
+            request.id, error, info.traceback, request=request._context, store_result=request.store_errors
+        )
+    except Exception:
+        logger.exception("The failure of task %s[%s] could not be stored", request.name, request.id)
+    signals.task_failure.send(
+        sender=request.task, task_id=request.id, exception=error, args=request.args, kwargs=request.kwargs,
+        traceback=error.__traceback__, einfo=info,
+    )  # fmt: skip
+    request.send_event("task-failed", exception=repr(error), traceback=info.traceback)
+    message.channel.forget(message)
+    message.channel.settle(message.arrival.lease.reject, _text(error))
+
+
+def _text(error: BaseException) -> str:
+    if isinstance(error, Retry) and isinstance(error.exc, BaseException):
+        return f"{_text(error.exc)} (Celery retries it as a new message)"
+    try:
+        return f"{type(error).__name__}: {error}"
+    except Exception:  # noqa: BLE001 - the application's __str__
+        return type(error).__name__
+
+
+def _scheduled(in_worker: Callable[..., list[Any]], panel: Any, **options: Any) -> list[Any]:
+    """Answer `inspect scheduled`: the worker's own timers, and the next delayed tasks of its queues."""
+    found = in_worker(panel, **options)
+    transport = panel.consumer.connection and panel.consumer.connection.transport
+    if isinstance(transport, Transport) and panel.consumer.task_consumer:
+        topics = panel.consumer.task_consumer.channel.topics
+        tasks = transport.broker.client.call(lambda mq: _delayed_tasks(mq, topics), SCHEDULED_S)
+        found += [_described(task, due, panel) for due, task in sorted(tasks, key=lambda one: one[0])]
+    return found
+
+
+async def _delayed_tasks(mq: Corgi, topics: list[str]) -> list[tuple[datetime, Envelope]]:
+    lists = await asyncio.gather(*[mq.timers.list(topic, limit=SCHEDULED_MAX) for topic in topics])
+    timers = [timer for listed in lists for timer in listed.next]
+    traces = await asyncio.gather(*[mq.trace(timer.topic, timer=timer.id) for timer in timers])
+    tasks = []
+    for message in [trace.message for found in traces for trace in found]:
+        try:
+            task = records.decode(message.value, message.headers)
+        except ValueError:
+            continue
+        if (due := records.due_time(task)) is not None:
+            tasks.append((due, task))
+    return tasks
+
+
+def _described(task: Envelope, due: datetime, panel: Any) -> dict[str, Any]:
+    headers, (exchange, routing_key) = task.headers, task.route
+    message = kombu.message.Message(
+        task.body, None, task.content_type, task.content_encoding, headers=headers,
+        accept=panel.consumer.task_consumer.accept,
+    )  # fmt: skip
+    try:
+        args, kwargs, _ = message.decode()
+    except (KombuError, TypeError, ValueError):
+        args, kwargs = headers.get("argsrepr"), headers.get("kwargsrepr")
+    priority = task.properties.get("priority")
+    request = {
+        "id": headers.get("id"),
+        "name": headers.get("shadow") or headers["task"],
+        "args": args,
+        "kwargs": kwargs,
+        "type": headers["task"],
+        "hostname": panel.hostname,
+        "time_start": None,
+        "acknowledged": False,
+        "delivery_info": {"exchange": exchange, "routing_key": routing_key, "priority": priority, "redelivered": False},
+        "worker_pid": None,
+    }
+    return {"eta": due.isoformat(), "priority": ETA_TIMER_PRIORITY, "request": request}

@@ -1,0 +1,185 @@
+"""Celery on Corgi, with real worker processes."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
+from pathlib import Path
+from typing import Any
+
+import celery_tasks
+import kombu
+import pytest
+from celery import Celery, chord, group
+from celery.exceptions import ChordError, NotRegistered, TaskRevokedError, WorkerLostError
+
+import corgi
+from corgi.contrib import jobs
+
+WAIT_S = 60
+
+
+@pytest.fixture(scope="module", autouse=True)
+def _close_clients(servers: str) -> Iterator[None]:
+    yield
+    jobs.close_clients()
+
+
+@contextmanager
+def worker(app: Celery, pool: str, concurrency: int = 2) -> Iterator[subprocess.Popen[bytes]]:
+    settings = {"TEST_CELERY_URL": app.conf.broker_url, "TEST_CELERY_BACKEND": app.conf.result_backend}
+    command = [sys.executable, "-m", "celery", "-A", "celery_tasks", "worker", "-P", pool, "-c", str(concurrency)]
+    with subprocess.Popen(
+        [*command, "-E", "--without-mingle", "-n", "one@test"],
+        cwd=Path(__file__).parent,
+        env=os.environ | settings,
+        start_new_session=True,
+    ) as process:
+        try:
+            yield process
+        finally:
+            with suppress(ProcessLookupError):
+                os.killpg(process.pid, signal.SIGKILL)
+
+
+@pytest.fixture(scope="module")
+def app(servers: str) -> Iterator[Celery]:
+    """An application with a prefork worker."""
+    with celery_tasks.create(f"corgi://{servers}/shared") as shared, worker(shared, "prefork"):
+        assert shared.tasks["add"].delay(1, 1).get(WAIT_S) == 2
+        yield shared
+
+
+@pytest.fixture
+def idle(servers: str, name: str) -> Iterator[Celery]:
+    """An application without a worker."""
+    with celery_tasks.create(f"corgi://{servers}/{name[-60:].strip('-')}") as own:
+        yield own
+
+
+def outcome(servers: str, topic: str, task_id: str, kind: str) -> str:
+    """Wait for an event of a task, and return its text from the task's trace."""
+    with corgi.connect_sync(servers) as mq:
+        for _ in mq.events(topic, start="earliest"):
+            for trace in mq.trace(topic, header=("id", task_id)):
+                for event in trace.events:
+                    if event.kind == kind:
+                        return event.text
+    raise AssertionError("the events ended")
+
+
+def test_chains_groups_and_chords(app: Celery) -> None:
+    add, echo, fail = (app.tasks[name] for name in ("add", "echo", "fail"))
+    assert (add.s(1, 2) | add.s(3)).delay().get(WAIT_S) == 6
+    assert group([add.s(n, n) for n in range(30)]).delay().get(WAIT_S) == list(range(0, 60, 2))
+    assert chord([add.s(n, 0) for n in range(30)], echo.s()).delay().get(WAIT_S) == list(range(30))
+    with pytest.raises((ChordError, ValueError), match="no stock"):
+        chord([add.s(1, 1), fail.s("no stock")], echo.s()).delay().get(WAIT_S)
+
+
+def test_retries_report_each_state_and_are_traced(app: Celery, servers: str) -> None:
+    states: list[str] = []
+    result = app.tasks["flaky"].delay()
+    assert result.get(WAIT_S, on_message=lambda meta: states.append(meta["status"])) == 2
+    assert (states.count("PROGRESS"), states[-1]) == (3, "SUCCESS")
+    assert outcome(servers, "shared.celery", result.id, "failed").startswith("KeyError: 'not yet'")
+    result.forget()
+    assert result.state == "PENDING"
+
+
+@pytest.mark.parametrize("task", ["fail", "fail_late", "unknown"])
+def test_a_failure_is_traced_and_dead_lettered(app: Celery, servers: str, task: str) -> None:
+    result = app.send_task(task, ["card declined"])
+    with pytest.raises(NotRegistered if task == "unknown" else ValueError):
+        result.get(WAIT_S)
+    text = "NotRegistered: 'unknown'" if task == "unknown" else "ValueError: card declined"
+    assert outcome(servers, "shared.celery", result.id, "dead") == text
+    with corgi.connect_sync(servers) as mq:
+        letters = [one for one in mq.replay("shared.celery.dead.workers") if one.header("id") == result.id.encode()]
+    assert [letter.header("corgi-error") for letter in letters] == [text.encode()]
+
+
+def test_a_task_that_kills_its_pool_process_is_given_up(app: Celery, servers: str) -> None:
+    result = app.tasks["crash"].delay()
+    with pytest.raises(WorkerLostError, match="gave up after 2 attempts"):
+        result.get(WAIT_S)
+    assert "SIGKILL" in outcome(servers, "shared.celery", result.id, "dead")
+
+
+def test_a_task_that_kills_its_worker_is_given_up(idle: Celery) -> None:
+    result = idle.tasks["crash"].delay()
+    for _ in range(2):
+        with worker(idle, "solo") as process:
+            assert process.wait(WAIT_S) == -signal.SIGKILL
+    with worker(idle, "solo"), pytest.raises(WorkerLostError, match="gave up"):
+        result.get(WAIT_S)
+
+
+def test_inspect_lists_delayed_tasks_and_events_arrive(app: Celery) -> None:
+    delayed = app.tasks["add"].apply_async((4, 5), countdown=3600)
+    [entry] = app.control.inspect(["one@test"], timeout=WAIT_S).scheduled()["one@test"]
+    assert (entry["request"]["id"], entry["request"]["args"]) == (delayed.id, [4, 5])
+    with app.connection() as connection:
+        events: list[Any] = []
+        receiver = app.events.Receiver(connection, handlers={"*": events.append}, routing_key="task.#")
+        receiver.on_consume_ready = lambda *_, **__: app.tasks["echo"].delay("seen")
+        for _ in receiver.consume(timeout=WAIT_S):
+            if any(event.get("result") == "'seen'" for event in events):
+                break
+
+
+def test_priorities_expiry_and_revocation_without_a_running_worker(idle: Celery) -> None:
+    echo = idle.tasks["echo"]
+    ranked = [echo.apply_async([priority], priority=priority) for priority in (0, 9, 3)]
+    expired, revoked = echo.apply_async([1], expires=0.001), echo.apply_async([2], countdown=1)
+    revoked.revoke()
+    with worker(idle, "solo", 1):
+        for result in (expired, revoked):
+            with pytest.raises(TaskRevokedError):
+                result.get(WAIT_S)
+        assert [result.get(WAIT_S) for result in ranked] == [0, 9, 3]
+    assert [result.result for result in sorted(ranked, key=lambda result: result.date_done)] == [9, 3, 0]
+
+
+def test_purge_includes_delayed_tasks(idle: Celery) -> None:
+    idle.tasks["echo"].delay(1)
+    idle.tasks["echo"].apply_async([2], countdown=3600)
+    assert [idle.control.purge(), idle.control.purge()] == [2, 0]
+
+
+@pytest.mark.parametrize("options", [{"priority": -1}, {"priority": "high"}, {"queue": "q" * 300}])
+def test_invalid_options_fail_at_the_call(idle: Celery, options: dict[str, Any]) -> None:
+    with pytest.raises(corgi.CorgiError, match=next(iter(options))):
+        idle.tasks["echo"].apply_async([1], **options)
+
+
+@pytest.mark.parametrize(("pool", "backend"), [("threads", "rpc://"), ("gevent", None)])
+def test_other_pools_run_a_long_task_once_and_stop_gracefully(idle: Celery, pool: str, backend: str | None) -> None:
+    with celery_tasks.create(idle.conf.broker_url, backend) as own, worker(own, pool, 4) as process:
+        slow = own.tasks["slow"].delay(3)  # longer than the session timeout
+        assert [result.get(WAIT_S) for result in [own.tasks["add"].delay(n, 1) for n in range(8)]] == [*range(1, 9)]
+        assert slow.get(WAIT_S) is False
+        assert own.control.ping(["one@test"], timeout=WAIT_S) == [{"one@test": {"ok": "pong"}}]
+        process.terminate()
+        assert process.wait(WAIT_S) == 0
+        assert own.control.purge() == 0
+
+
+def test_bindings_are_shared_between_processes(idle: Celery) -> None:
+    queue = kombu.Queue("mail@eu", kombu.Exchange("orders", "topic"), "order.*.paid.#")
+    with idle.connection() as connection:
+        queue(connection).declare()
+    jobs.close_clients()
+    with idle.connection() as connection:
+        for key in ("order.paid", "order.7.paid"):
+            connection.Producer().publish(key, exchange="orders", routing_key=key)
+        assert queue(connection).get(no_ack=True).payload == "order.7.paid"
+        assert queue(connection).get() is None
+
+
+def test_a_requeued_task_is_marked_as_redelivered(app: Celery) -> None:
+    assert app.tasks["requeue"].delay().get(WAIT_S) == "redelivered"

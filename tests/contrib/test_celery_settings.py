@@ -1,0 +1,28 @@
+"""Celery's URLs and options."""
+
+from __future__ import annotations
+
+import pytest
+
+import corgi
+from corgi.contrib.celery.settings import Cluster, masked, without_secrets
+
+
+def test_urls_give_addresses_credentials_tls_and_the_prefix() -> None:
+    cluster = Cluster(["corgis://ada:p%40ss@a:1,b:2/shop?ca=ca.pem", "corgis://c:3"], {"visibility_timeout": 1})
+    endpoint = cluster.endpoint
+    assert (endpoint.servers, endpoint.user, endpoint.password) == ("a:1,b:2,c:3", "ada", "p@ss")
+    assert (endpoint.tls, cluster.queue("mail")) == (corgi.TLS(ca="ca.pem"), "shop.mail")
+    assert Cluster(["corgi://a:1"], {}, ssl={"ssl_ca_certs": "ca.pem"}).endpoint.tls == corgi.TLS(ca="ca.pem")
+
+
+@pytest.mark.parametrize("url", ["corgi://ada:secret@a:1/x", "corgis://a:1,b:2?token=secret&ca=f"])
+def test_secrets_are_not_displayed(url: str) -> None:
+    assert "secret" not in masked(f"{url};{url}") + without_secrets(url)
+    assert Cluster([without_secrets(url)], {}).endpoint.tls == Cluster([url], {}).endpoint.tls
+
+
+@pytest.mark.parametrize("options", [{"attempts": 0}, {"atempts": 3}, {"session_timeout": "soon"}])
+def test_invalid_options_are_refused(options: dict[str, object]) -> None:
+    with pytest.raises(corgi.CorgiError, match=next(iter(options))):
+        Cluster(["corgi://a:1"], options)
