@@ -27,7 +27,8 @@ from corgi.contrib.celery.errors import ClusterUnavailable, translated
 from corgi.contrib.celery.records import Envelope
 from corgi.contrib.celery.routes import is_reply_name
 from corgi.contrib.celery.settings import Options
-from corgi.contrib.celery.sources import Arrival, Broadcasts, Mailbox, Queues, Source, Waker
+from corgi.contrib.celery.settlements import Settlements
+from corgi.contrib.celery.sources import PREFETCH_MAX, Arrival, Broadcasts, Mailbox, Queues, Source, Waker
 
 T = TypeVar("T")
 EXCHANGE_TYPES = frozenset(("direct", "topic", "fanout"))
@@ -99,6 +100,7 @@ class Channel(StdChannel):  # type: ignore[misc]
         self._queues: Queues | None = None
         self._polled: Queues | None = None  # for basic_get
         self._consuming: Broker | None = None  # the broker object of the process that has used the sources
+        self._settlements: Settlements | None = None
 
     @property
     def options(self) -> Options:
@@ -284,6 +286,8 @@ class Channel(StdChannel):  # type: ignore[misc]
 
     def basic_get(self, queue: str, no_ack: bool = False, **_: Any) -> Message | None:
         broker = self._use_sources()
+        if self._settlements is not None:
+            self._post(self._settlements.flush)
         source: Source
         if self._has_topic(queue):
             source = polled = self._polled = self._polled or Queues(broker, 1)
@@ -359,8 +363,8 @@ class Channel(StdChannel):  # type: ignore[misc]
                 error = sys.exception()
                 if isinstance(error, DecodeError):  # Celery acknowledges what it cannot decode, in its handler
                     self.settle(lease.reject, f"DecodeError: {error}")
-                else:
-                    self.settle(lease.ack)
+                elif self._settlements is not None:
+                    self._settlements.add(lease.ack, send_at=max(1, (self._prefetch or PREFETCH_MAX) // 2))
 
     def basic_reject(self, delivery_tag: int, requeue: bool = False) -> None:
         message = self._unsettled.pop(delivery_tag, None)
@@ -388,11 +392,8 @@ class Channel(StdChannel):  # type: ignore[misc]
 
     def settle(self, method: Callable[..., object], *arguments: object) -> None:
         """Call a method of a lease, from any thread."""
-        if self._consuming is not None and not self._consuming.client.closed:
-            if self._consuming.client.green:
-                self._post(method, *arguments)
-            else:
-                method(*arguments)
+        if self._settlements is not None:
+            self._settlements.add(partial(method, *arguments))
 
     def close(self) -> None:
         """Stop the consumers, and return the unsettled messages to their queues."""
@@ -411,6 +412,8 @@ class Channel(StdChannel):  # type: ignore[misc]
         for tag, message in reversed(list(self._unsettled.items())):
             if message.arrival.lease is None:
                 self.basic_reject(tag, requeue=True)
+        if self._settlements is not None:
+            self._post(self._settlements.flush)
         sources = {self._queues, self._polled, *[consumer.source for consumer in self._consumers.values()]}
         for source in sources:
             if isinstance(source, Mailbox):
@@ -430,8 +433,10 @@ class Channel(StdChannel):  # type: ignore[misc]
         if self._inherited:
             self._consumers, self._by_topic, self._sources, self._unsettled = {}, {}, [], {}
             self._queues = self._polled = None
-        self._consuming = self._owner.broker
-        return self._consuming
+        if self._consuming is not self._owner.broker:
+            self._consuming = self._owner.broker
+            self._settlements = Settlements(self._consuming.client)
+        return self._owner.broker
 
     def _is_temporary(self, queue: str) -> bool:
         return queue in self._owner.temporary or (is_reply_name(queue) and queue not in self._owner.broker.durable)
