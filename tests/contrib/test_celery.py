@@ -15,7 +15,7 @@ import celery_tasks
 import kombu
 import pytest
 from celery import Celery, chord, group
-from celery.exceptions import ChordError, NotRegistered, TaskRevokedError, WorkerLostError
+from celery.exceptions import NotRegistered, TaskRevokedError, WorkerLostError
 
 import corgi
 from corgi.contrib import jobs
@@ -77,7 +77,7 @@ def test_chains_groups_and_chords(app: Celery) -> None:
     assert (add.s(1, 2) | add.s(3)).delay().get(WAIT_S) == 6
     assert group([add.s(n, n) for n in range(30)]).delay().get(WAIT_S) == list(range(0, 60, 2))
     assert chord([add.s(n, 0) for n in range(30)], echo.s()).delay().get(WAIT_S) == list(range(30))
-    with pytest.raises((ChordError, ValueError), match="no stock"):
+    with pytest.raises(ValueError, match="no stock"):
         chord([add.s(1, 1), fail.s("no stock")], echo.s()).delay().get(WAIT_S)
 
 

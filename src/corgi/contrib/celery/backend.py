@@ -7,7 +7,7 @@ import logging
 import math
 import time
 from collections.abc import Awaitable, Callable, Generator, Iterable, Iterator
-from contextlib import closing
+from contextlib import closing, suppress
 from typing import Any, TypeVar
 
 from celery import maybe_signature, states
@@ -45,6 +45,7 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
             conf.get("result_backend_transport_options") or {},
             connect_timeout_s=conf.broker_connection_timeout,
         )
+        self._read_ahead: dict[bytes, bytes | None] = {}
         failures = conf.get("result_failure_expires")
         self._failure_expires = None if failures is None else self.prepare_expires(failures)
         self._chords_expire = getattr(self, "chord_expires", self.expires)
@@ -62,6 +63,8 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
     # Keys and values
 
     def get(self, key: bytes) -> bytes | None:
+        with suppress(KeyError):
+            return self._read_ahead.pop(key)
         results = self._results
         return self._call(lambda mq: results.get(mq, key))
 
@@ -105,7 +108,21 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
         callback: Any = None,
         propagate: bool = True,
     ) -> Any:
-        result._maybe_set_cache(self.wait_for(result.id, timeout, interval, no_ack, on_interval, on_message))
+        def between_waits() -> None:
+            """Call Celery's callback, which raises the error of a failed parent. It reads the parents one by one."""
+            if on_interval is None:
+                return
+            keys = [self.get_key_for_task(task_id) for task_id in _unfinished(result.parent)] if propagate else []
+            self._read_ahead = dict(zip(keys, self.mget(keys), strict=True)) if len(keys) > 1 else {}
+            try:
+                on_interval()
+            finally:
+                self._read_ahead = {}
+
+        meta = self.wait_for(result.id, timeout, interval, no_ack, between_waits, on_message)
+        result._maybe_set_cache(meta)
+        if meta["status"] in states.PROPAGATE_STATES:
+            between_waits()  # a header task's own exception takes precedence over the body's ChordError
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def wait_for(
@@ -239,6 +256,15 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
 
     def _call(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
         return self._cluster.client.call(function)
+
+
+def _unfinished(result: Any) -> Iterator[str]:
+    """Yield the ids of the tasks in a result and its parents whose outcome has not been read."""
+    while result is not None:
+        for member in getattr(result, "results", [result]):
+            if getattr(member, "_cache", True) is None:
+                yield member.id
+        result = result.parent
 
 
 def _bytes(value: str | bytes) -> bytes:
