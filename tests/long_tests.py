@@ -36,6 +36,7 @@ LONG = (
     "test_runner_contract",
     "test_pull_receiver",
     "test_key_lookups",
+    "test_dedup_and_schedules",
     "test_dev",
     "test_node_process",
     "test_local_cluster",

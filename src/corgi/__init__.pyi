@@ -36,6 +36,7 @@ from corgi.client.queue_controls import QueueControls as QueueControls
 from corgi.client.queue_controls import QueueStats as QueueStats
 from corgi.client.queues import QueueDescription as QueueDescription
 from corgi.client.queues import QueueList as QueueList
+from corgi.client.schedules import Schedule as Schedule
 from corgi.client.timers import Timer as Timer
 from corgi.client.timers import TimerList as TimerList
 from corgi.client.trace.model import MessageTrace as MessageTrace
@@ -74,6 +75,7 @@ __all__ = [
     "Received",
     "Receiver",
     "RunStatistics",
+    "Schedule",
     "Settlement",
     "Subscription",
     "Timer",

@@ -34,6 +34,7 @@ PACKED_TIMERS = Level(3)  # snapshots hold the timer tables in their packed form
 ORDERED_TIMERS = Level(3)  # a timer may require that its predecessor was stored first
 LARGE_RETRY_TABLES = Level(3)  # a million messages may wait for a retry; queue consumer groups can be reset
 LARGE_DEAD_LETTERS = Level(3)  # a dead-letter topic may accept batches slightly above the 8 MiB limit
+DATA_RECORDS = Level(3)  # deduplication IDs, named timers and recurring schedules
 TRACE_NOTES = Level(3)  # `__checkpoints` records failed attempts, and which messages a commit handled
 NODE_NAMES = Level(3)  # `__meta` binds certificate names to node ids; peers tell a node that it was removed
 JOB_QUEUES = Level(3)  # queue topics accept messages without a key, priorities, and controls of their consumer groups

@@ -17,8 +17,11 @@ from corgi.broker.consumers.requests import GroupRequests
 from corgi.broker.consumers.share_groups import ShareGroups
 from corgi.broker.consumers.share_offsets import ShareOffsets
 from corgi.broker.consumers.terms import Terms
+from corgi.broker.delays.deduplication import PUBLISHED, Deduplication
 from corgi.broker.delays.release import Release
 from corgi.broker.delays.requests import TIMER, TIMERS, DelayRequests
+from corgi.broker.delays.schedule_requests import SCHEDULES, ScheduleRequests
+from corgi.broker.delays.scheduler import Scheduler
 from corgi.broker.election.failure_detector import FailureDetector
 from corgi.broker.election.liveness import LivenessChecks
 from corgi.broker.election.timekeeper import Timekeeper
@@ -84,6 +87,8 @@ KINDS: tuple[QueryKind[Any, Any], ...] = (
     PRODUCER_NAME,
     TIMER,
     TIMERS,
+    PUBLISHED,
+    SCHEDULES,
     OPENED,
     BACKLOGS,
 )
@@ -226,6 +231,9 @@ class Services:
             self.share_groups,
             DelayRequests(node, self.router, self.queries, lambda: node.levels.noted),
             Release(node, self.delivering.values),
+            Deduplication(node, self.router, self.queries),
+            ScheduleRequests(node, self.router, self.queries),
+            Scheduler(node),
             ProducerRequests(node, producers, self.producer_names),
             self.node_requests,
             membership,

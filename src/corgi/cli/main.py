@@ -30,6 +30,8 @@ COMMANDS = {
     "sub": ("corgi.cli.sub:sub", "Print messages as they arrive."),
     "queue": ("corgi.cli.queue:app", "Inspect and manage the queues of a topic."),
     "timer": ("corgi.cli.timer:app", "List and cancel delayed messages."),
+    "schedule": ("corgi.cli.schedule:app", "Create, list and delete recurring messages."),
+    "get": ("corgi.cli.get:get", "Print the newest message of a key."),
     "trace": ("corgi.cli.trace:trace", "Show the processing history of messages."),
     "events": ("corgi.cli.events:events", "Stream delivery, failure and dead-letter events."),
     "group": ("corgi.cli.group:app", "List, describe, reset and delete consumer groups."),
@@ -49,7 +51,7 @@ COMMANDS = {
     "version": ("corgi.cli.version:version", "Show the version."),
 }
 
-_GROUPS = ("topic", "queue", "timer", "group", "tx", "dlq", "user", "node", "cluster", "backup", "bench")
+_GROUPS = ("topic", "queue", "timer", "schedule", "group", "tx", "dlq", "user", "node", "cluster", "backup", "bench")
 STDIN = "/dev/stdin"
 _COMMON = ("-o", "--output", "-c", "--cluster")
 _UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EBADF)

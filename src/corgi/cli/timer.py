@@ -69,7 +69,9 @@ def list_(
 
 
 @app.command(help_epilogue="")
-def cancel(timer: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+def cancel(
+    timer: str, /, *, topic: str | None = None, cluster: ClusterOption = None, output: OutputOption = "table"
+) -> int:
     """Cancel a delayed message.
 
     Example: corgi timer cancel inbox/3/1c9f30ab62d84e75a0b1c2d3
@@ -79,12 +81,14 @@ def cancel(timer: str, /, *, cluster: ClusterOption = None, output: OutputOption
     Parameters
     ----------
     timer
-        The timer's id, as shown by corgi timer list.
+        The timer's id, as shown by corgi timer list. With --topic, the timer ID that it was published with.
+    topic
+        The topic of a message that was published with a timer ID.
     """
 
     async def work() -> None:
         async with connected(cluster) as mq:
-            await mq.timers.cancel(timer)
+            await mq.timers.cancel(timer, topic=topic)
 
     run(work())
     if output == "json":

@@ -28,6 +28,7 @@ from corgi.client.inspection import Inspector
 from corgi.client.lateness import Lateness, lateness
 from corgi.client.nodes import Nodes
 from corgi.client.queues import Queues
+from corgi.client.schedules import Schedules
 from corgi.client.shell import Shell
 from corgi.client.topics import ask_each_node, ask_for
 from corgi.client.trace.events import EventKind, EventStart, events
@@ -38,7 +39,7 @@ from corgi.client.typed import Topic
 from corgi.wire.messages import RaiseLevel, RaiseLevelReply, Status, StatusReply
 
 V = TypeVar("V")
-VIEWS = ("topics", "groups", "queues", "timers", "nodes")  # attributes that only a connected client has
+VIEWS = ("topics", "groups", "queues", "timers", "schedules", "nodes")  # attributes that only a connected client has
 
 
 class Corgi(ConsumerApi, TransactionApi):
@@ -52,6 +53,7 @@ class Corgi(ConsumerApi, TransactionApi):
         groups: Consumer group administration.
         queues: Inspection and purging of queues.
         timers: Listing and cancelling of delayed messages.
+        schedules: Recurring messages.
         nodes: Cluster membership.
     """
 
@@ -59,6 +61,7 @@ class Corgi(ConsumerApi, TransactionApi):
         super().__init__(shell)
         self._endpoint = endpoint
         self.groups = Groups(shell, self.topics)
+        self.schedules = Schedules(shell)
         self.queues = Queues(shell)
         self.nodes = Nodes(shell)
 

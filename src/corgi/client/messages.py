@@ -72,6 +72,8 @@ class Receipt(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, repr_om
         timestamp: The log time of the write in ms since the Unix epoch, or -1 if the offset is not reported.
         spooled_on: 0, or the node that accepted the message without a quorum (availability "available"). Until a quorum
             returns, the message is only on that node's disk and has no offset.
+        duplicate: Nothing was stored, because an earlier publish had the same `dedup_id`. The other fields are those of
+            the earlier message.
     """
 
     topic: str
@@ -79,6 +81,7 @@ class Receipt(msgspec.Struct, frozen=True, gc=False, omit_defaults=True, repr_om
     offset: int
     timestamp: int
     spooled_on: int = 0
+    duplicate: bool = False
 
     @property
     def time(self) -> datetime:

@@ -10,6 +10,7 @@ import msgspec
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
 from corgi.base.limits import PARTITIONS_MAX
+from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX, is_named, named_timer_id, timer_name
 from corgi.base.records import Header, encode_batch
 from corgi.client.arguments import Duration, Time, as_datetime, between, milliseconds, moment, seconds, topic_name
 from corgi.client.core.routing import TopicRoute
@@ -39,11 +40,14 @@ class Timer:
         topic: The topic that the message will be published to.
         partition: The partition that the message will be published to.
         due: The due time in milliseconds since 1970.
+        duplicate: Nothing was stored, because an earlier publish had the same `dedup_id` or `timer_id`. This is the
+            earlier one's timer.
     """
 
-    __slots__ = ("_timers", "due", "id", "partition", "topic")
+    __slots__ = ("_timers", "due", "duplicate", "id", "partition", "topic")
 
-    def __init__(self, timers: Timers, id_: str, topic: str, partition: int, due: int) -> None:
+    def __init__(self, timers: Timers, id_: str, topic: str, partition: int, due: int, duplicate: bool = False) -> None:
+        self.duplicate = duplicate
         self._timers = timers
         self.id = id_
         self.topic = topic
@@ -52,6 +56,12 @@ class Timer:
 
     def __repr__(self) -> str:
         return f"Timer(id={self.id!r}, due={self.time.isoformat()})"
+
+    @property
+    def name(self) -> str | None:
+        """The `timer_id` that it was published with, if any."""
+        name = timer_name(timer_parts(self.id)[2])
+        return None if name is None else name.decode(errors="replace")
 
     @property
     def time(self) -> datetime:
@@ -115,22 +125,42 @@ class Timers:
             ]),
         )  # fmt: skip
 
-    async def cancel(self, id: str) -> None:
-        """Cancel a delayed message. The call may be repeated for a minute.
+    async def cancel(self, id: str, *, topic: str | None = None) -> None:
+        """Cancel a delayed message. The call may be repeated for a minute, unless the message has a `timer_id`.
 
         Args:
-            id: The `id` of the message's timer.
+            id: The `id` of the message's timer or, with `topic`, the `timer_id` that it was published with.
+            topic: The topic of a message that was published with a `timer_id`.
 
         Raises:
             CorgiError: "timer-over" if the message was published, or was cancelled more than a minute ago.
         """
+        if topic is not None:
+            await self._cancel_named(topic_name(topic), short_id(id, "timer_id", TIMER_NAME_BYTES_MAX))
+            return
         topic, partition, name = timer_parts(id)
         route = await route_of(self._shell, topic)
         if partition >= route.partitions:
             raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {route.partitions - 1}")
         message = CancelTimer(name, route.topic, partition)
         group = int(route.groups[partition])
-        await ask_for(self._shell, message, CancelTimerReply, group=group)
+        repeated_ok = "timer-over" if is_named(name) else ""  # the cluster does not remember how a named timer ended
+        await ask_for(self._shell, message, CancelTimerReply, group=group, ok_if_repeated=repeated_ok)
+
+    async def _cancel_named(self, topic: str, name: bytes) -> None:
+        """Try each Paxos group of the topic, because the message's key may have chosen any partition."""
+        route = await route_of(self._shell, topic)
+        partitions = {int(group): partition for partition, group in enumerate(route.groups)}
+        cancelled = False
+        for partition in partitions.values():
+            try:
+                await self.cancel(timer_id(topic, partition, named_timer_id(route.topic, name)))
+                cancelled = True
+            except CorgiError as error:
+                if error.code != "timer-over":
+                    raise
+        if not cancelled:
+            raise CorgiError("timer-over", f"{topic} has no pending timer {name.decode()!r}")
 
     async def start(
         self,
@@ -146,7 +176,7 @@ class Timers:
         timeout_s: float,
     ) -> Timer:
         """Store a delayed message. This implements `publish` with `delay` or `deliver_at`."""
-        delay_ms, due_ms = _due(delay, deliver_at)
+        delay_ms, due_ms = due_time(delay, deliver_at)
         expected_ms = int(self._shell.wall() * 1000) + delay_ms if due_ms < 0 else due_ms
         time_ms = expected_ms if timestamp is None else milliseconds(timestamp)
         topic_name(topic)
@@ -159,21 +189,10 @@ class Timers:
         lane = (topic, partition, key and bytes(key), delay_ms, due_ms) if ordered else id_
         with self._lanes.enter(lane, id_) as entry:
             route = await route_of(self._shell, topic)
-            partition = self._partition(route, topic, key, partition)
+            partition = choose_partition(route, key, partition, self._shell.chance())
             message = PublishLater(id_, route.topic, partition, len(batch), due_ms, delay_ms)
             due_ms = await self._store(message, batch, int(route.groups[partition]), lane, entry, timeout_s)
         return Timer(self, timer_id(topic, partition, id_), topic, partition, due_ms)
-
-    def _partition(self, route: TopicRoute, topic: str, key: bytes | None, partition: int | None) -> int:
-        if key is None and route.needs_key:
-            raise route.keyless()
-        if partition is None:
-            partition = int(self._shell.chance() * route.partitions) if key is None else route.keyed[key]
-        if partition >= route.partitions:
-            raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {route.partitions - 1}")
-        if key is not None:
-            route.check_key_partition(key, partition)
-        return partition
 
     async def _store(
         self, message: PublishLater, batch: bytes, group: int, lane: Hashable, entry: LaneEntry, timeout_s: float
@@ -200,7 +219,20 @@ class Timers:
             return reply.due_ms
 
 
-def _due(delay: Duration | None, deliver_at: Time | None) -> tuple[int, int]:
+def choose_partition(route: TopicRoute, key: bytes | None, partition: int | None, chance: float) -> int:
+    """Return the partition of a message that is sent in a request of its own. ``chance`` is between 0 and 1."""
+    if key is None and route.needs_key:
+        raise route.keyless()
+    if partition is None:
+        partition = int(chance * route.partitions) if key is None else route.keyed[key]
+    if partition >= route.partitions:
+        raise CorgiError("unknown-partition", f"{route.name} has partitions 0 to {route.partitions - 1}")
+    if key is not None:
+        route.check_key_partition(key, partition)
+    return partition
+
+
+def due_time(delay: Duration | None, deliver_at: Time | None) -> tuple[int, int]:
     """Return the request's ``delay_ms`` and ``due_ms``, which is -1 for a delay. Raises "invalid-argument"."""
     if deliver_at is not None:
         if delay is not None:
@@ -209,6 +241,14 @@ def _due(delay: Duration | None, deliver_at: Time | None) -> tuple[int, int]:
     if delay is None or (type(delay) in (int, float, timedelta) and not delay):
         return 0, -1
     return int(seconds(delay, "delay") * 1000), -1
+
+
+def short_id(text: object, name: str, bytes_max: int) -> bytes:
+    """Encode an ID that the application has chosen. Raises "invalid-argument"."""
+    encoded = text.encode(errors="surrogatepass") if isinstance(text, str) else b""
+    if not 1 <= len(encoded) <= bytes_max or encoded.decode(errors="replace") != text:
+        raise CorgiError("invalid-argument", f"{name} must be text of 1 to {bytes_max} bytes, not {text!r:.300}")
+    return encoded
 
 
 def timer_id(topic: str, partition: int, id_: bytes) -> str:

@@ -105,6 +105,8 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
         "queue_memory_bytes": MetricInfo("The size of that cache."),
         "queue_files": MetricInfo("Long queues that have been copied to a queue file."),
         "queue_file_bytes": MetricInfo("The size of the queue files."),
+        "dedup_ids": MetricInfo("Remembered deduplication IDs, in the Paxos groups that this node hosts."),
+        "schedules": MetricInfo("Recurring schedules, in the Paxos groups that this node hosts."),
         "key_lookups_pending": MetricInfo("Reads by key that are in progress or waiting for a message."),
         "key_index_runs": MetricInfo("Files of the key index."),
         "key_index_bytes": MetricInfo("The size of the key index on disk."),

@@ -34,6 +34,7 @@ class GuardKind(IntEnum):
     CURSOR_AT = 4  # this owner holds the cursor, and its checkpoint has this version
     RECORD_AT = 5  # the record with this key in `__transactions` has this version
     PRODUCER_AT = 6  # no newer producer with the same transactional id is known here
+    TIMERS_AT = 30  # these timers are pending, with these offsets in `__delay` (feature level 3)
 
 
 class Epoch(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -165,6 +166,7 @@ _group_guard = msgspec.msgpack.Decoder(GroupGuard).decode
 _cursor_guard = msgspec.msgpack.Decoder(CursorGuard).decode
 _record_guard = msgspec.msgpack.Decoder(RecordGuard).decode
 _producer_guard = msgspec.msgpack.Decoder(ProducerGuard).decode
+_timers_guard = msgspec.msgpack.Decoder(list[tuple[bytes, int]]).decode
 _topic_guard = msgspec.msgpack.Decoder(TopicGuard).decode
 
 
@@ -216,6 +218,18 @@ def guard_record_at(key: bytes, version: int) -> tuple[int, bytes]:
 def guard_producer_at(producer_id: int, epoch: int) -> tuple[int, bytes]:
     """Return a guard that fails with "transaction-fenced"."""
     return GuardKind.PRODUCER_AT, _encode(ProducerGuard(producer_id, epoch))
+
+
+def guard_timers_at(timers: Sequence[tuple[bytes, Offset]]) -> tuple[int, bytes]:
+    """Return a guard that fails with "unsettled"."""
+    return GuardKind.TIMERS_AT, _encode(timers)
+
+
+def decode_timers_guard(body: Buffer) -> list[tuple[bytes, int]] | None:
+    try:
+        return _timers_guard(body)
+    except (msgspec.DecodeError, ValueError):
+        return None
 
 
 def encode_log_time(ahead_ms: int, back_ms: int) -> bytes:

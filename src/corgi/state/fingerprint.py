@@ -13,6 +13,7 @@ from hashlib import blake2b
 
 import msgspec
 
+from corgi.state.dedup import DedupIds
 from corgi.state.group_state import GroupState
 from corgi.state.nodes import View
 from corgi.state.settled import PIECE, Settled
@@ -43,6 +44,8 @@ def _plain(thing: object) -> object:
             return floor, bits, list(tries.entries()), sorted(workers.items()), controls
         case View():
             return [_plain(part) for part in thing.encodable()]
+        case DedupIds():
+            return list(thing.freeze().sections())
         case TimerTable():
             return sorted(thing.items()), sorted(thing.counts.items())
         case TimerHistory():

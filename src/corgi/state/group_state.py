@@ -33,12 +33,14 @@ from corgi.base.tuples import new
 from corgi.state.backups import NO_BACKUPS
 from corgi.state.consumer_groups import ConsumerGroups
 from corgi.state.cursors import SETTLEMENT, Cursors, read_checkpoint
+from corgi.state.dedup import DedupIds
 from corgi.state.index import LIES_ELSEWHERE, Dropped, FrozenLog, Mark, PartitionLog
 from corgi.state.nodes import Nodes, has_node_records
 from corgi.state.outcomes import AppendResult, Window
 from corgi.state.partition_transactions import Aborted, PartitionTransactions
 from corgi.state.producer_names import ProducerNames
 from corgi.state.producers import Producer, judge
+from corgi.state.schedules import Schedules
 from corgi.state.settled import SettledKey, SettledSets
 from corgi.state.timeline import Timeline
 from corgi.state.timers import Timers
@@ -94,6 +96,8 @@ class GroupState:
         self.cursors = Cursors()
         self.settled = SettledSets()
         self.timers = Timers()
+        self.dedup_ids = DedupIds()
+        self.schedules = Schedules()
         self.consumer_groups = ConsumerGroups()
         self.producer_names = ProducerNames()
         self.transactions = Transactions()
@@ -266,6 +270,7 @@ class GroupState:
         self.settled = other.settled
         other.timers.renewed = True
         self.timers = other.timers
+        self.dedup_ids, self.schedules = other.dedup_ids, other.schedules
         self.consumer_groups = other.consumer_groups
         self.producer_names = other.producer_names
         self.transactions = other.transactions
@@ -307,6 +312,7 @@ class GroupState:
     def set_time_back(self, log_time_ms: int) -> None:
         """Correct a log time that ran ahead: clamp it, and every timestamp derived from it, to ``log_time_ms``."""
         self.log_time_was_ms = max(self.log_time_was_ms, self.log_time_ms)
+        self.dedup_ids.set_time_back(self.log_time_ms - log_time_ms)
         self.log_time_ms = log_time_ms
         self.timeline.correct(log_time_ms, self.applied, log_time_ms)
         for log in self.partitions.values():

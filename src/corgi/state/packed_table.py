@@ -74,6 +74,11 @@ class PackedTable:
         buckets = self._by_length.get(len(id_))
         return None if buckets is None else buckets.pop(id_)
 
+    def trim_bucket(self, id_bytes: int, number: int, below: bytes) -> int:
+        """Remove the records of one bucket that sort before ``below``. Return the number of the next bucket."""
+        buckets = self._by_length.get(id_bytes)
+        return 0 if buckets is None else buckets.trim(number % len(buckets.buckets), below)
+
     def freeze(self) -> FrozenTable:
         """Return the current contents. This copies one reference per bucket."""
         return FrozenTable(self._head_bytes, {length: one.buckets[:] for length, one in self._by_length.items()})
@@ -132,15 +137,27 @@ class _Buckets:
             return None
         after = at + self._size
         self.buckets[number] = bucket[:at] + bucket[after:]
-        self.count -= 1
-        if len(self.buckets) > 1 and self.count < BUCKET_RECORDS // 4 * len(self.buckets):
-            self._shrink()
+        self._removed(1)
         return bucket[at:after]
+
+    def trim(self, number: int, below: bytes) -> int:
+        bucket, size, at = self.buckets[number], self._size, 0
+        while at < len(bucket) and bucket[at : at + size] < below:
+            at += size
+        if at:
+            self.buckets[number] = bucket[at:]
+            self._removed(at // size)
+        return number + 1
 
     def extend(self, buckets: Sequence[bytes]) -> None:
         self.buckets += buckets
         self.count += sum(map(len, buckets)) // self._size
         self._readdress()
+
+    def _removed(self, count: int) -> None:
+        self.count -= count
+        while len(self.buckets) > 1 and self.count < BUCKET_RECORDS // 4 * len(self.buckets):
+            self._shrink()
 
     def _number(self, id_: bytes) -> int:
         hashed = crc32(id_)

@@ -30,9 +30,11 @@ from corgi.state.commands import (
     decode_producer_guard,
     decode_producers_expired,
     decode_record_guard,
+    decode_timers_guard,
     decode_topic_guard,
 )
 from corgi.state.cursors import CursorKey
+from corgi.state.data_records import stage_record
 from corgi.state.group_state import GroupState
 from corgi.state.index import PartitionLog
 from corgi.state.outcomes import AppendResult
@@ -65,6 +67,10 @@ def apply_atomic(state: GroupState, value: Buffer, body_at: int, end: int) -> tu
         data = decode_data(memoryview(value)[body_at:end], body_at)
     except CorgiError as error:
         return (MALFORMED, error.message), ()
+    try:
+        commit = stage_record(state, data.records) if data.records else None
+    except CorgiError as error:
+        return (error.kind.number, error.message), ()
     verdict = _check_guards(state, data)
     if verdict is None:
         return _already_committed(state, value, data)
@@ -85,6 +91,8 @@ def apply_atomic(state: GroupState, value: Buffer, body_at: int, end: int) -> tu
             return (result.error, ""), (AppendResult(result.error, Offset(-1)),) * len(data.appends)
         results.append(result)
     state.keep()
+    if commit is not None:
+        commit(results)
     return _DONE, tuple(results)
 
 
@@ -107,8 +115,6 @@ def _check_guards(state: GroupState, data: Data) -> Verdict | None:
     """Return the first failed guard's verdict, success, or None if a guard shows that the command was already
     applied.
     """
-    if data.records:
-        return UNSUPPORTED, f"records of kind {data.records[0].kind} have no rule yet"
     for guard in data.guards:
         verdict = _check_guard(state, guard)
         if verdict is None or verdict[0]:
@@ -161,6 +167,17 @@ def _check_producer(state: GroupState, guard: Item) -> Verdict:
     return _DONE
 
 
+def _check_timers(state: GroupState, guard: Item) -> Verdict:
+    wanted = decode_timers_guard(guard.body) if state.level >= levels.DATA_RECORDS else None
+    if wanted is None:
+        return MALFORMED, "a guard on timers is malformed"
+    for id_, offset in wanted:
+        timer = state.timers.by_id.get(id_)
+        if timer is None or timer.offset != offset:
+            return errors.UNSETTLED, "a timer has ended, or its name was used again"
+    return _DONE
+
+
 def _check_topic(state: GroupState, guard: Item) -> Verdict:
     wanted = decode_topic_guard(guard.body)
     if wanted is None or state.topics is None:
@@ -184,6 +201,7 @@ _GUARDS: dict[int, Callable[[GroupState, Item], Verdict | None]] = {
     int(GuardKind.CURSOR_AT): _check_cursor,
     int(GuardKind.RECORD_AT): _check_record,
     int(GuardKind.PRODUCER_AT): _check_producer,
+    int(GuardKind.TIMERS_AT): _check_timers,
 }
 
 
@@ -257,6 +275,7 @@ def _close(state: GroupState, body: Buffer) -> Verdict:
     gone = {(topic, log.partition) for log in present}
     state.cursors.close(gone)
     state.settled.close(gone)
+    state.schedules.close(gone)
     state.transactions.close(gone)
     left = [partition for partition in state.held.pop(topic, ()) if (topic, partition) not in gone]
     if left:

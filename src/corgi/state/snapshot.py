@@ -30,6 +30,7 @@ from corgi.state.backups import NO_BACKUPS, BackupState
 from corgi.state.blocks import BLOCK_BATCHES, Block
 from corgi.state.consumer_groups import StoredGroup
 from corgi.state.cursors import Cursor, CursorKey
+from corgi.state.dedup import CapturedIds, DedupSection
 from corgi.state.group_state import GroupState
 from corgi.state.index import Cleaned, FrozenLog, PartitionLog
 from corgi.state.machine import Machine
@@ -37,6 +38,7 @@ from corgi.state.nodes import Nodes, View
 from corgi.state.outcomes import AppendResult, Outcome, Window
 from corgi.state.partition_transactions import Aborted
 from corgi.state.producers import Producer
+from corgi.state.schedules import Schedule
 from corgi.state.settled import FULL, Settled, SettledKey, Try
 from corgi.state.timeline import Timeline
 from corgi.state.timer_snapshot import CapturedTimers, TimerSection
@@ -46,6 +48,7 @@ from corgi.state.transactions import StoredFence
 
 PAUSED_KEYS = 256  # per section: at most 256 KiB
 SETTLED_PIECES = 32  # bitmap pieces of a settled set per section: 256 KiB
+SCHEDULES_PER_SECTION = 16  # at most 1 MiB
 PIECE = 512  # topics, outcomes or producers per section; bounds how long encoding blocks the event loop
 
 _BLOCK = struct.Struct("<QQIccH")  # offset, slot, batches, type codes of offsets and slots, 1: spans follow
@@ -70,6 +73,8 @@ class SectionKind(IntEnum):
     BACKUPS = 22  # msgpack: recent cuts, and the pause after a restore; since levels.BACKUPS, omitted if empty
     CLUSTER = 15  # msgpack: the replica set and the node records; omitted until either has changed
     LOG_TIME = 11  # msgpack: log time before corrections, and when slots were decided; since levels.LOG_TIME
+    DEDUP_IDS = 25  # msgpack: buckets of deduplication IDs; since levels.DATA_RECORDS
+    SCHEDULES = 26  # msgpack: recurring schedules; since levels.DATA_RECORDS
     BLOCK = 6  # index columns of the preceding partition, little-endian
 
 
@@ -166,6 +171,8 @@ class Scalars(NamedTuple):
     cursors: list[tuple[CursorKey, Cursor]]
     settled: list[tuple[SettledKey, Settled]]
     timers: CapturedTimers
+    dedup_ids: CapturedIds
+    schedules: list[Schedule]
     consumer_groups: list[tuple[str, StoredGroup]]
     producer_names: list[tuple[bytes, str]]
     fences: list[StoredFence]
@@ -205,6 +212,8 @@ class Capture:
             list(machine.cursors.items()),
             list(machine.settled.items()),
             CapturedTimers(machine.timers.by_id.freeze(), machine.timers.history.freeze()),
+            machine.dedup_ids.freeze(),
+            list(machine.schedules.by_key.values()),
             list(machine.consumer_groups.by_name.items()),
             list(machine.producer_names.by_producer.items()),
             list(machine.transactions.stored()),
@@ -251,6 +260,7 @@ class Capture:
             yield SectionKind.TIMERS, [section]
         for named in self._scalars.consumer_groups:
             yield SectionKind.CONSUMER_GROUPS, [_encode([named])]
+        yield from _record_sections(self._scalars)
         yield from _name_sections(self._scalars.producer_names)
         yield from _transaction_sections(self._scalars)
         while self._seen or self._left:
@@ -295,6 +305,13 @@ def _settled_sections(key: SettledKey, settled: Settled) -> Iterator[Section]:
     entries = settled.tries.entries()
     while tries := list(islice(entries, PIECE)):
         yield SectionKind.SETTLED, [_encode(_Settled(key, settled.floor, (), tries))]
+
+
+def _record_sections(scalars: Scalars) -> Iterator[Section]:
+    for section in scalars.dedup_ids.sections():
+        yield SectionKind.DEDUP_IDS, [_encode(section)]
+    for first in range(0, len(scalars.schedules), SCHEDULES_PER_SECTION):
+        yield SectionKind.SCHEDULES, [_encode(scalars.schedules[first : first + SCHEDULES_PER_SECTION])]
 
 
 def _name_sections(names: list[tuple[bytes, str]]) -> Iterator[Section]:
@@ -458,6 +475,12 @@ class Restorer:
     def _take_timers(self, section: TimerSection) -> None:
         section.restore(self.state.timers)
 
+    def _take_dedup_ids(self, section: DedupSection) -> None:
+        self.state.dedup_ids.load(section)
+
+    def _take_schedules(self, schedules: list[Schedule]) -> None:
+        self.state.schedules.load(schedules)
+
     def _take_groups(self, groups: list[tuple[str, StoredGroup]]) -> None:
         self.state.consumer_groups.by_name.update(groups)
 
@@ -541,6 +564,8 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.TOPICS: (list[Topic], Restorer._take_topics),
     SectionKind.CURSORS: (list[tuple[CursorKey, Cursor]], Restorer._take_cursors),
     SectionKind.TIMERS: (TimerSection, Restorer._take_timers),
+    SectionKind.DEDUP_IDS: (DedupSection, Restorer._take_dedup_ids),
+    SectionKind.SCHEDULES: (list[Schedule], Restorer._take_schedules),
     SectionKind.SETTLED: (_Settled, Restorer._take_settled),
     SectionKind.CONSUMER_GROUPS: (list[tuple[str, StoredGroup]], Restorer._take_groups),
     SectionKind.PRODUCER_NAMES: (list[tuple[bytes, str]], Restorer._take_producer_names),

@@ -7,6 +7,10 @@ refused if the timer has already ended. So each message is published once, and i
 Ended ids are remembered for REMEMBERED_MS, with their outcome. A client that repeats a request after a lost reply
 therefore does not start the timer again, and learns whether a cancellation came too late.
 
+An id that the application has named (``base.origin_headers``) is not remembered, so it can be used again at once. A
+deduplication claim protects its request against retries instead, and the TIMERS_AT guard protects its successor
+against a late release.
+
 A client may send many timers for one key at once, and retries can reorder them. Each record can therefore name its
 predecessor. It is refused unless the predecessor was stored first and is not due later.
 
@@ -25,6 +29,7 @@ from corgi.base.compiled_codec import DecodedRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Offset, TopicId
 from corgi.base.levels import Level
+from corgi.base.origin_headers import is_named
 from corgi.base.records import Header, encode_batch, read_batch
 from corgi.state.timer_history import Ended, TimerHistory
 from corgi.state.timer_table import Timer, TimerTable, firing_key
@@ -36,6 +41,7 @@ ADDED_MAX = 10_000  # keys that wait for the release service; beyond this it rea
 _HEAD = struct.Struct(">QII")  # due time, topic, partition
 _CANCELLED = "cancelled"  # header of a record that ends a timer without publishing its message
 _AFTER = "after"  # header with the id of the predecessor; from levels.ORDERED_TIMERS on
+_FORGOTTEN = Ended(0, cancelled=False)  # the end of a named timer
 
 Changes = dict[bytes, Timer | Ended]
 
@@ -114,7 +120,8 @@ class Timers:
             if id_ in changes or (not pending if value is None else pending or id_ in self.history):
                 raise CorgiError("unsettled", "the timer has ended, or exists already")
             if value is None:
-                changes[id_] = Ended(log_time_ms, is_cancellation(record))
+                reusable = level >= levels.DATA_RECORDS and is_named(id_)
+                changes[id_] = _FORGOTTEN if reusable else Ended(log_time_ms, is_cancellation(record))
                 continue
             due_ms, topic, partition = _HEAD.unpack_from(value)
             if record.headers and level >= levels.ORDERED_TIMERS:
@@ -135,7 +142,8 @@ class Timers:
                 self._add(id_, change)
             else:
                 before[id_] = self.by_id.pop(id_)
-                self.history.add(id_, change)
+                if change is not _FORGOTTEN:
+                    self.history.add(id_, change)
         return before
 
     def roll_back(self, before: dict[bytes, Timer | None]) -> None:
@@ -144,7 +152,8 @@ class Timers:
             if timer is None:
                 self.by_id.pop(id_)
             else:
-                self.history.remove_last(id_)
+                if id_ in self.history:
+                    self.history.remove_last(id_)
                 self._add(id_, timer)
 
     def set_time_back(self, log_time_ms: int) -> None:

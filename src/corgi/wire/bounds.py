@@ -14,6 +14,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.limits import FRAME_BYTES_MAX, PARTITIONS_MAX
 from corgi.wire import messages as m
 from corgi.wire.backup_messages import BACKUP_CHECKS
+from corgi.wire.dedup_messages import PublishOnce, check_publish_once
 from corgi.wire.delay_bounds import DELAY_CHECKS
 from corgi.wire.delay_messages import PublishLater
 from corgi.wire.group_bounds import GROUP_CHECKS, check_results
@@ -23,6 +24,7 @@ from corgi.wire.node_bounds import NODE_CHECKS
 from corgi.wire.queue_bounds import QUEUE_CHECKS
 from corgi.wire.queue_messages import SettleMessages
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_partition, check_range, check_text
+from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules, check_change_schedule, check_list_schedules
 from corgi.wire.spool_messages import Spool
 from corgi.wire.trace_bounds import TRACE_CHECKS
 from corgi.wire.transaction_bounds import TRANSACTION_CHECKS, check_batches
@@ -44,7 +46,9 @@ def check_request(message: m.WireMessage, payload: memoryview) -> None:
         check_batches([length for _, _, length in message.batches], payload)
     elif type(message) is SettleMessages:
         check_batches([length for _, _, length in message.results], payload)
-    elif type(message) is Prepare or type(message) is PublishLater:
+    elif isinstance(message, Prepare | PublishLater | PublishOnce) or (
+        type(message) is ChangeSchedule and message.length
+    ):
         check_batches([message.length], payload)
     elif type(message) is Spool:
         _produce(m.Produce(ACKS_MAX, 0, message.batches), payload)
@@ -162,6 +166,9 @@ _CHECKS: dict[type[m.WireMessage], Callable[[Any], None]] = {
     m.ListOffsets: _list_offsets,
     m.DeleteRecords: _delete_records,
     LookUpKey: check_lookup,
+    PublishOnce: check_publish_once,
+    ChangeSchedule: check_change_schedule,
+    ListSchedules: check_list_schedules,
     **BACKUP_CHECKS,
     **GROUP_CHECKS,
     **TRANSACTION_CHECKS,

@@ -10,7 +10,9 @@ from corgi.wire import node_messages as n
 from corgi.wire import queue_messages as q
 from corgi.wire import trace_messages as r
 from corgi.wire import transaction_messages as t
+from corgi.wire.dedup_messages import PublishOnce, PublishOnceReply
 from corgi.wire.lookup_messages import LookUpKey, LookUpKeyReply
+from corgi.wire.schedule_messages import ChangeSchedule, ChangeScheduleReply, ListSchedules, ListSchedulesReply
 from corgi.wire.spool_messages import Spool, SpoolReply
 from corgi.wire.tls_messages import DescribeTls, DescribeTlsReply
 
@@ -26,7 +28,7 @@ REQUESTS: dict[int, type[m.WireMessage]] = {
         q.Work, q.SettleMessages, q.StopWork, q.StillWorking, q.FindQueues,
         q.FindHotQueues, q.CountQueues, q.PurgeQueues, q.ControlQueues,
         d.PublishLater, d.CancelTimer, d.ListTimers, Spool,
-        LookUpKey,
+        LookUpKey, PublishOnce, ChangeSchedule, ListSchedules,
         b.TakeCut, b.ReadCut, b.ResumeRestored,
         r.FindTogether, r.FindMessages, r.TraceMessages, r.RecordTrace,
         n.ListNodes, n.InviteNode, n.JoinCluster, n.DrainNode, n.RemoveNode, n.SetReplicas, n.PauseMoves,
@@ -47,7 +49,7 @@ REPLIES: dict[int, type[m.WireMessage]] = {
         q.WorkReply, q.SettleMessagesReply, q.StopWorkReply, q.StillWorkingReply, q.FindQueuesReply, q.Taken,
         q.WorkEnded, q.FindHotQueuesReply, q.CountQueuesReply, q.PurgeQueuesReply, q.ControlQueuesReply,
         d.PublishLaterReply, d.CancelTimerReply, d.ListTimersReply, SpoolReply,
-        LookUpKeyReply,
+        LookUpKeyReply, PublishOnceReply, ChangeScheduleReply, ListSchedulesReply,
         b.TakeCutReply, b.ReadCutReply, b.ResumeRestoredReply,
         r.FindTogetherReply, r.FindMessagesReply, r.TraceMessagesReply, r.RecordTraceReply,
         n.ListNodesReply, n.JoinClusterReply, n.NodesReply,

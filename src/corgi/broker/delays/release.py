@@ -10,17 +10,19 @@ Invariant: one command per Paxos group is in flight, so a retry cannot be overta
 
 from __future__ import annotations
 
+from corgi.base import levels
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, UNSETTLED, CorgiError
 from corgi.base.ids import DELAY, GroupId
 from corgi.base.limits import MIB
+from corgi.base.origin_headers import is_named
 from corgi.base.records import read_batch
 from corgi.broker.delays.batches import Batches
 from corgi.broker.delays.schedule import Schedule
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.delivery.values import Values
-from corgi.state.commands import guard_producer_at
+from corgi.state.commands import guard_producer_at, guard_timers_at
 from corgi.state.outcomes import Outcome
 from corgi.state.timer_table import Timer, due_ms_of, firing_key, id_of
 from corgi.state.timers import encode_ended, message_of
@@ -211,7 +213,11 @@ class Release(Service):
 
         term.busy = True
         ended = encode_ended(keys, now_ms, cancelled=False)
-        body = encode_data([*batches.take(), (DELAY, int(group.id), ended)], WHOLE)
+        timers, reusable = group.machine.timers.by_id, group.level >= levels.DATA_RECORDS
+        named = [(id_, timer.offset) for id_ in keys if reusable and is_named(id_) and (timer := timers.get(id_))]
+        body = encode_data(
+            [*batches.take(), (DELAY, int(group.id), ended)], [guard_timers_at(named)] if named else WHOLE
+        )
         self._host.submit(group.id, CommandKind.DATA, body, decided, timeout_s=SUBMIT_TIMEOUT_S)
 
     def sums(self) -> dict[str, float]:

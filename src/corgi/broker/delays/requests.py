@@ -11,12 +11,13 @@ from typing import cast
 import msgspec
 
 from corgi.base import levels
-from corgi.base.batch import ATTRIBUTE_CODEC, check_batch
+from corgi.base.batch import ATTRIBUTE_CODEC, BatchHeader, check_batch
 from corgi.base.command import CommandKind, encode_append
 from corgi.base.errors import BY_CODE, BY_NUMBER, OK, UNSETTLED, CorgiError
 from corgi.base.ids import DELAY, GroupId, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
+from corgi.base.origin_headers import is_named, named_timer_id
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import GATHERED_BYTES_MAX, timeout_s
@@ -67,11 +68,9 @@ class DelayRequests(Service):
         self, client: ClientSession, correlation: int, message: d.PublishLater, payload: memoryview
     ) -> None:
         """Start a timer. Raises CorgiError if the request is refused before anything is proposed."""
-        header = check_batch(payload)
-        if header.attributes & ~ATTRIBUTE_CODEC or header.producer_id >= 0:
-            raise CorgiError(
-                "invalid-argument", "a delayed batch must not have a producer id or be part of a transaction"
-            )
+        check_plain_batch(payload)
+        if is_named(message.id):
+            raise CorgiError("invalid-argument", "this timer id is reserved for named timers")
         place = self._router.to_write(message.topic, message.partition)
         check_writable(place, payload, later=True)
         if self._host.groups[place.group].level < levels.DELAYS:
@@ -89,11 +88,11 @@ class DelayRequests(Service):
             if error == UNSETTLED:  # an earlier attempt was stored, and may have been published since
                 self._queries.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), answered)
             else:
-                _reply(client, correlation, d.PublishLaterReply(error, detail or _meaning(error), due_ms))
+                reply(client, correlation, d.PublishLaterReply(error, detail or meaning(error), due_ms))
 
         def answered(error: int, timer: TimerStatus | None) -> None:
             stored_ms = due_ms if timer is None or timer.due_ms is None else timer.due_ms
-            _reply(client, correlation, d.PublishLaterReply(error, _meaning(error), stored_ms))
+            reply(client, correlation, d.PublishLaterReply(error, meaning(error), stored_ms))
 
         batch = encode_timer(message.id, due_ms, message.topic, message.partition, payload, now_ms, after)
         self._write(place.group, batch, applied, message.timeout_ms)
@@ -101,6 +100,8 @@ class DelayRequests(Service):
     def cancel(self, client: ClientSession, correlation: int, message: d.CancelTimer) -> None:
         """Cancel a timer. Raises CorgiError if the request is refused before anything is proposed."""
         place = self._router.to_write(message.topic, message.partition)
+        if is_named(message.id) and not message.id.startswith(named_timer_id(message.topic, b"")):
+            raise CorgiError("timer-over", "the timer belongs to another topic")
 
         def applied(error: int, _detail: str) -> None:
             if error == UNSETTLED:
@@ -112,7 +113,7 @@ class DelayRequests(Service):
             answer(error or (OK if timer is not None and timer.cancelled else _OVER))
 
         def answer(error: int) -> None:
-            _reply(client, correlation, d.CancelTimerReply(error, _meaning(error)))
+            reply(client, correlation, d.CancelTimerReply(error, meaning(error)))
 
         batch = encode_ended([message.id], self._host.wall_ms(), cancelled=True)
         self._write(place.group, batch, applied, message.timeout_ms)
@@ -132,11 +133,11 @@ class DelayRequests(Service):
 
         def answered(found: QueryResults[TimerPage]) -> None:
             if found.errors:
-                _reply(client, correlation, d.ListTimersReply(found.error, _meaning(found.error)))
+                reply(client, correlation, d.ListTimersReply(found.error, meaning(found.error)))
                 return
             first = islice(merge(*[some.first for some in found.all()], key=_due_ms), message.most)
             total = sum(some.total for some in found.all())
-            _reply(client, correlation, d.ListTimersReply(OK, "", total, tuple(first)))
+            reply(client, correlation, d.ListTimersReply(OK, "", total, tuple(first)))
 
         query = TimerQuery(message.most, message.topics)
         self._queries.ask_all(client, TIMERS, query, timeout_s(message.timeout_ms), answered)
@@ -194,10 +195,18 @@ TIMER = QueryKind(14, bytes, TimerStatus, _timer)
 TIMERS = QueryKind(8, TimerQuery, TimerPage, _timers)
 
 
-def _meaning(error: int) -> str:
+def check_plain_batch(payload: memoryview) -> BatchHeader:
+    """Verify a batch that is stored without a producer. Raises CorgiError."""
+    header = check_batch(payload)
+    if header.attributes & ~ATTRIBUTE_CODEC or header.producer_id >= 0:
+        raise CorgiError("invalid-argument", "the batch must not have a producer id or be part of a transaction")
+    return header
+
+
+def meaning(error: int) -> str:
     return BY_NUMBER[error].meaning if error else ""
 
 
-def _reply(client: ClientSession, correlation: int, message: Message) -> None:
+def reply(client: ClientSession, correlation: int, message: Message) -> None:
     if not client.closed:
         client.reply(correlation, message)

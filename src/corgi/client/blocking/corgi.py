@@ -28,6 +28,7 @@ from corgi.client.blocking.consuming import GroupSubscription, QueueReader, Subs
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.blocking.receiver import Receiver
 from corgi.client.blocking.run import run_in_threads
+from corgi.client.blocking.schedules import Schedules
 from corgi.client.blocking.views import Groups, Nodes, Queues, Timer, Timers, Topics
 from corgi.client.codecs import Codec, Format
 from corgi.client.consume.delivered import BlockingDelivered
@@ -233,6 +234,7 @@ class Corgi:
         self.groups = Groups(thread, mq)
         self.queues = Queues(thread, mq)
         self.timers = Timers(thread, mq)
+        self.schedules = Schedules(thread, mq)
         self.nodes = Nodes(thread, mq)
 
     @overload

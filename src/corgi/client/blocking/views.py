@@ -122,9 +122,14 @@ class Timer:
         self.topic = timer.topic
         self.partition = timer.partition
         self.due = timer.due
+        self.duplicate = timer.duplicate
 
     def __repr__(self) -> str:
         return repr(self._timer)
+
+    @property
+    def name(self) -> str | None:
+        return self._timer.name
 
     @property
     def time(self) -> datetime:
@@ -150,8 +155,8 @@ class Timers:
         found = self._thread.call(lambda: self._timers.list(topic, limit=limit, most=most))
         return TimerList(found.total, tuple([Timer(self._thread, one) for one in found.next]))
 
-    def cancel(self, id: str) -> None:
-        self._thread.call(lambda: self._timers.cancel(id))
+    def cancel(self, id: str, *, topic: str | None = None) -> None:
+        self._thread.call(lambda: self._timers.cancel(id, topic=topic))
 
 
 class Nodes:

@@ -16,6 +16,7 @@ from corgi.client.core.backoff import Backoff
 from corgi.client.core.links import Answer, Chance, Clock
 from corgi.client.core.options import ClientOptions
 from corgi.client.core.routing import NO_NODE, Routing
+from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.delay_messages import CancelTimer, PublishLater
 from corgi.wire.messages import InitProducer, Metadata, WireMessage
 
@@ -24,7 +25,7 @@ _NO_LEADER = frozenset(("not-leader", "outcome-unknown", "recovering", "timeout"
 ANY_GROUP = 0  # requests that concern no partition go to the metadata group
 # Requests that a publish waits for and that leave no state on their connection. When their node is silent and another
 # has replaced it as leader, they are sent again without waiting for the connection to time out.
-_HEDGED = (PublishLater, CancelTimer, Metadata, InitProducer)
+_HEDGED = (PublishLater, PublishOnce, CancelTimer, Metadata, InitProducer)
 
 
 class PendingRequest:

@@ -26,6 +26,7 @@ from corgi.client.core.options import QUORUM
 from corgi.client.core.producer import Handle, Producer
 from corgi.client.messages import Message, Receipt
 from corgi.client.publish.job_options import Expiry, job_headers
+from corgi.client.publish.once import publish_once
 from corgi.client.publish.receipts import Outcomes, PendingReceipt, receipt_of
 from corgi.client.shell import Shell
 from corgi.client.timers import Timer, Timers
@@ -52,6 +53,9 @@ class DelayedPublishOptions(TypedDict, total=False):
     timeout: Duration | None
     priority: int | None
     expires: Expiry | None
+    dedup_id: str | None
+    dedup_for: Duration | None
+    timer_id: str | None
 
 
 class PublishOptions(DelayedPublishOptions, total=False):
@@ -108,6 +112,9 @@ class Publisher:
         timeout: Duration | None = None,
         delay: Duration | None = None,
         deliver_at: Time | None = None,
+        dedup_id: str | None = None,
+        dedup_for: Duration | None = None,
+        timer_id: str | None = None,
         priority: int | None = None,
         expires: Expiry | None = None,
     ) -> Receipt | Timer:
@@ -128,6 +135,11 @@ class Publisher:
             timeout: A limit for the whole call. It defaults to the client's `publish_timeout`.
             delay: Store the message now, and make it visible after this duration.
             deliver_at: Store the message now, and make it visible at this time.
+            dedup_id: Store nothing if a message with this ID was stored in the same partition within `dedup_for`, and
+                return that message's result with `duplicate` set. Without a key, the ID selects the partition.
+            dedup_for: How long the ID is remembered: 10 minutes by default, at most 30 days.
+            timer_id: A name of up to 54 bytes for a delayed message, for `timers.cancel`. While it is pending, another
+                publish with this name and key stores nothing and returns its timer with `duplicate` set.
             priority: In a topic created with `priorities=N`, from 0 (the default) to N - 1. Higher is sooner.
             expires: In a topic with queues, an aware datetime or a duration from now. If no worker has received the
                 message by then, it is dropped or dead-lettered.
@@ -146,14 +158,21 @@ class Publisher:
             if not self._producer.knows(topic_name(topic)):
                 await self.topic_known(topic)
             self._check_job_options(topic, priority, expires)
-        if delay is not None or deliver_at is not None:
+        once = dedup_id is not None or dedup_for is not None or timer_id is not None
+        if once or delay is not None or deliver_at is not None:
             if acks != "quorum":
-                text = f'a delayed message requires acks="quorum", not {acks!r}'
+                text = f'a delayed or deduplicated message requires acks="quorum", not {acks!r}'
                 raise CorgiError("invalid-argument", text)
-            return await self.timers.start(
+            fields = (
                 topic, as_bytes(value, "value"), as_bytes(key, "key"),
                 tuple(with_current_trace(None if headers is None else header_list(headers)) or ()),
-                timestamp, partition, delay=delay, deliver_at=deliver_at, timeout_s=timeout_s,
+                timestamp, partition,
+            )  # fmt: skip
+            if not once:
+                return await self.timers.start(*fields, delay=delay, deliver_at=deliver_at, timeout_s=timeout_s)
+            return await publish_once(
+                self._shell, self.timers, *fields, dedup_id=dedup_id, dedup_for=dedup_for, timer_id=timer_id,
+                delay=delay, deliver_at=deliver_at, timeout_s=timeout_s,
             )  # fmt: skip
         if self._producer.full:
             await self._wait_for_space(timeout_s or self._shell.options.publish_timeout_s)

@@ -1,0 +1,37 @@
+"""Headers that say why a message was published, and the ids of timers that applications name."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from corgi.base.records import Header
+
+DEDUP_ID = "corgi-dedup-id"
+SCHEDULE = "corgi-schedule"  # the schedule's name
+SCHEDULED_AT = "corgi-scheduled-at"  # the time that the message stands for, in ms since 1970 as decimal text
+
+TIMER_NAME_BYTES_MAX = 54
+_NAMED = b"\0name\0"  # followed by the topic id, because the timers of all topics in a Paxos group share one table
+_NAME_AT = len(_NAMED) + 4
+
+
+def describe_origin(headers: Iterable[Header]) -> str:
+    """Return the text for a trace's first event, or ""."""
+    for name, value in headers:
+        if name in (SCHEDULE, DEDUP_ID) and value:
+            text = value[:300].decode(errors="replace")
+            return f"by the schedule {text!r}" if name == SCHEDULE else f"with the deduplication ID {text!r}"
+    return ""
+
+
+def named_timer_id(topic: int, name: bytes) -> bytes:
+    return _NAMED + topic.to_bytes(4, "big") + name
+
+
+def is_named(timer_id: bytes) -> bool:
+    return timer_id.startswith(_NAMED)
+
+
+def timer_name(timer_id: bytes) -> bytes | None:
+    """Return the name that the application gave a timer, or None."""
+    return timer_id[_NAME_AT:] if is_named(timer_id) else None

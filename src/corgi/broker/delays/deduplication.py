@@ -1,0 +1,99 @@
+"""The service that publishes messages with a deduplication ID or a timer name. Any node accepts them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from hashlib import blake2b
+from typing import cast
+
+from corgi.base import levels
+from corgi.base.command import CommandKind, encode_data
+from corgi.base.errors import BY_CODE, OK, UNSETTLED
+from corgi.base.ids import DELAY
+from corgi.base.origin_headers import named_timer_id
+from corgi.base.ports import ClientSession
+from corgi.broker.delays.requests import TIMER, TimerStatus, check_plain_batch, meaning, reply
+from corgi.broker.service.answers import QueryKind
+from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.queries import Queries
+from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.service import Handler, Service
+from corgi.broker.service.validation import check_writable
+from corgi.state.data_records import data_record
+from corgi.state.dedup import ID_BYTES, Claim, Published
+from corgi.state.outcomes import Outcome
+from corgi.state.timers import encode_timer
+from corgi.wire.dedup_messages import PublishOnce, PublishOnceReply
+
+DUPLICATE = BY_CODE["duplicate"].number
+
+
+class Deduplication(Service):
+    """A refused command has no result, so the result of the first publish is read with a query."""
+
+    def __init__(self, host: ServiceHost, router: PartitionRouter, queries: Queries) -> None:
+        self._host = host
+        self._router = router
+        self._queries = queries
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {PublishOnce: cast("Handler", self.publish)}
+
+    def publish(self, client: ClientSession, correlation: int, message: PublishOnce, payload: memoryview) -> None:
+        route, now_ms = self._router.to_write(message.topic, message.partition), self._host.wall_ms()
+        self._host.require_level(self._host.groups[route.group].level, levels.DATA_RECORDS, "deduplication")
+        due_ms = now_ms + message.delay_ms if message.due_ms < 0 <= message.delay_ms else message.due_ms
+        check_plain_batch(payload)
+        check_writable(route, payload, later=due_ms >= 0)
+        claim = Claim(_table_id(message), message.token, message.window_ms, due_ms)
+        named = named_timer_id(message.topic, message.timer_name) if message.timer_name else b""
+        wait_s = timeout_s(message.timeout_ms)
+
+        def answer(error: int, first: Published | None, detail: str = "") -> None:
+            if first is None:  # without an error it has expired or fired meanwhile, and a retry will succeed
+                error = error or UNSETTLED
+                reply(client, correlation, PublishOnceReply(error, detail or meaning(error)))
+                return
+            duplicate = first.token != message.token
+            self._host.count("messages_deduplicated", duplicate)
+            timer = b"" if first.due_ms < 0 else named or first.token
+            result = PublishOnceReply(OK, "", duplicate, first.offset, first.timestamp_ms, timer, first.due_ms)
+            reply(client, correlation, result)
+
+        def pending(error: int, timer: TimerStatus | None) -> None:
+            answer(error, None if timer is None or timer.due_ms is None else Published(b"", -1, -1, timer.due_ms))
+
+        def applied(outcome: Outcome) -> None:
+            if outcome.error == DUPLICATE:
+                self._queries.ask_one(PUBLISHED, route.group, claim.id, wait_s, answer)
+            elif outcome.error == UNSETTLED and named and outcome.appends:
+                self._queries.ask_one(TIMER, route.group, named, wait_s, pending)
+            elif outcome.error:
+                answer(outcome.error, None, outcome.detail)
+            else:
+                offset = outcome.appends[0].base_offset if due_ms < 0 else -1
+                answer(OK, Published(message.token, outcome.timestamp_ms, offset, due_ms))
+
+        if due_ms < 0:
+            body = encode_data([(message.topic, message.partition, payload)], records=[data_record(claim)])
+        else:
+            timer = encode_timer(named or message.token, due_ms, message.topic, message.partition, payload, now_ms)
+            body = encode_data([(DELAY, int(route.group), timer)], records=[data_record(claim)])
+        self._host.submit(route.group, CommandKind.DATA, body, applied, timeout_s=wait_s)
+
+    def gauges(self) -> dict[str, float]:
+        return {"dedup_ids": sum([len(group.machine.dedup_ids) for group in self._host.groups if group.held])}
+
+
+def _table_id(message: PublishOnce) -> bytes:
+    """Without a deduplication ID the token is claimed, which protects the call only against its own retries."""
+    scope = b"%d/%d/%d/" % (message.topic, message.partition, bool(message.dedup_id))
+    return blake2b(scope + (message.dedup_id or message.token), digest_size=ID_BYTES).digest()
+
+
+def _published(group: PaxosGroup, id_: bytes) -> Iterator[Published | None]:
+    yield group.machine.dedup_ids.find(id_)
+
+
+PUBLISHED = QueryKind(30, bytes, Published, _published)

@@ -1,0 +1,108 @@
+"""Requests that change and list recurring schedules. Any node accepts them."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from heapq import nsmallest
+from typing import cast
+
+import msgspec
+
+from corgi.base import levels
+from corgi.base.command import CommandKind, encode_data
+from corgi.base.cron import first_time_ms
+from corgi.base.errors import OK, CorgiError
+from corgi.base.ids import TopicId
+from corgi.base.ports import ClientSession
+from corgi.base.records import read_batch
+from corgi.broker.delays.requests import check_plain_batch, meaning, reply
+from corgi.broker.delays.scheduler import scheduled_batch
+from corgi.broker.service.answers import QueryKind
+from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.queries import Queries, QueryResults
+from corgi.broker.service.router import PartitionRouter
+from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.service.validation import check_writable
+from corgi.state.data_records import data_record
+from corgi.state.outcomes import Outcome
+from corgi.state.schedules import Deleted, Missed, Schedule
+from corgi.wire import schedule_messages as s
+
+
+class ScheduleRequests(Service):
+    """Creates, deletes and lists schedules."""
+
+    def __init__(self, host: ServiceHost, router: PartitionRouter, queries: Queries) -> None:
+        self._host = host
+        self._router = router
+        self._queries = queries
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {s.ChangeSchedule: cast("Handler", self.change), s.ListSchedules: plain(self.list_schedules)}
+
+    def change(self, client: ClientSession, correlation: int, message: s.ChangeSchedule, payload: memoryview) -> None:
+        route = self._router.to_write(message.topic, message.partition)
+        self._host.require_level(self._host.groups[route.group].level, levels.DATA_RECORDS, "schedules")
+        record: Schedule | Deleted = Deleted(message.topic, message.name)
+        if payload:
+            header = check_plain_batch(payload)
+            if header.attributes or len(read_batch(payload, checked=True)) != 1:
+                raise CorgiError("invalid-argument", "a schedule needs an uncompressed batch of one message")
+            next_ms, batch = first_time_ms(message.cron, message.zone, self._host.wall_ms()), bytes(payload)
+            check_writable(route, memoryview(scheduled_batch(message.name, batch, next_ms)))
+            missed = cast("Missed", message.missed)
+            record = Schedule(
+                message.topic, message.name, message.partition, message.cron, message.zone, missed, batch, next_ms
+            )
+
+        def applied(outcome: Outcome) -> None:
+            reply(client, correlation, s.ChangeScheduleReply(outcome.error, outcome.detail or meaning(outcome.error)))
+
+        body = encode_data([], records=[data_record(record)])
+        wait_s = timeout_s(message.timeout_ms)
+        self._host.submit(route.group, CommandKind.DATA, body, applied, timeout_s=wait_s, frees_space=not payload)
+
+    def list_schedules(self, client: ClientSession, correlation: int, message: s.ListSchedules) -> None:
+        def answered(found: QueryResults[s.ScheduleInfo]) -> None:
+            first = () if found.errors else tuple(nsmallest(message.limit, found.all(), key=_order))
+            reply(client, correlation, s.ListSchedulesReply(found.error, meaning(found.error), first))
+
+        if self._host.groups[0].level < levels.DATA_RECORDS:  # there are none, and older peers cannot be asked
+            reply(client, correlation, s.ListSchedulesReply(OK))
+            return
+        query = ScheduleQuery(message.topics, message.name, message.limit)
+        self._queries.ask_all(client, SCHEDULES, query, timeout_s(message.timeout_ms), answered)
+
+
+class ScheduleQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    topics: tuple[TopicId, ...] | None
+    name: str
+    limit: int
+
+
+def _schedules(group: PaxosGroup, query: ScheduleQuery) -> Iterator[s.ScheduleInfo]:
+    topics = None if query.topics is None else frozenset(query.topics)
+    matching = [
+        one
+        for one in group.machine.schedules.by_key.values()
+        if (topics is None or one.topic in topics) and query.name in ("", one.name)
+    ]
+    whole = bool(query.name) and topics is not None and len(topics) == 1
+    for one in nsmallest(query.limit, matching, key=_order):
+        record = read_batch(one.batch, checked=True)[0]
+        key, value, headers = record.key, record.value, tuple(record.headers)
+        truncated = not whole and len(one.batch) > 2 * s.PREVIEW_BYTES
+        if truncated:
+            key, value, headers = key and key[: s.PREVIEW_BYTES], value and value[: s.PREVIEW_BYTES], ()
+        yield s.ScheduleInfo(
+            one.topic, one.partition, one.name, one.cron, one.zone, one.missed, one.next_ms, one.last_ms,
+            key, value, headers, truncated,
+        )  # fmt: skip
+
+
+def _order(one: Schedule | s.ScheduleInfo) -> tuple[bool, int, TopicId, str]:
+    return one.next_ms < 0, one.next_ms, one.topic, one.name
+
+
+SCHEDULES = QueryKind(31, ScheduleQuery, s.ScheduleInfo, _schedules)

@@ -1,0 +1,136 @@
+"""The service that publishes the messages of recurring schedules, for the Paxos groups that this node leads.
+
+A new leader may repeat a command of its predecessor. The second one finds the schedule advanced, and is refused whole.
+"""
+
+from __future__ import annotations
+
+from heapq import heapify, heappop, heappush
+
+from corgi.base.command import CommandKind, encode_data
+from corgi.base.cron import next_time_ms
+from corgi.base.errors import CorgiError
+from corgi.base.ids import GroupId
+from corgi.base.origin_headers import SCHEDULE, SCHEDULED_AT
+from corgi.base.records import encode_batch, read_batch
+from corgi.broker.delays.release import CLOCK_CHECK_S, RETRY_S, SUBMIT_TIMEOUT_S
+from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.service import Service
+from corgi.state.data_records import data_record
+from corgi.state.outcomes import Outcome
+from corgi.state.schedules import Fired, Schedule, ScheduleKey
+
+LATE_MS = 60_000  # with missed="skip", a time that is later than this is not published
+FIRED_PER_TURN = 25  # evaluating an expression takes up to a millisecond
+IN_FLIGHT_MAX = 200
+BROKEN_RETRY_MS = 60_000  # for a schedule whose time zone this node does not know
+
+_Key = tuple[GroupId, ScheduleKey]
+
+
+class Scheduler(Service):
+    """``_due`` has the time of each schedule that is not in flight. Heap entries that differ from it are stale."""
+
+    def __init__(self, host: ServiceHost) -> None:
+        self._host = host
+        self._due: dict[_Key, int] = {}
+        self._heap: list[tuple[int, _Key]] = []
+        self._in_flight: set[_Key] = set()
+
+    def applied(self, group: PaxosGroup) -> None:
+        schedules = group.machine.schedules
+        if schedules.changed:
+            changed, schedules.changed = schedules.changed, {}
+            for key in changed:
+                self._plan((group.id, key))
+
+    def leader_changed(self, group: PaxosGroup) -> None:
+        if group.held and group.replica.leading:
+            for key in group.machine.schedules.by_key:
+                self._plan((group.id, key))
+
+    def next_deadline(self) -> float | None:
+        if not self._heap or len(self._in_flight) >= IN_FLIGHT_MAX:
+            return None
+        return self._host.clock.now() + min(max(self._heap[0][0] - self._host.wall_ms(), 0) / 1000, CLOCK_CHECK_S)
+
+    def advance(self, now: float) -> None:
+        if not self._heap:
+            return
+        now_ms = self._host.wall_ms()
+        for _ in range(min(FIRED_PER_TURN, IN_FLIGHT_MAX - len(self._in_flight))):
+            if not self._heap or self._heap[0][0] > now_ms:
+                return
+            at_ms, key = heappop(self._heap)
+            if self._due.get(key) == at_ms:
+                del self._due[key]
+                self._fire(key, now_ms)
+
+    def gauges(self) -> dict[str, float]:
+        return {"schedules": sum([len(group.machine.schedules.by_key) for group in self._host.groups if group.held])}
+
+    def _led(self, key: _Key) -> Schedule | None:
+        group = self._host.groups[key[0]]
+        schedule = group.machine.schedules.by_key.get(key[1]) if group.held and group.replica.leading else None
+        return schedule if schedule is not None and schedule.next_ms >= 0 else None
+
+    def _plan(self, key: _Key, not_before_ms: int = 0) -> None:
+        schedule = self._led(key)
+        if schedule is None or key in self._in_flight:
+            return
+        at_ms = max(schedule.next_ms, not_before_ms)
+        if self._due.get(key) != at_ms:
+            self._due[key] = at_ms
+            heappush(self._heap, (at_ms, key))
+        if len(self._heap) > 2 * len(self._due) + 100 or len(self._due) > 2 * self.gauges()["schedules"] + 100:
+            self._due = {one: time_ms for one, time_ms in self._due.items() if self._led(one) is not None}
+            self._heap = [(time_ms, one) for one, time_ms in self._due.items()]
+            heapify(self._heap)
+
+    def _fire(self, key: _Key, now_ms: int) -> None:
+        schedule, group = self._led(key), self._host.groups[key[0]]
+        if schedule is None:
+            return
+        if schedule.next_ms > now_ms or group.machine.backups.paused:
+            self._plan(key, now_ms + int(RETRY_S * 4000))
+            return
+        try:
+            time_ms, next_ms = _times(schedule, now_ms)
+        except CorgiError as error:
+            self._host.note("schedule-failed", group.id, f"schedule {schedule.name!r} cannot fire: {error.message}")
+            self._plan(key, now_ms + BROKEN_RETRY_MS)
+            return
+        batch = scheduled_batch(schedule.name, schedule.batch, time_ms) if time_ms >= 0 else b""
+        if len(batch) > group.machine.partitions[schedule.topic, schedule.partition].batch_bytes_max:
+            text = f"the message of schedule {schedule.name!r} exceeds the topic's max_batch_bytes, and is skipped"
+            self._host.note("schedule-failed", group.id, text)
+            batch, time_ms = b"", -1
+
+        def decided(outcome: Outcome) -> None:
+            self._in_flight.remove(key)
+            if not outcome.error:
+                self._host.count("schedules_fired" if batch else "schedules_skipped")
+            self._plan(key, self._host.wall_ms() + int(RETRY_S * 1000) if outcome.error else 0)
+
+        fired = Fired(schedule.topic, schedule.name, schedule.version, schedule.next_ms, time_ms, next_ms)
+        body = encode_data([(schedule.topic, schedule.partition, batch)] if batch else [], records=[data_record(fired)])
+        self._in_flight.add(key)
+        self._host.submit(group.id, CommandKind.DATA, body, decided, timeout_s=SUBMIT_TIMEOUT_S)
+
+
+def scheduled_batch(name: str, stored: bytes, time_ms: int) -> bytes:
+    """Return the batch to publish for one time of a schedule."""
+    record = read_batch(stored, checked=True)[0]
+    headers = [*record.headers, (SCHEDULE, name.encode()), (SCHEDULED_AT, b"%d" % time_ms)]
+    return encode_batch([(record.key, record.value, headers, time_ms)])
+
+
+def _times(schedule: Schedule, now_ms: int) -> tuple[int, int]:
+    """Return the time to publish for a schedule that is due (-1 for none), and its next time."""
+    time_ms = schedule.next_ms
+    next_ms = next_time_ms(schedule.cron, schedule.zone, time_ms)
+    if schedule.missed != "all" and 0 <= next_ms <= now_ms:  # several times have passed; the latest stands for all
+        time_ms = max(next_time_ms(schedule.cron, schedule.zone, now_ms + 1, reverse=True), next_ms)
+        next_ms = next_time_ms(schedule.cron, schedule.zone, max(now_ms, time_ms))
+    skipped = schedule.missed == "skip" and now_ms - time_ms > LATE_MS
+    return -1 if skipped else time_ms, next_ms

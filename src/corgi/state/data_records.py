@@ -1,0 +1,68 @@
+"""Records of DATA commands: state changes that take effect together with the command's appends, or not at all."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from enum import IntEnum
+from typing import Any
+
+import msgspec
+
+from corgi.base import levels
+from corgi.base.command import FORMAT_VERSION, Item
+from corgi.base.errors import CorgiError
+from corgi.state.dedup import Claim
+from corgi.state.group_state import GroupState
+from corgi.state.outcomes import AppendResult
+from corgi.state.schedules import Deleted, Fired, Schedule
+
+Commit = Callable[[Sequence[AppendResult]], None]
+
+
+class DataRecordKind(IntEnum):
+    """The numbers are stored on disk and never change."""
+
+    DEDUP_CLAIM = 30
+    SCHEDULE = 31
+    SCHEDULE_FIRED = 32
+    SCHEDULE_DELETED = 33
+
+
+_TYPES: dict[int, type[Claim | Schedule | Fired | Deleted]] = {
+    DataRecordKind.DEDUP_CLAIM: Claim,
+    DataRecordKind.SCHEDULE: Schedule,
+    DataRecordKind.SCHEDULE_FIRED: Fired,
+    DataRecordKind.SCHEDULE_DELETED: Deleted,
+}
+_KINDS = {form: kind for kind, form in _TYPES.items()}
+_DECODERS: dict[int, msgspec.msgpack.Decoder[Any]] = {
+    kind: msgspec.msgpack.Decoder(one) for kind, one in _TYPES.items()
+}
+
+
+def data_record(record: Claim | Schedule | Fired | Deleted) -> tuple[int, bytes]:
+    """Return a record in the form that ``encode_data`` takes."""
+    return _KINDS[type(record)], msgspec.msgpack.encode(record)
+
+
+def stage_record(state: GroupState, items: Sequence[Item]) -> Commit:
+    """Check a command's only record, and return the function that applies it. Raises CorgiError on every replica."""
+    item = items[0]
+    if state.level < levels.DATA_RECORDS or len(items) > 1 or item.version != FORMAT_VERSION or item.kind not in _TYPES:
+        raise CorgiError("unsupported-version", f"records of kind {item.kind} have no rule yet")
+    try:
+        record = _DECODERS[item.kind].decode(item.body)
+    except (msgspec.DecodeError, ValueError):
+        raise CorgiError("invalid-argument", f"a record of kind {item.kind} is malformed") from None
+    if isinstance(record, Claim):
+        state.dedup_ids.check(record, state.log_time_ms)
+        return lambda results: state.dedup_ids.add(record, results[0].base_offset if results else 0, state.log_time_ms)
+    if isinstance(record, Schedule):
+        if (record.topic, record.partition) not in state.partitions:
+            raise CorgiError("partition-not-open")
+        change = state.schedules.stage_put(record, state.applied)
+    elif isinstance(record, Fired):
+        change = state.schedules.stage_fired(record)
+    else:
+        change = state.schedules.stage_delete(record)
+    return lambda _: change()

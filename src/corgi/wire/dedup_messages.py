@@ -1,0 +1,65 @@
+"""The request that publishes a message unless an earlier publish has the same deduplication ID or timer name."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import TopicId
+from corgi.base.origin_headers import TIMER_NAME_BYTES_MAX
+from corgi.wire.delay_bounds import DUE_MS_MAX
+from corgi.wire.messages import WireMessage
+from corgi.wire.ranges import TIMEOUT_MS_MAX, check_partition, check_range
+
+DEDUP_ID_BYTES_MAX = 256
+WINDOW_MS_MAX = 30 * 86_400_000
+TOKEN_BYTES = 12
+
+
+class PublishOnce(WireMessage, frozen=True, array_like=True, gc=False):
+    """Publishes the batch in the payload, now or later. It may be repeated with the same ``token``.
+
+    Attributes:
+        token: Random, and the same for all attempts of one call. It is the id of a timer without a name.
+        dedup_id: Refuses other calls with this ID in this partition for ``window_ms``.
+        due_ms: The due time of a delayed message. If it is -1, ``delay_ms`` applies, unless that is -1 too.
+        timer_name: Refuses other calls with this name while the timer is pending.
+    """
+
+    TYPE: ClassVar[int] = 108
+    token: bytes
+    topic: TopicId
+    partition: int
+    length: int
+    dedup_id: bytes = b""
+    window_ms: int = 0
+    due_ms: int = -1
+    delay_ms: int = -1
+    timer_name: bytes = b""
+    timeout_ms: int = 10_000
+
+
+class PublishOnceReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """The result of the first publish: its ``offset``, or else the ``timer`` id and ``due_ms``."""
+
+    TYPE: ClassVar[int] = 236
+    error: int
+    message: str = ""
+    duplicate: bool = False
+    offset: int = -1
+    timestamp_ms: int = -1
+    timer: bytes = b""
+    due_ms: int = -1
+
+
+def check_publish_once(message: PublishOnce) -> None:
+    check_partition(message.topic, message.partition)
+    check_range("the length of the token", len(message.token), TOKEN_BYTES, TOKEN_BYTES)
+    check_range("the length of dedup_id", len(message.dedup_id), 0, DEDUP_ID_BYTES_MAX)
+    check_range("the length of timer_name", len(message.timer_name), 0, TIMER_NAME_BYTES_MAX)
+    check_range("window_ms", message.window_ms, 0, WINDOW_MS_MAX if message.dedup_id else 0)
+    check_range("due_ms", message.due_ms, -1, DUE_MS_MAX)
+    check_range("delay_ms", message.delay_ms, -1, DUE_MS_MAX // 2)
+    check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
+    if message.timer_name and (message.dedup_id or max(message.due_ms, message.delay_ms) < 0):
+        raise CorgiError("invalid-argument", "timer_name needs a delay, and cannot be combined with dedup_id")

@@ -1,0 +1,96 @@
+"""Requests and replies for recurring schedules."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from corgi.base.errors import CorgiError
+from corgi.base.ids import TopicId
+from corgi.base.limits import KIB
+from corgi.wire.messages import WireMessage
+from corgi.wire.ranges import TIMEOUT_MS_MAX, check_partition, check_range
+
+NAME_CHARACTERS_MAX = 200
+MESSAGE_BYTES_MAX = 64 * KIB
+PREVIEW_BYTES = 256
+LISTED_MAX = 10_000
+MISSED = ("once", "all", "skip")
+
+
+class ChangeSchedule(WireMessage, frozen=True, array_like=True, gc=False):
+    """Creates or replaces a schedule whose message is the batch in the payload. With ``length`` 0, deletes it."""
+
+    TYPE: ClassVar[int] = 109
+    topic: TopicId
+    partition: int
+    name: str
+    length: int = 0
+    cron: str = ""
+    zone: str = "UTC"
+    missed: str = "once"
+    timeout_ms: int = 10_000
+
+
+class ChangeScheduleReply(WireMessage, frozen=True, array_like=True, gc=False):
+    TYPE: ClassVar[int] = 237
+    error: int
+    message: str = ""
+
+
+class ListSchedules(WireMessage, frozen=True, array_like=True, gc=False):
+    """Lists the schedules of these topics (None: all) that fire next. The read is linearizable."""
+
+    TYPE: ClassVar[int] = 110
+    topics: tuple[TopicId, ...] | None = None
+    name: str = ""
+    limit: int = 1_000
+    timeout_ms: int = 10_000
+
+
+class ScheduleInfo(WireMessage, frozen=True, array_like=True, gc=False):
+    """A schedule. If ``truncated``, key and value are cut to PREVIEW_BYTES, and the headers are omitted."""
+
+    topic: TopicId
+    partition: int
+    name: str
+    cron: str
+    zone: str
+    missed: str
+    next_ms: int
+    last_ms: int
+    key: bytes | None
+    value: bytes | None
+    headers: tuple[tuple[str, bytes | None], ...]
+    truncated: bool
+
+
+class ListSchedulesReply(WireMessage, frozen=True, array_like=True, gc=False):
+    TYPE: ClassVar[int] = 238
+    error: int
+    message: str = ""
+    schedules: tuple[ScheduleInfo, ...] = ()
+
+
+def check_schedule_name(name: object) -> None:
+    if not isinstance(name, str) or not 1 <= len(name) <= NAME_CHARACTERS_MAX or not name.isprintable():
+        shown = name[:NAME_CHARACTERS_MAX] if isinstance(name, str) else name
+        text = f"a schedule's name must have 1 to {NAME_CHARACTERS_MAX} printable characters, not {shown!r}"
+        raise CorgiError("invalid-argument", text)
+
+
+def check_change_schedule(message: ChangeSchedule) -> None:
+    check_partition(message.topic, message.partition)
+    check_schedule_name(message.name)
+    check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
+    if message.length > MESSAGE_BYTES_MAX:
+        text = f"a scheduled message may have at most {MESSAGE_BYTES_MAX} bytes, not {message.length}"
+        raise CorgiError("record-too-large", text, hint="schedule a reference to the data")
+    if message.missed not in MISSED:
+        raise CorgiError("invalid-argument", f"missed must be once, all or skip, not {message.missed[:40]!r}")
+
+
+def check_list_schedules(message: ListSchedules) -> None:
+    check_range("limit", message.limit, 1, LISTED_MAX)
+    check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
+    if message.name:
+        check_schedule_name(message.name)
