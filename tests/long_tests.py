@@ -36,6 +36,7 @@ LONG = (
     "test_runner_contract",
     "test_pull_receiver",
     "test_key_lookups",
+    "test_task_adapters",
     "test_dedup_and_schedules",
     "test_dev",
     "test_node_process",

@@ -28,6 +28,7 @@ if TYPE_CHECKING:
     from collections.abc import Coroutine, Generator, Iterator
 
     from corgi.client.corgi import Corgi
+    from corgi.client.messages import Receipt
     from corgi.client.publish.receipts import PendingReceipt
     from corgi.client.timers import Timer
 
@@ -55,6 +56,9 @@ def pub(
     delay: str | None = None,
     priority: int | None = None,
     expires: str | None = None,
+    dedup_id: str | None = None,
+    dedup_for: str | None = None,
+    timer_id: str | None = None,
     cluster: ClusterOption = None,
     output: OutputOption = "table",
 ) -> int:
@@ -77,7 +81,7 @@ def pub(
     corgi pub users --separator :
 
     JSON: {"topic", "published", "bytes", "seconds"}, plus "spooled": {node:
-    messages} if any were spooled.
+    messages} if any were spooled, and "duplicates" with --dedup-id or --timer-id.
 
     Parameters
     ----------
@@ -108,8 +112,14 @@ def pub(
         In a topic with priorities, from 0 (the default) upwards. Higher is sooner.
     expires
         In a topic with queues, drop the messages that no worker has received this long from now, such as 10m.
+    dedup_id
+        Store nothing that an earlier command with this ID has stored. From line 2 on, the ID is ID/LINE.
+    dedup_for
+        How long the cluster remembers --dedup-id. Default: 10m.
+    timer_id
+        With --delay, a name for corgi timer cancel. From line 2 on, the name is NAME/LINE.
     """
-    headers = [_header(pair) for pair in header]
+    headers = [parse_header(pair) for pair in header]
     if priority is not None or expires is not None:
         from corgi.client.publish.job_options import job_headers
 
@@ -123,6 +133,8 @@ def pub(
         if acks != "quorum" or compression != "none":
             raise CorgiError("invalid-argument", "--delay requires --acks quorum and no --compression")
     publisher = _Publisher(topic, key_of, partition, headers, acks, delay)
+    given = {"dedup_id": dedup_id, "dedup_for": dedup_for, "timer_id": timer_id}
+    publisher.once = {name: text for name, text in given.items() if text is not None}
 
     async def work() -> None:
         async with connected(cluster, compression=compression) as mq:
@@ -154,11 +166,14 @@ def pub(
             "bytes": publisher.bytes,
             "seconds": round(took_s, 3),
         }
+        document |= {"duplicates": publisher.duplicates} if publisher.once else {}
         spooled = {str(node): count for node, count in sorted(publisher.spooled.items())}
         print_json(document | ({"spooled": spooled} if spooled else {}))
     else:
         verb = "published" if delay is None else f"stored, to be published in {delay}:"
         say(f"{verb} {plural(publisher.acknowledged, 'message')} in {took_s:.1f} s")
+        if publisher.duplicates:
+            say(f"{plural(publisher.duplicates, 'message')} had been stored before, and nothing was added for them")
         publisher.report_spooled()
     return Exit.OK
 
@@ -188,6 +203,8 @@ class _Publisher:
         self._ended = False
         self._progress_at = time.monotonic()
         self._progress_shown = False
+        self.once: dict[str, str] = {}  # the arguments of a deduplicated publish
+        self.duplicates = 0
         self.acknowledged = 0
         self.bytes = 0
         self.spooled: Counter[int] = Counter()  # acknowledged messages that were spooled, by node
@@ -266,12 +283,15 @@ class _Publisher:
             sys.stderr.write("\r\x1b[K")
 
     async def _publish(self, mq: Corgi, number: int, key: bytes | None, value: bytes) -> None:
-        if self._delay is not None:
-            if len(self._open) >= PENDING_TIMERS_MAX:
+        if self._delay is not None or self.once:
+            if len(self._open) >= (1 if self.once else PENDING_TIMERS_MAX):  # deduplicated messages could overtake
                 await self._open[0][0]
                 self._settle()
+            options: dict[str, Any] = {"delay": self._delay, "acks": self._acks}
+            for name, text in self.once.items():
+                options[name] = text if number == 1 or name == "dedup_for" else f"{text}/{number}"
             storing = mq.publish(
-                self._topic, value, key=key, headers=self._headers, partition=self._partition, delay=self._delay
+                self._topic, value, key=key, headers=self._headers, partition=self._partition, **options
             )
             self._open.append((_PendingTimer(storing), number))
             self.bytes += len(value)
@@ -303,6 +323,7 @@ class _Publisher:
     def _count(self, pending: PendingReceipt | _PendingTimer) -> None:
         if node := getattr(pending.result(), "spooled_on", 0):
             self.spooled[node] += 1
+        self.duplicates += pending.result().duplicate
         self.acknowledged += 1
 
     def _show_progress(self) -> None:
@@ -315,9 +336,9 @@ class _Publisher:
 
 
 class _PendingTimer:
-    """A delayed publish in flight, with the interface of PendingReceipt."""
+    """A delayed or deduplicated publish in flight, with the interface of PendingReceipt."""
 
-    def __init__(self, storing: Coroutine[Any, Any, Timer]) -> None:
+    def __init__(self, storing: Coroutine[Any, Any, Timer | Receipt]) -> None:
         import asyncio
 
         self._task = asyncio.create_task(storing)
@@ -326,10 +347,10 @@ class _PendingTimer:
     def done(self) -> bool:
         return self._task.done()
 
-    def result(self) -> Timer:
+    def result(self) -> Timer | Receipt:
         return self._task.result()
 
-    def __await__(self) -> Generator[Any, None, Timer]:
+    def __await__(self) -> Generator[Any, None, Timer | Receipt]:
         return self._task.__await__()
 
 
@@ -390,7 +411,7 @@ def _check_file_exists(topic: str, file: str) -> None:
         raise CorgiError(error.code, error.message, hint=hint)
 
 
-def _header(pair: str) -> tuple[str, bytes | None]:
+def parse_header(pair: str) -> tuple[str, bytes | None]:
     name, equals, value = pair.partition("=")
     if not equals or not name:
         raise CorgiError("invalid-argument", f"--header {pair!r} is not NAME=VALUE", hint="see: corgi pub --help")

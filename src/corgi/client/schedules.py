@@ -11,6 +11,7 @@ import msgspec
 from corgi.base.cron import first_time_ms
 from corgi.base.errors import CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.job_headers import check_job_options
 from corgi.base.records import Header, encode_batch
 from corgi.client.arguments import Headers, as_datetime, between, header_list, one_of, topic_name
 from corgi.client.publish.job_options import job_headers
@@ -100,7 +101,7 @@ class Schedules:
         route = await route_of(self._shell, topic_name(topic))
         if priority is not None:
             headers = job_headers(headers, priority, None)
-            route.check_job_options(priority, expires=False)
+            check_job_options(topic, route.info.config, priority, expires=False)
         batch = encode_batch([(key, value, header_list(headers or ()), 0)])
         partition = route.keyed[name.encode() if key is None else key]
         request = s.ChangeSchedule(route.topic, partition, name, len(batch), cron, zone, missed)

@@ -12,6 +12,7 @@ from corgi.base.ids import CHECKPOINTS, Offset, TopicId
 from corgi.base.job_headers import priority_of
 from corgi.base.limits import MIB
 from corgi.base.offset_ranges import contains
+from corgi.base.origin_headers import describe_origin
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.trace.index import Builder, HistoryIndexes, Segment
 from corgi.broker.trace.jobs import READ_BATCHES_MAX, Job, StoredBatch, entry_of, pick, read_one, read_some
@@ -152,7 +153,8 @@ class Assembly:
         if command.history:
             return _Message(record, (self._made(batch, command, offset, record.timestamp),), None, slot)
         priority = priority_of(record.headers) if priorities(self._log.config) > 1 else None
-        text = "" if priority is None else f"priority {priority}"
+        details = (describe_origin(record.headers), "" if priority is None else f"priority {priority}")
+        text = ", ".join(filter(None, details))
         events = [EventInfo(record.timestamp, "published", text=text, node=command.node)]
         transactions = self._log.transactions
         if transactions is not None and header.attributes & ATTRIBUTE_TRANSACTIONAL:

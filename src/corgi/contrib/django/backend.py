@@ -1,0 +1,101 @@
+"""The task backend. It writes a task's status before the task, so that ``get_result`` finds waiting tasks too."""
+
+from __future__ import annotations
+
+import json
+import time
+from functools import partial
+from typing import Any
+from uuid import uuid4
+
+from django.core.exceptions import ImproperlyConfigured
+from django.db import transaction
+from django.utils import timezone
+
+from corgi.client.corgi import Corgi
+from corgi.contrib.django.framework import BaseTaskBackend, base, exceptions, signals
+from corgi.contrib.django.records import Record, encode, record_of, result_of, update
+from corgi.contrib.jobs import ProcessClient, ResultStore, check_prefix, client_for, queue_topic
+from corgi.contrib.jobs.workers import CRASHES_DEFAULT, publish_task, task_headers
+
+_DEFAULTS: dict[str, Any] = {
+    "URL": None,
+    "CONNECT": {},
+    "PREFIX": "django",
+    "RESULT_TTL": 7 * 86_400,
+    "ENQUEUE_ON_COMMIT": False,
+    "DATABASE": None,
+    "CRASHES": CRASHES_DEFAULT,
+}
+_NORMAL_LEVEL = 7
+_ID_CHARACTERS_MAX = 64
+
+
+class CorgiBackend(BaseTaskBackend):  # type: ignore[misc]
+    """Stores each queue in the topic ``PREFIX.QUEUE``, and results in ``PREFIX-results``."""
+
+    supports_defer = True
+    supports_async_task = True
+    supports_get_result = True
+    supports_priority = True
+
+    def __init__(self, alias: str, params: dict[str, Any]) -> None:
+        super().__init__(alias, params)
+        if unknown := sorted(self.options.keys() - _DEFAULTS.keys()):
+            raise ImproperlyConfigured(f"TASKS[{alias!r}] has no option {unknown[0]!r}; use {', '.join(_DEFAULTS)}")
+        self.settings = _DEFAULTS | self.options
+        self.prefix = check_prefix(self.settings["PREFIX"])
+        self._results = ResultStore(f"{self.prefix}-results", self.settings["RESULT_TTL"])
+
+    def client(self) -> ProcessClient:
+        return client_for(self.settings["URL"], **self.settings["CONNECT"])
+
+    def enqueue(self, task: Any, args: Any, kwargs: Any) -> Any:
+        """Store a task durably: now, or with ENQUEUE_ON_COMMIT when the current transaction commits."""
+        self.validate_task(task)
+        topic = queue_topic(self.prefix, task.queue_name)
+        result = base.TaskResult(
+            task=task, id=uuid4().hex, status=base.TaskResultStatus.READY, enqueued_at=None, started_at=None,
+            last_attempted_at=None, finished_at=None, args=args, kwargs=kwargs, backend=self.alias, errors=[],
+            worker_ids=[],
+        )  # fmt: skip
+        if self.settings["ENQUEUE_ON_COMMIT"]:
+            transaction.on_commit(partial(self._send, topic, result), using=self.settings["DATABASE"])
+        else:
+            self._send(topic, result)
+        return result
+
+    def get_result(self, result_id: str) -> Any:
+        record = self.load(str(result_id)[:_ID_CHARACTERS_MAX])
+        if record is None:
+            raise exceptions.TaskResultDoesNotExist(result_id)
+        return result_of(record, self.alias)
+
+    def load(self, result_id: str) -> Record | None:
+        value = self.client().call(lambda mq: self._results.get(mq, result_id))
+        return None if value is None else json.loads(value)
+
+    def save(self, record: Record) -> None:
+        value = encode(record)
+        self.client().call(lambda mq: self._results.put(mq, record["id"], value))
+
+    def _send(self, topic: str, result: Any) -> None:
+        update(result, enqueued_at=timezone.now())
+        task, body = result.task, encode(record_of(result))
+        due_ms = None if task.run_after is None else max(int(task.run_after.timestamp() * 1000) + 1, 0)
+        ttl_s = self.settings["RESULT_TTL"]
+        if ttl_s and due_ms and (wait_s := due_ms / 1000 - time.time()) > 0:
+            ttl_s += -(-wait_s // 86_400) * 86_400  # in whole days, because each longer time alters the topic
+
+        async def send(mq: Corgi) -> None:
+            await self._results.put(mq, result.id, body, expires_s=ttl_s)
+            headers = task_headers(task.module_path, result.id, result.args, result.kwargs)
+            await publish_task(mq, topic, body, headers=headers, priority=level_of(task.priority), deliver_at=due_ms)
+
+        self.client().call(send)
+        signals.task_enqueued.send(type(self), task_result=result)
+
+
+def level_of(priority: int) -> int:
+    """Map -100..100 to 15 levels. The ranges double: 0, 1, 2-3, 4-7 and so on, and the same below zero."""
+    return _NORMAL_LEVEL + int(priority).bit_length() * (1 if priority > 0 else -1)

@@ -1,0 +1,205 @@
+"""A Dramatiq broker and result backend: ``dramatiq.set_broker(CorgiBroker("corgi://host:7450"))``."""
+
+from __future__ import annotations
+
+import logging
+import time
+from collections import deque
+from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
+from typing import Any, TypeVar, cast
+
+from dramatiq import Broker, Consumer, Message, MessageProxy, Middleware
+from dramatiq.errors import ConnectionClosed, DecodeError, QueueJoinTimeout, QueueNotFound
+from dramatiq.results.backend import DEFAULT_TIMEOUT, Missing, ResultBackend
+from dramatiq.results.errors import ResultTimeout
+
+from corgi.base.errors import CorgiError
+from corgi.client.consume.received import Received
+from corgi.client.corgi import Corgi
+from corgi.contrib.jobs import GROUP, ResultStore, check_prefix, client_for, creating, ensure_queue, queue_topic
+from corgi.contrib.jobs.workers import CRASHES_DEFAULT, BlockingReceiver, lost_workers, publish_task, task_headers
+
+logger = logging.getLogger("corgi.dramatiq")
+T = TypeVar("T")
+JOIN_POLL_S = 0.05
+RESULTS_S = 600  # Dramatiq's default result_ttl; the topic's retention grows with longer ones
+
+
+class CorgiBroker(Broker):
+    """Stores each queue in the topic ``PREFIX.QUEUE``. It connects on first use, once per process.
+
+    Args:
+        url: The `servers` of `corgi.connect`. By default, the cluster that the environment names.
+        middleware: As for any Dramatiq broker.
+        prefix: The prefix of the topic names.
+        crashes: A message is dead-lettered after this many of its workers have died.
+        **connect_options: Other arguments of `corgi.connect`, such as `profile`.
+    """
+
+    def __init__(
+        self,
+        url: str | None = None,
+        *,
+        middleware: list[Middleware] | None = None,
+        prefix: str = "dramatiq",
+        crashes: int = CRASHES_DEFAULT,
+        **connect_options: Any,
+    ) -> None:
+        super().__init__(middleware=middleware)
+        self._client = partial(client_for, url, **connect_options)
+        self._prefix = check_prefix(prefix)
+        self._crashes = crashes
+
+    def declare_queue(self, queue_name: str) -> None:
+        """Register a queue. Its topic is created on first use."""
+        if queue_name not in self.queues:
+            topic = queue_topic(self._prefix, queue_name)
+            self.emit_before("declare_queue", queue_name)
+            self.queues[queue_name] = topic
+            self.emit_after("declare_queue", queue_name)
+
+    def enqueue(self, message: Message[Any], *, delay: int | None = None) -> Message[Any]:
+        """Store a message durably. The cluster holds a delayed message until it is due, in milliseconds.
+
+        The message options `broker_priority` (0 to 15, higher is sooner) and `corgi_key` are honoured.
+        """
+        self.declare_queue(message.queue_name)
+        self.emit_before("enqueue", message, delay)
+        topic, body = self.queues[message.queue_name], message.encode()
+        options = {
+            "key": message.options.get("corgi_key"),
+            "priority": message.options.get("broker_priority"),
+            "headers": task_headers(message.actor_name, message.message_id, message.args, message.kwargs),
+            "delay": delay / 1000 if delay and delay > 0 else None,
+        }
+        self._call(lambda mq: publish_task(mq, topic, body, **options))
+        self.emit_after("enqueue", message, delay)
+        return message
+
+    def consume(self, queue_name: str, prefetch: int = 1, timeout: int = 30_000) -> Consumer:
+        topic = self._topic(queue_name)
+        receiver = _connected(lambda: BlockingReceiver(self._client(), [topic], prefetch, self._crashes))
+        return _Consumer(self, receiver, queue_name, timeout / 1000)
+
+    def flush(self, queue_name: str) -> None:
+        """Drop the waiting and delayed messages of a queue."""
+        topic = self._topic(queue_name)
+        self._call(lambda mq: creating(lambda: mq.queues.purge(topic, group=GROUP), lambda: ensure_queue(mq, topic)))
+
+    def flush_all(self) -> None:
+        for queue_name in list(self.queues):
+            self.flush(queue_name)
+
+    def join(self, queue_name: str, *, timeout: int | None = None) -> None:
+        """Wait until a queue has no waiting, running or delayed messages. Meant for tests."""
+        topic, deadline = self._topic(queue_name), time.monotonic() + (timeout or 0) / 1000
+        empty = 0
+        while empty < 2:  # a message that moves from one count to another can be missed once
+            stats = self._call(
+                lambda mq: creating(lambda: mq.queues.stats(topic, group=GROUP), lambda: ensure_queue(mq, topic))
+            )
+            empty = 0 if stats.ready + stats.running + stats.retrying + stats.delayed else empty + 1
+            if not empty:
+                if timeout is not None and time.monotonic() >= deadline:
+                    raise QueueJoinTimeout(queue_name)
+                time.sleep(JOIN_POLL_S)
+
+    def _topic(self, queue_name: str) -> str:
+        if queue_name not in self.queues:
+            raise QueueNotFound(queue_name)
+        return cast("str", self.queues[queue_name])
+
+    def _call(self, function: Callable[[Corgi], Awaitable[T]]) -> T:
+        return _connected(lambda: self._client().call(function))
+
+
+class _Delivery(MessageProxy):
+    def __init__(self, message: Message[Any], received: Received[bytes]) -> None:
+        super().__init__(message)
+        self.received = received
+
+
+class _Consumer(Consumer):
+    def __init__(self, broker: Broker, receiver: BlockingReceiver, queue_name: str, timeout_s: float) -> None:
+        self._broker = broker
+        self._receiver = receiver
+        self._queue_name = queue_name
+        self._timeout_s = timeout_s
+        self._waiting: deque[Received[bytes]] = deque()
+
+    def __next__(self) -> MessageProxy | None:
+        if not self._waiting:
+            self._waiting += _connected(lambda: self._receiver.receive(100, self._timeout_s))
+        if not self._waiting:
+            return None
+        received = self._waiting.popleft()
+        try:
+            message = Message.decode(received.value or b"")
+        except DecodeError as error:
+            logger.error("offset %d of %s is not a Dramatiq message", received.offset, received.topic)
+            self._receiver.settle(partial(received.reject, error))
+            return None
+        delivery = _Delivery(message.copy(queue_name=self._queue_name), received)
+        if not received.exhausted:
+            return delivery
+        delivery.fail()
+        delivery.stuff_exception(lost_workers(received))
+        self._broker.emit_before("nack", delivery)
+        self.nack(delivery)
+        self._broker.emit_after("nack", delivery)  # the Results middleware stores the failure
+        return None
+
+    def ack(self, message: MessageProxy) -> None:
+        if message._exception is not None:  # the Retries middleware has enqueued another message
+            self._receiver.settle(partial(message.received.record_failure, message._exception))
+        self._receiver.settle(message.received.ack)
+
+    def nack(self, message: MessageProxy) -> None:
+        self._receiver.settle(
+            partial(message.received.reject, message._exception or "the message was marked as failed")
+        )
+
+    def requeue(self, messages: Iterable[MessageProxy]) -> None:
+        for message in messages:
+            self._receiver.settle(message.received.release)
+
+    def close(self) -> None:
+        self._receiver.close()
+
+
+class CorgiBackend(ResultBackend):
+    """A result backend in the compacted topic ``PREFIX-results``. The arguments are those of `CorgiBroker`."""
+
+    def __init__(self, url: str | None = None, *, prefix: str = "dramatiq", **connect_options: Any) -> None:
+        super().__init__(encoder=connect_options.pop("encoder", None))
+        self._client = partial(client_for, url, **connect_options)
+        self._results = ResultStore(f"{check_prefix(prefix)}-results", RESULTS_S)
+
+    def get_result(self, message: Any, *, block: bool = False, timeout: int | None = None) -> Any:
+        """Return a message's result. With `block`, the cluster reports it as soon as it is stored."""
+        if not block:
+            return super().get_result(message)
+        wait_s = (DEFAULT_TIMEOUT if timeout is None else timeout) / 1000
+        result = self._get(self.build_message_key(message), wait_s)
+        if result is Missing:
+            raise ResultTimeout(message)
+        return self.unwrap_result(result)  # type: ignore[no-untyped-call]
+
+    def _get(self, message_key: str, wait_s: float = 0) -> Any:
+        value = self._client().call(lambda mq: self._results.get(mq, message_key, wait_s=wait_s))
+        return Missing if value is None else self.encoder.decode(value)
+
+    def _store(self, message_key: str, result: Any, ttl: int) -> None:
+        value = self.encoder.encode(result)
+        self._client().call(lambda mq: self._results.put(mq, message_key, value, expires_s=ttl / 1000))
+
+
+def _connected(call: Callable[[], T]) -> T:
+    """Report an outage as the error after which Dramatiq reconnects."""
+    try:
+        return call()
+    except CorgiError as error:
+        if error.retryable or error.code == "closed":
+            raise ConnectionClosed(error) from error
+        raise
