@@ -101,6 +101,8 @@ class SimLoop(asyncio.BaseEventLoop):
         self._want_turn()
         return handle
 
+    call_soon_threadsafe = call_soon  # a simulated machine has one thread
+
     def call_later(
         self, delay: float, callback: Callable[[*Ts], object], *args: *Ts, context: Context | None = None
     ) -> asyncio.TimerHandle:

@@ -27,7 +27,7 @@ RETRY_MS = 60_000  # an entry outlives its window by this long, for the retries 
 SWEEPS_WHEN_FULL = 64  # buckets
 
 _TIME_BYTES = 6
-_TIME_MAX = 2 ** (8 * _TIME_BYTES) - 1
+_TIME_MAX = (1 << 8 * _TIME_BYTES) - 1
 _HEAD = Struct(f">{_TIME_BYTES}s{_TIME_BYTES}sq{TOKEN_BYTES}s")  # expiry, log time, result, token
 
 

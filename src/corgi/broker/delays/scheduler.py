@@ -107,7 +107,7 @@ class Scheduler(Service):
             batch, time_ms = b"", -1
 
         def decided(outcome: Outcome) -> None:
-            self._in_flight.remove(key)
+            self._in_flight.discard(key)
             if not outcome.error:
                 self._host.count("schedules_fired" if batch else "schedules_skipped")
             self._plan(key, self._host.wall_ms() + int(RETRY_S * 1000) if outcome.error else 0)

@@ -17,6 +17,7 @@ PURGES = "purges"  # of single queues
 LOOKUPS = "lookups"  # queries about single queues, checked against the ledger
 RECREATE = "recreate"  # the topic is deleted and created again
 SETTLED = "settled"  # cleanup="settled"
+ONCE = "once"  # a second topic with deduplication, a schedule, reads by key and a receiver; only on request
 SHARES = "shares"  # a Kafka share group
 JOBS = "jobs"  # a second topic with priorities, expiry, pauses and limits; only on request
 
@@ -31,6 +32,7 @@ FEATURES = {
     LOOKUPS: 0.5,
     RECREATE: 0.15,
     SETTLED: 0.35,
+    ONCE: 0.0,
     SHARES: 0.4,
     JOBS: 0.0,
 }

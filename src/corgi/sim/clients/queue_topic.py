@@ -16,6 +16,7 @@ from corgi.sim.clients import queue_features
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.job_topic import JobTopic
 from corgi.sim.clients.machines import Machine, Program
+from corgi.sim.clients.once_topic import OnceTopic
 from corgi.sim.clients.queue_audit import audit
 from corgi.sim.clients.queue_context import RESULTS, TOPIC, QueueContext
 from corgi.sim.clients.queue_operator import QueueOperator
@@ -92,6 +93,8 @@ class QueueTopic(QueueContext):
             self.shares.start()
         if queue_features.JOBS in self.features:
             self._drivers.append(self._spawn("job operator", JobTopic(self, self._spawn).run))
+        if queue_features.ONCE in self.features:
+            self._drivers.append(self._spawn("once receiver", OnceTopic(self, self._spawn).run))
         operator = QueueOperator(self, until)
         if operator.tasks:
             self._drivers.append(self._spawn("queue operator", operator.run))

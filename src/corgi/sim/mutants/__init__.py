@@ -8,6 +8,7 @@ from corgi.sim.mutants.delays import DELAY_MUTANTS
 from corgi.sim.mutants.groups import GROUP_MUTANTS
 from corgi.sim.mutants.jobs import JOB_MUTANTS
 from corgi.sim.mutants.mutant import Mutant
+from corgi.sim.mutants.once import ONCE_MUTANTS
 from corgi.sim.mutants.queue_features import QUEUE_FEATURE_MUTANTS
 from corgi.sim.mutants.queues import QUEUE_MUTANTS
 from corgi.sim.mutants.replica_sets import REPLICA_SET_MUTANTS
@@ -29,6 +30,7 @@ MUTANTS: dict[str, Mutant] = {
     **QUEUE_MUTANTS,
     **QUEUE_FEATURE_MUTANTS,
     **JOB_MUTANTS,
+    **ONCE_MUTANTS,
     **CLEANUP_MUTANTS,
     **SPOOL_MUTANTS,
 }
