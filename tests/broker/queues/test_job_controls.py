@@ -15,7 +15,15 @@ from corgi.base.records import encode_batch
 from corgi.broker.queues import management
 from corgi.wire.delay_messages import PublishLater
 from corgi.wire.messages import AlterTopic, Produce
-from corgi.wire.queue_messages import ControlQueues, CountQueues, FindQueues, PurgeQueues, SettleMessages, Work
+from corgi.wire.queue_messages import (
+    ControlQueues,
+    CountQueues,
+    FindQueues,
+    PurgeQueues,
+    SettleMessages,
+    StillWorking,
+    Work,
+)
 
 
 class Jobs(World):
@@ -281,3 +289,21 @@ def test_counts_and_purge_work_before_any_worker_and_spare_messages_in_flight(mo
     world.put(1, b"a")
     world.done(7, 8)
     assert world.new() == [12], "the queue no longer waits for the retry of a purged message"
+
+
+def test_a_new_leader_keeps_the_controls_and_the_messages_in_flight() -> None:
+    world = Jobs()
+    world.control(concurrency=3, paused=True, key=b"a")
+    world.put(1, b"a")
+    world.put(5)
+    world.work(10)
+    assert world.new() == [1, 2, 3]
+    world.kill(world.leader())
+    world.run(2.0)
+    world.submit(next(iter(world.nodes)), encode_batch([(None, b"v", (), 0)]), topic=TOPIC)
+    world.run(1.0)
+    world.work(10, number=2, held=(1, 2))
+    world.ask(StillWorking((2,), whole=(2,)))
+    assert world.new() == [3]
+    world.done(1, 2, 3)
+    assert world.drain(5) == [4, 5, 6]

@@ -12,10 +12,12 @@ from tests.broker.queues.queue_world import GROUP, TOPIC, World
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ports import SnapshotName, Stored
+from corgi.base.queue_controls import ControlChange, Controls
 from corgi.broker.key_index import memtable
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.state.fingerprint import fingerprint
+from corgi.wire.queue_messages import ControlQueues
 
 
 class MemorySnapshots:
@@ -86,3 +88,26 @@ def test_a_replica_that_installed_a_snapshot_delivers_what_cleanup_has_left(monk
     world.done(*stuck)
     world.run(2.0, step=0.025)
     assert (log.count, world.counted("queue_state_rebuilds")) == (0, 0)
+
+
+def test_controls_survive_a_snapshot(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("memory_cluster.Node", node_with_snapshots)
+    monkeypatch.setattr("corgi.state.snapshot.PAUSED_KEYS", 3)
+    world = World()
+    first = world.leader()
+    behind, third = [member for member in world.members if member != first]
+    for member in (first, third):
+        world.partition(behind, member)
+    keys = tuple([b"%d" % number for number in range(10)])
+    for key in keys:
+        world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(paused=True, key=key, rate="5/s")))
+    world.run(3.5, step=0.025)
+    for member in (first, third):
+        world.nodes[member].snapshots.demand(GROUP)
+    world.run(2.0, step=0.025)
+    for member in (first, third):
+        world.heal(behind, member)
+    world.run(3.0, step=0.025)
+    assert world.logged("snapshot-wanted")
+    restored = world.nodes[behind].groups[GROUP].machine.settled.by_partition[TOPIC, 0]["app"]
+    assert restored.controls == Controls(rate="5/s", paused_keys=keys)

@@ -9,6 +9,9 @@ from tests.broker.queues.share_world import GROUP, TOPIC, Client, Member, World
 
 from corgi.base.errors import BY_NUMBER, CorgiError
 from corgi.base.ids import TopicId
+from corgi.base.job_headers import EXPIRES_AT, PRIORITY
+from corgi.base.queue_controls import ControlChange
+from corgi.base.records import encode_batch
 from corgi.broker.queues.share_sessions import (
     ACCEPT,
     GAP,
@@ -20,6 +23,7 @@ from corgi.broker.queues.share_sessions import (
     ShareRequest,
 )
 from corgi.broker.service.group_settings import LOCK
+from corgi.wire.queue_messages import ControlQueues
 
 
 @pytest.fixture
@@ -215,3 +219,17 @@ def test_answers_that_a_leader_has_not_written_down_when_it_stops_are_not_told_a
     [[part]] = member.answered
     assert BY_NUMBER[part.ack_error].code == "not-leader"
     assert 0 in inbox.left()
+
+
+def test_members_observe_priorities_expiry_and_pauses() -> None:
+    world = World(queues="true", priorities="2")
+    headers = [[], [(PRIORITY, b"1")], [(PRIORITY, b"1"), (EXPIRES_AT, b"1")], [(PRIORITY, b"1")], []]
+    world.publish_batch(encode_batch([(None, b"v", some, 0) for some in headers]))
+    world.read_keys()
+    one = Member(world, "one")
+    assert (one.ask(), one.has) == ("", {1: 1, 3: 1})
+    world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(paused=True)))
+    one.ask({1: ACCEPT, 3: ACCEPT})
+    assert (one.has, world.left()) == ({}, [0, 4])
+    world.ask(ControlQueues(TOPIC, 0, "app", ControlChange(paused=False)))
+    assert (one.ask(), one.has) == ("", {0: 1, 4: 1})

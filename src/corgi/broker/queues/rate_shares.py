@@ -69,8 +69,10 @@ class RateShares:
         self._check_at = now + CHECK_S
         sharing: dict[tuple[TopicId, str], list[GroupConsumers]] = {}
         for part in self._led.partitions.values():
-            for work in part.timed:  # a group is timed while its rate limit holds messages back
-                if work.dispatch.controls.rate and work.dispatch.controls.partitions > 1:
+            for work in part.timed | part.following:
+                dispatch = work.dispatch
+                busy = dispatch.ready_count or dispatch.in_flight_count or work in part.timed
+                if dispatch.controls.rate and dispatch.controls.partitions > 1 and busy:
                     sharing.setdefault((part.log.topic, work.name), []).append(work)
         for key, works in sharing.items():
             if key not in self._asking:

@@ -122,8 +122,8 @@ class UnorderedDispatcher(Dispatcher):
                 self._pack(queue)
 
     def _rewind(self, queue: Queue, offset: Offset) -> None:
-        if queue.name > 0:
-            super()._rewind(queue, offset)
+        if queue.name > 0:  # a rescan forgets the packed singles, which an unordered queue must find again
+            super()._rewind(queue, min(offset, self.settled.floor) if self._is_unordered(queue.name) else offset)
         elif offset <= ~queue.name:
             queue.known = [Offset(~queue.name)]
 

@@ -29,6 +29,7 @@ from corgi.wire.queue_messages import PurgeQueues, WorkReply
 TOPIC, GROUP = "jobs", "job-workers"
 TENANT, PAUSED = b"tenant", b"paused"
 PER_SECOND, BURST, CONCURRENCY, KEY_CONCURRENCY = 10, 3, 6, 2
+KEY_INTERVAL_S = 0.4
 JOB_S = 1.0
 POLLS_MAX = 50  # for the worker to attach, and to start a job
 _LONG_AGO = datetime(1971, 1, 1, tzinfo=UTC)
@@ -43,7 +44,7 @@ class JobTopic:
         self._topic = topic
         self._world = topic.world
         self._spawn = spawn
-        self._published = self._purges = self._attachments = self._starts = 0
+        self._published = self._purges = self._attachments = self._starts = self._tenant_starts = 0
         self._forbidden: dict[bytes, str] = {}  # jobs that must not start, and the check that they would fail
         self._waiting: set[bytes] = set()
         self._running: list[bytes | None] = []  # their keys
@@ -56,6 +57,7 @@ class JobTopic:
         self._forbidden |= dict.fromkeys(await publish(2), "job-purged")
         await _repeat(lambda: queues.purge(TOPIC, group=GROUP, delayed=False))
         limits: Any = {"rate": f"{PER_SECOND}/s", "concurrency": CONCURRENCY, "key_concurrency": KEY_CONCURRENCY}
+        limits["key_rate"] = f"{1 / KEY_INTERVAL_S}/s"
         await _repeat(lambda: queues.configure(TOPIC, group=GROUP, **limits))
         for key in (None, PAUSED):
             await _repeat(partial(queues.pause, TOPIC, group=GROUP, key=key))
@@ -114,6 +116,7 @@ class JobTopic:
 
     async def _handle(self, message: Any) -> None:
         self._starts += 1
+        self._tenant_starts += message.key == TENANT
         self._running.append(message.key)
         try:
             if check := self._failed_check(message):
@@ -133,6 +136,7 @@ class JobTopic:
             "job-paused": elapsed_s < 0 or (message.key == PAUSED and PAUSED not in self._resumed_at),
             "job-priority": first and self._starts == 1 and message.priority != 2,
             "job-rate": first and self._starts > 1.05 * PER_SECOND * elapsed_s + BURST,
+            "job-key-rate": first and self._tenant_starts > 1.05 * elapsed_s / KEY_INTERVAL_S + 1,
             "job-concurrency": first and len(self._running) > CONCURRENCY,
             "job-key-concurrency": first and self._running.count(TENANT) > KEY_CONCURRENCY,
         }

@@ -69,6 +69,7 @@ JOB_MUTANTS: dict[str, Mutant] = {
         ("job-paused", "group", "a paused group receives nothing", overriding(paused=False)),
         ("job-paused", "key", "a paused key delivers nothing", overriding(paused_keys=())),
         ("job-rate", "ignored", "a group stays within its rate", overriding(rate="")),
+        ("job-key-rate", "ignored", "a key stays within its rate", overriding(key_rate="")),
         ("job-concurrency", "ignored", "a group stays within its concurrency", overriding(concurrency=0)),
         ("job-key-concurrency", "ignored", "a key stays within its concurrency", overriding(key_concurrency=99)),
     )

@@ -1,0 +1,149 @@
+"""Under random operations, the dispatcher keeps its limits and pauses, and delivers every message in the end."""
+
+from __future__ import annotations
+
+import random
+from collections import Counter
+
+import pytest
+
+from corgi.base.ids import Offset, TopicId
+from corgi.base.queue_controls import ControlChange, changed_controls
+from corgi.broker.key_index.index import KeyIndex
+from corgi.broker.key_index.memory_files import MemoryFiles
+from corgi.broker.key_index.names import KEYLESS, with_priority
+from corgi.broker.queues import dispatcher, rates
+from corgi.broker.queues.controlled import ControlledDispatcher
+from corgi.broker.queues.queue_state import Queue
+from corgi.broker.queues.rate_shares import shares_of
+from corgi.state.index import PartitionLog
+from corgi.state.settled import Settled, Settlement, settle
+
+KEYS = (None, b"a", b"b", b"c")
+
+
+class Worker:
+    name, queue, client, run_max = "worker", None, None, 4
+
+    def __init__(self) -> None:
+        self.out: dict[Offset, Queue] = {}
+
+
+class Model:
+    crowded, packing, takers = False, True, 2
+
+    def __init__(self, chance: random.Random) -> None:
+        self.chance = chance
+        self.log = PartitionLog(TopicId(20), 0)
+        self.index = KeyIndex(self.log, MemoryFiles(lambda _: None), 0)
+        self.index.priorities = chance.choice((1, 3))
+        self.dispatch = ControlledDispatcher(self.index, Settled(), self)
+        self.workers = Worker(), Worker()
+        self.messages: list[tuple[bytes | None, int]] = []
+        self.now_ms = 1
+
+    def steady_ms(self) -> int:
+        return self.now_ms
+
+    wall_ms = steady_ms
+
+    def schedule(self) -> None: ...
+
+    def fail(self, error: Exception) -> None:
+        raise error
+
+    def record(self, settlement: Settlement) -> None:
+        self.dispatch.settled = settle(self.dispatch.settled, settlement, self.log.end)
+
+    def change(self, change: ControlChange) -> None:
+        settled = self.dispatch.settled
+        self.dispatch.settled = settled._replace(controls=changed_controls(settled.controls, change))
+
+    def in_flight(self) -> list[Offset]:
+        return [offset for worker in self.workers for offset in worker.out]
+
+    def publish(self) -> None:
+        key, priority = self.chance.choice(KEYS), self.chance.randrange(self.index.priorities)
+        name = KEYLESS if key is None else self.index.hash_of(key)
+        self.index.tail.add([self.log.end], [with_priority(name, priority) if self.index.priorities > 1 else name])
+        self.messages.append((key, priority))
+        self.index.tail.end = self.log.end = Offset(self.log.end + 1)
+
+    def take(self) -> None:
+        while self.dispatch.scan():
+            pass
+        before, settled = self.in_flight(), self.dispatch.settled
+        taken, controls = self.dispatch.take(self.chance.choice(self.workers), 5), settled.controls
+        running = Counter(self.messages[offset][0] for offset in (*before, *taken))
+        assert not taken or running.total() <= (controls.concurrency or running.total())
+        for offset in taken:
+            key, tried = self.messages[offset][0], settled.tries.get(offset)
+            assert not any((offset in before, settled.has(offset), key in controls.paused_keys))
+            assert tried is None or tried.not_before_ms <= self.now_ms
+            if key is not None and controls.key_concurrency > 1:
+                assert running[key] <= controls.key_concurrency
+            elif key is not None:
+                assert key not in [self.messages[one][0] for one in before]
+                earlier = [one for one in settled.open_in(0, offset) if self.messages[one] == self.messages[offset]]
+                assert set(earlier) <= set(taken)
+
+    def acknowledge(self) -> None:
+        for offset in self.in_flight()[: self.chance.randrange(4)]:
+            self.record(Settlement(((offset, offset + 1),)))
+            self.dispatch.done([offset])
+
+    def retry(self) -> None:
+        for offset in self.in_flight()[:1]:
+            until_ms = self.now_ms + self.chance.choice((0, 300, 2_000))
+            self.record(Settlement(tries=((offset, until_ms, 1),)))
+            self.dispatch.failed(offset, until_ms)
+
+    def give_back(self) -> None:
+        self.dispatch.give_back(self.chance.choice(self.workers), locked=False)
+
+    def rescan(self) -> None:
+        self.dispatch.rescan(Offset(self.chance.randrange(self.log.end + 1)))
+
+    def control(self) -> None:
+        choice = self.chance.choice
+        self.change(choice((
+            ControlChange(key_concurrency=choice((1, 3))),
+            ControlChange(concurrency=choice((0, 4))),
+            ControlChange(paused=choice((False, True)), key=b"a"),
+        )))  # fmt: skip
+
+    def wait(self) -> None:
+        self.now_ms += 100
+        self.dispatch.step()
+
+
+@pytest.mark.parametrize("seed", range(60))
+def test_limits_hold_and_nothing_is_left(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(dispatcher, "UNPACKED_MIN", seed % 2 * 500)
+    model = Model(random.Random(seed))
+    model.change(ControlChange(key_rate=model.chance.choice(("", "10/s"))))
+    usual = [model.publish, model.take, model.acknowledge, model.retry, model.wait]
+    for step in model.chance.choices([*usual * 8, model.give_back, model.rescan, model.control, model.control], k=400):
+        step()
+    model.change(ControlChange(paused=False, key=b"a"))
+    for _ in range(300):
+        model.wait()
+        model.take()
+        model.acknowledge()
+    assert model.dispatch.settled.floor == model.log.end
+
+
+def test_the_state_of_key_rates_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(rates, "KEYS_MAX", 5)
+    limits = rates.KeyRateLimits(1_000)
+    for key in range(20):
+        limit = limits.of(key, 0)
+        limit.charge(limit.allowance(0))
+    assert len(limits) == 5
+    assert [limits.of(key, 1).allowance(1) for key in (19, 0)] == [0, 1]
+
+
+def test_partitions_share_a_rate_by_their_backlogs() -> None:
+    assert shares_of({}, 2, 100) == [0.5, 0.5]
+    assert shares_of({0: 5_000, 1: 100}, 3, 100) == [0.5, 0.5, 1 / 3]
+    assert shares_of({0: 5_000, 1: 25}, 2, 100) == [0.8, 0.2]
