@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from corgi.base.batch import parse_header
-from corgi.base.command import Buffer
+from corgi.base.command import Buffer, CommandKind, decode_data, iter_commands
 from corgi.base.ids import GroupId, Offset, Slot, TopicId
 from corgi.base.records import read_batch
 from corgi.state.settings import UNLIMITED, cleanup_groups, has_queues, retention
@@ -53,6 +53,8 @@ class QueueLedger:
 
     def __init__(self, violate: Callable[[str, str], None]) -> None:
         self.partitions: defaultdict[tuple[TopicId, int], PartitionRecord] = defaultdict(PartitionRecord)
+        self.closed_with: set[bytes] = set()  # messages in the Paxos value that also deleted their partition
+        self._open: dict[GroupId, set[tuple[TopicId, int]]] = {}
         self._violate = violate
         self._applied: dict[GroupId, Slot] = {}
 
@@ -61,9 +63,14 @@ class QueueLedger:
         if slot <= self._applied.get(machine.group, 0):
             return
         self._applied[machine.group] = slot
+        opened = self._open.setdefault(machine.group, set())
+        if closed := opened - machine.partitions.keys():
+            opened -= closed
+            self._read_closing(closed, value)
         for key, log in machine.partitions.items():
             if not has_queues(log.config):
                 continue
+            opened.add(key)
             record = self.partitions[key]
             before, record.settled = record.settled, dict(machine.settled.by_partition.get(key, {}))
             for group, one in record.settled.items():
@@ -79,6 +86,14 @@ class QueueLedger:
                     for offset in deleted
                 )
                 self._check_deleted(log, deleted, (before, record.settled))
+
+    def _read_closing(self, closed: set[tuple[TopicId, int]], value: Buffer) -> None:
+        """Record the appends to partitions that no longer exist, so that their index cannot show them."""
+        for command in iter_commands(value):
+            appends = decode_data(command.body, command.body_at).appends if command.kind == CommandKind.DATA else ()
+            for topic, partition, at, length in appends:
+                if (topic, partition) in closed:
+                    self.closed_with.update(one.value or b"" for one in read_batch(bytes(value[at : at + length])))
 
     def _read(self, record: PartitionRecord, log: PartitionLog, slot: Slot, value: Buffer) -> set[int]:
         """Record the batches that this value appended or rewrote. Return the offsets that it deleted."""

@@ -225,6 +225,7 @@ class QueueTopic(QueueContext):
         history.handled = [one for one, topic in zip(history.handled, topics, strict=True) if topic == self.topic]
         history.settled = history.settled_in.get(self.topic, {})
         deleted = {value for (*_, value), topic in stored.items() if topic != self.topic}
+        deleted |= self._ledger.closed_with - {value for *_, value in stored}
         history.sends = [send for send in history.sends if deleted.isdisjoint(send.values)]
         for send in history.sends:
             if send.producer == "delayed" and send.status == OK and send.invoked < self._created_at:
