@@ -30,6 +30,7 @@ LONG = (
     "test_measurements",
     "test_warm_cluster",
     "test_other_platforms",
+    "test_address_changes",
     "test_sqlalchemy",
     "test_jobs",
     "test_celery",

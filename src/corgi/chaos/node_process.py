@@ -28,6 +28,7 @@ from corgi.chaos.namespace import enter
 from corgi.runtime import drive, preparer
 from corgi.runtime.clock import MonotonicClock
 from corgi.runtime.disk import DiskOptions
+from corgi.runtime.peers import Peers
 from corgi.runtime.segments import make_segment
 from corgi.runtime.syncer import Done, Syncer, Written, best_syncer
 from corgi.server.assemble import Mode
@@ -125,6 +126,7 @@ def main(arguments: list[str]) -> int:
         mock.patch.object(preparer, "make_segment", faults.make_segment),
         mock.patch.object(drive, "MonotonicClock", partial(WrongClock, faults)),
     ):
+        Peers.follows_moves = False  # a node's real address would bypass the proxies
         return run_node(settings, mode, software="corgi chaos", on_ready=_ready, stop_with_stdin=True, disk=disk)
 
 

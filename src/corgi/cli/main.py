@@ -42,6 +42,7 @@ COMMANDS = {
     "cluster": ("corgi.cli.cluster:app", "Create a cluster; manage TLS, replica moves and the feature level."),
     "backup": ("corgi.cli.backup:app", "Take, list, verify, prune and restore backups."),
     "status": ("corgi.cli.status:status", "Show the health of the nodes and Paxos groups."),
+    "support-bundle": ("corgi.cli.support_bundle:support_bundle", "Collect diagnostics for a bug report."),
     "bench": ("corgi.cli.bench.commands:app", "Measure throughput, latency, failover and memory."),
     "sim": ("corgi.cli.sim:sim", "Run clusters in the deterministic simulator."),
     "chaos": ("corgi.cli.chaos:chaos", "Inject faults into a local cluster and verify the client history."),
@@ -203,7 +204,7 @@ def _unknown_command(word: str) -> CorgiError:
 
 def _print_help(stream: TextIO) -> int:
     """Print the top-level help without importing cyclopts or rich, which keeps it fast."""
-    commands = "\n".join(f"  {name:<11} {summary}" for name, (_, summary) in COMMANDS.items())
+    commands = "\n".join(f"  {name:<14} {summary}" for name, (_, summary) in COMMANDS.items())
     stream.write(_ABOUT.format(commands=commands, options=connection_options.HELP) + "\n")
     return Exit.OK if stream is sys.stdout else Exit.USAGE
 

@@ -82,7 +82,7 @@ def server(
     label
         With --join or --processes: the failure domain (machine, rack or zone), used to spread replicas.
     advertise
-        With --join: the HOST:PORT at which others reach this node. Default: --listen.
+        For a node that joins or has joined: the HOST:PORT at which others reach it. Default: --listen.
     processes
         Run this many node processes, on consecutive ports and in subfolders of --data.
         They share one label, by default the host name.
@@ -144,12 +144,13 @@ def _settings(values: dict[str, Any], entry: Entry, check_only: bool) -> ServerC
     """Return the configuration of a single node, after joining the cluster if --join was given."""
     from corgi.server.config import check
     from corgi.server.joining import check_newcomer, join, remembered
+    from corgi.server.relocation import relocated
 
     if entry.seed is not None:
         if check_only and remembered(values) == values:
             return check_newcomer(values, entry.label, entry.advertise)
         join(values, entry.seed, entry.word, entry.label, entry.advertise)
-    return check(remembered(values))
+    return check(relocated(values, entry.advertise, save=not check_only))
 
 
 def _checked(settings: ServerConfig, output: str, *, joins: bool) -> int:

@@ -17,6 +17,7 @@ from corgi.client.connection import Connection
 from corgi.client.core.client import Client
 from corgi.client.core.links import Address
 from corgi.client.core.options import ClientOptions
+from corgi.client.dialing import Connector
 from corgi.client.faults import error_of, guarded
 from corgi.client.unobserved import UnobservedFailures
 from corgi.wire.receiver import Scratch
@@ -72,6 +73,7 @@ class Shell:
         self.process_name = name.encode(errors="replace").decode()  # a host name may contain any bytes
         self.dirty: dict[Connection, None] = {}  # links with pending output
         self._connections: dict[Connection, None] = {}
+        self._connector = Connector()
         self._dials: set[asyncio.Task[None]] = set()
         self._scratch = Scratch()
         self._timer: asyncio.TimerHandle | None = None
@@ -225,8 +227,9 @@ class Shell:
         try:
             protocol = self._encrypt(connection, address.host)
             async with asyncio.timeout(self.options.connect_timeout_s):
+                sock = await self._connector.connect(address.host, address.port)
                 try:
-                    await self.loop.create_connection(lambda: protocol, address.host, address.port)
+                    await self.loop.create_connection(lambda: protocol, sock=sock)
                 except asyncio.CancelledError:
                     if connection in self._connections:
                         connection.abandon()

@@ -513,6 +513,7 @@ class PeerHello(PeerMessage, frozen=True, array_like=True, gc=False):
     purpose: str
     groups: int
     memory_groups: int = 0
+    target: int = 0  # the node that the sender dialled, or 0; older releases ignore it
 
 
 class Knock(PeerMessage, frozen=True, array_like=True, gc=False):

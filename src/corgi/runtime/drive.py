@@ -373,6 +373,7 @@ class Driver:
         )  # fmt: skip
         self.node.identity.recovered = self._recovered
         self.node.levels.note = self._level_noted
+        self.node.roster.located = lambda peer, address: self.peers.learn_address(peer, "record", address)
         self.node.roster.met = self.peers.add_peer
         self.node.roster.gone = self.peers.forget
         self.peers.knocked = lambda peer, address: self._deliver(self.node.roster.knocked, peer, address)

@@ -16,7 +16,7 @@ PURPOSES = (DATA, BEAT)  # the two links to each peer
 KNOCK = "knock"  # a connection that only asks to be dialled
 
 
-def make_hello(options: NodeOptions, purpose: str, level: Level = levels.FIRST) -> PeerHello:
+def make_hello(options: NodeOptions, purpose: str, level: Level = levels.FIRST, *, target: int = 0) -> PeerHello:
     """Return this node's first frame on a connection for ``purpose``, at feature level ``level``."""
     return PeerHello(
         levels.PEER_VERSIONS[level],
@@ -28,6 +28,7 @@ def make_hello(options: NodeOptions, purpose: str, level: Level = levels.FIRST) 
         purpose,
         options.groups,
         options.memory_groups,
+        target,
     )
 
 
@@ -53,6 +54,8 @@ def check_hello(
         )
     if hello.node == options.node:
         raise _misconfigured(f"node {options.node} has connected to itself, or a second node has its id")
+    if hello.target not in (0, options.node):
+        raise _misconfigured(f"the address of node {hello.target} is answered by node {options.node}")
     newer = hello.purpose == KNOCK and options.node < hello.node < 2**16  # it may have joined while this node was down
     if hello.node not in options.members and not newer:
         raise _misconfigured(f"node {hello.node} is not a member known to node {options.node}")

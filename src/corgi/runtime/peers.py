@@ -15,6 +15,9 @@ when it joined. A second process with the same node id is detected as follows:
 On a TLS connection, each side's certificate must have the name that is bound to its node id. The dialling side checks
 that before it sends anything.
 
+A node may move. Its configured address, its address in `__meta` and the one from its last knock are tried in turn. A
+PeerHello names the node that it is meant for, so one that reaches another member cannot replace that member's link.
+
 Nothing is buffered for a disconnected node. Senders bound the data queued on a link by waiting for acknowledgements
 (``paxos.followers``, ``broker.replication.outgoing``). A node that reads nothing for several seconds is disconnected.
 """
@@ -41,6 +44,7 @@ from corgi.base.limits import FRAME_BYTES_MAX, MIB
 from corgi.base.ports import Message
 from corgi.broker.membership.node_names import NodeNames
 from corgi.broker.options import NodeOptions
+from corgi.client.dialing import Connector
 from corgi.paxos.messages import PEER_TYPES, Gossip, Heartbeat, Knock, PeerHello, PeerMessage
 from corgi.runtime.connection import FrameConnection
 from corgi.runtime.handshake import DATA, KNOCK, PURPOSES, check_hello, make_hello, same_process
@@ -146,6 +150,7 @@ class PeerEnd:
                 self._message(message, frame.payload)
             elif type(message) is Knock and self.hello is not None and self.purpose == KNOCK:
                 self._peers.knocked(self.hello.node, (message.host, message.port))
+                self._peers.learn_address(self.hello.node, KNOCK, (message.host, message.port))
                 self.connection.abort()
             elif type(message) is PeerHello and self.hello is None:
                 self._greet(message)
@@ -270,6 +275,8 @@ class PeerEnd:
 class Peers:
     """All peer links of a node. ``start`` begins dialling, and ``accept`` takes over inbound connections."""
 
+    follows_moves = True  # False where links must stay on the configured routes, such as fault-injecting proxies
+
     def __init__(
         self,
         events: PeerEvents,
@@ -288,6 +295,9 @@ class Peers:
         self._turn = turn
         self._scratch = scratch
         self._addresses: dict[NodeId, tuple[str, int]] = {}
+        self._learned: dict[NodeId, dict[str, tuple[str, int]]] = {}  # further addresses, by their source
+        self._worked: dict[NodeId, tuple[str, int]] = {}  # where each node last completed a handshake
+        self._connector = Connector()
         self._begun = False
         self._data: dict[NodeId, PeerEnd] = {}
         self._beat: dict[NodeId, PeerEnd] = {}
@@ -318,6 +328,11 @@ class Peers:
         self.options = replace(self.options, members=tuple(sorted({*self.options.members, peer})))
         if self._begun:
             self._start_dialling(peer)
+
+    def learn_address(self, peer: NodeId, source: str, address: tuple[str, int]) -> None:
+        """Note another address at which a node may be. It replaces the last one from the same source."""
+        if self.follows_moves:
+            self._learned.setdefault(peer, {})[source] = address
 
     def forget(self, peer: NodeId) -> None:
         """Drop a node that was removed from the cluster."""
@@ -481,12 +496,11 @@ class Peers:
         """Keep one connection to ``peer`` open, redialling indefinitely."""
         delay = FIRST_RETRY_S
         while True:
-            end = PeerEnd(self, FrameConnection(self._turn, self._scratch, OUTPUT_MAX), peer, purpose)
-            refusal = await self._connect(end)
-            if refusal is None:
+            end = await self._reach(peer, purpose)
+            if isinstance(end, PeerEnd):
                 await asyncio.shield(end.lost)  # close() cancels this task, but must not cancel the future
                 delay = FIRST_RETRY_S
-            elif refusal.code != "unreachable":
+            elif end.code != "unreachable":
                 delay = REFUSED_RETRY_S
             await asyncio.sleep(delay * (0.5 + self._random.random()))
             delay = min(delay * 2, RETRY_MAX_S)
@@ -501,26 +515,44 @@ class Peers:
                 self._dialling[peer] = [asyncio.create_task(self._knock(peer), name=f"corgi knock {peer}")]
 
     async def _knock(self, peer: NodeId) -> None:
-        end = PeerEnd(self, FrameConnection(self._turn, self._scratch, OUTPUT_MAX), peer, KNOCK)
-        if await self._connect(end) is None:
+        end = await self._reach(peer, KNOCK)
+        if isinstance(end, PeerEnd):
             end.put(Knock(*self._addresses[self.options.node]))
             await asyncio.wait([end.lost], timeout=CONNECT_S)
             end.connection.abort()
         del self._dialling[peer]
 
-    async def _connect(self, end: PeerEnd) -> CorgiError | None:
+    async def _reach(self, peer: NodeId, purpose: str) -> PeerEnd | CorgiError:
+        """Try each address of a node. Return the link, or "unreachable" unless every address refused the handshake."""
+        known = dict.fromkeys([self._addresses[peer], *self._learned.get(peer, {}).values()])
+        errors = []
+        for address in sorted(known, key=lambda one: one != self._worked.get(peer)):
+            tried = 0
+            while tried < self._connector.alternatives(*address):
+                tried += 1
+                end = PeerEnd(self, FrameConnection(self._turn, self._scratch, OUTPUT_MAX), peer, purpose)
+                if (error := await self._connect(end, address)) is None:
+                    self._worked[peer] = address
+                    return end
+                errors.append(error)
+                if error.code == "unreachable":
+                    break
+        return min(errors, key=lambda error: error.code != "unreachable", default=CorgiError("unreachable"))
+
+    async def _connect(self, end: PeerEnd, address: tuple[str, int]) -> CorgiError | None:
         """Connect and perform the handshake. Return None on success, else the error."""
         assert end.peer is not None
         assert end.purpose is not None
         connection = end.connection
-        host, port = self._addresses[end.peer]
+        host, port = address
         self._own(connection, end)
         protocol = self.tls.dial(connection, end.secured, end.tls_failed)
         try:
             async with asyncio.timeout(CONNECT_S):
-                await self._turn.loop.create_connection(lambda: protocol, host, port)
+                sock = await self._connector.connect(host, port)
+                await self._turn.loop.create_connection(lambda: protocol, sock=sock)
                 self._ends.add(end)
-                end.put(make_hello(self.options, end.purpose, self.level))
+                end.put(make_hello(self.options, end.purpose, self.level, target=end.peer))
                 return await end.greeted
         except (OSError, TimeoutError, UnicodeError) as error:  # UnicodeError: an invalid DNS name
             connection.abort()

@@ -32,9 +32,10 @@ from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, parse_address
 from corgi.server.assemble import Loss, Mode
 from corgi.server.child import ChildSpec, Report
 from corgi.server.config import ServerConfig, check
-from corgi.server.joining import Entry, check_newcomer, join, own_member, remembered
+from corgi.server.joining import Entry, check_newcomer, join, own_member
 from corgi.server.kafka_listeners import parse_listeners
 from corgi.server.notify import Notifier, without_notifications
+from corgi.server.relocation import relocated
 from corgi.server.run import KILL_AFTER_S, Ready
 
 PROCESSES_MAX = 64
@@ -74,7 +75,7 @@ class Machine:
         """Return a process's configuration. One that has yet to join is configured as the only member."""
         values = self._own(index)
         if joined(self.folder(index)) is not None:
-            return check(remembered(values))
+            return check(relocated(values, _shifted(self._advertise, index, "--advertise")))
         if index or (self.entry.seed is not None and not self.is_node(index)):
             return check_newcomer(values, self._label, _shifted(self._advertise, index, "--advertise"))
         node = self._values.get("node", 1)

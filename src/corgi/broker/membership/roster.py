@@ -48,6 +48,7 @@ class Roster:
         self._peer_lost = peer_lost
         self._seen = ctx.meta.nodes.view
         self.met: Callable[[NodeId, tuple[str, int]], None] = lambda *_: None
+        self.located: Callable[[NodeId, tuple[str, int]], None] = lambda *_: None  # a node's recorded address
         self.gone: Callable[[NodeId], None] = lambda _: None
         self.note_founders: Callable[[tuple[NodeId, ...]], None] = lambda _: None  # writes the folder durably
 
@@ -136,6 +137,7 @@ class Roster:
             labels={node: record.label for node, record in view.nodes.items()},
         )
         for node in members:
+            self.located(node, (view.nodes[node].host, view.nodes[node].port))
             if node not in options.members and node != options.node:
                 self._add_peer(node, (view.nodes[node].host, view.nodes[node].port))
         for node in list(self._detector.peers):

@@ -98,6 +98,9 @@ class Peers:
                 self._compare(peer)
             link.close()
             return False
+        if peer is not None and peer.node != hello.node and self._routing.addresses.get(peer.node) == address:
+            peer.dial_at = self._clock.now() + peer.backoff.next()  # a stale DNS answer: keep looking for its node
+            peer = None
         if peer is not None:
             peer.node = hello.node
         if self._closed or hello.node in self._routing.links:

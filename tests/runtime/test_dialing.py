@@ -1,0 +1,70 @@
+"""Clients cope with the DNS answers of a headless service. The resolver is a mock."""
+
+import asyncio
+import socket
+import threading
+from typing import Any
+
+import pytest
+
+from corgi.client import dialing
+from corgi.client.dialing import Connector
+from corgi.server.ports import reserve_free
+
+
+class Resolver:
+    """Answers the name "nodes" with loopback ``ports``, once ``released`` is set."""
+
+    def __init__(self) -> None:
+        self.ports: list[int] = []
+        self.released = threading.Event()
+        self.released.set()
+        self._numeric = socket.getaddrinfo
+
+    def __call__(self, host: str, port: int, *arguments: Any, **named: Any) -> Any:
+        if host != "nodes":
+            return self._numeric(host, port, type=socket.SOCK_STREAM, flags=socket.AI_NUMERICHOST)
+        self.released.wait(30)
+        if not self.ports:
+            raise socket.gaierror(socket.EAI_NONAME, "Name or service not known")
+        mapped = [(socket.AF_INET6, socket.SOCK_STREAM, 6, "", ("::ffff:127.0.0.1", self.ports[0], 0, 0))]
+        return mapped + [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", one)) for one in self.ports]
+
+
+@pytest.fixture
+def resolver(monkeypatch: pytest.MonkeyPatch) -> Resolver:
+    monkeypatch.setattr(socket, "getaddrinfo", mock := Resolver())
+    monkeypatch.setattr(dialing, "FRESH_S", -1.0)
+    return mock
+
+
+async def reached(connector: Connector) -> int:
+    with await connector.connect("nodes", 1) as sock:
+        return int(sock.getpeername()[1])
+
+
+async def test_every_live_address_gets_its_turn_and_survives_a_failed_lookup(resolver: Resolver) -> None:
+    connector = Connector()
+    with pytest.raises(socket.gaierror):
+        await reached(connector)
+    with (
+        reserve_free(1) as stale,
+        socket.create_server(("127.0.0.1", 0)) as a,
+        socket.create_server(("127.0.0.1", 0)) as b,
+    ):
+        live = {a.getsockname()[1], b.getsockname()[1]}
+        resolver.ports = [*stale.ports, *live]
+        assert {await reached(connector), await reached(connector)} == live
+        resolver.ports = []
+        assert await reached(connector) in live
+
+
+async def test_a_lookup_slower_than_the_timeout_blocks_nothing_and_is_still_used(resolver: Resolver) -> None:
+    connector = Connector()
+    with socket.create_server(("127.0.0.1", 0)) as server:
+        resolver.ports = [server.getsockname()[1]]
+        resolver.released.clear()
+        with pytest.raises(TimeoutError):
+            await asyncio.wait_for(reached(connector), 0.01)
+        resolver.released.set()
+        assert await reached(connector) == resolver.ports[0]
