@@ -34,6 +34,8 @@ def dev(
     dir: Path | None = None,
     port: int | None = None,
     kafka_port: int | None = None,
+    console_port: int | None = None,
+    demo: Annotated[bool, Parameter(negative=())] = False,
     groups: int = 8,
     suspicion_ms: int = 150,
     output: OutputOption = "table",
@@ -41,12 +43,16 @@ def dev(
     """Run a local cluster in the foreground, until Ctrl-C.
 
     Each node is a separate process on the loopback interface. A node that exits
-    is reported, but not restarted.
+    is reported, but not restarted. The web console and the HTTP API are served
+    too.
 
     Examples:
 
     corgi dev
     corgi dev --nodes 1 --port 0
+
+    # Explore the console with sample traffic
+    corgi dev --demo
 
     # Keep the data between runs
     corgi dev --dir ./cluster
@@ -55,8 +61,8 @@ def dev(
     corgi dev --dir ./cluster --nodes 5
 
     JSON, one line when the cluster is ready: {"native": "host:port,…", "kafka":
-    "host:port,…", "cluster", "nodes": [{"id", "pid", "native", "kafka", "dir",
-    "log"}]}
+    "host:port,…", "console": "http://host:port", "cluster", "nodes": [{"id",
+    "pid", "native", "kafka", "dir", "log"}]}
 
     Parameters
     ----------
@@ -70,11 +76,16 @@ def dev(
         The first node's port; the others use the following ports. 0 picks free ports. Default: 7450 if it is free.
     kafka_port
         Like --port, for Kafka clients. Default: 9092 if it is free.
+    console_port
+        The console's port. Default: 7480, or a free port with --port 0. If it is taken, a free port is used.
+    demo
+        Run sample producers and consumers, with failures, delays and a hot queue, in topics named shop.*.
     groups
         The number of Paxos groups.
     suspicion_ms
         How long a node may be silent before the others suspect that it has failed.
     """
+    from corgi.cli.dev_console import console
     from corgi.server.local import LocalOptions, stored
 
     with _folder(dir) as folder, _stop_signals() as stop:
@@ -102,11 +113,12 @@ def dev(
             return Exit.OK
         try:
             stop.awaited = True
-            if output == "json":
-                print_json(cluster.describe())
-            else:
-                _welcome(cluster, kept=dir is not None)
-            return _watch(cluster, stop)
+            with console(cluster.native, 0 if console_port is None and port == 0 else console_port, demo=demo) as url:
+                if output == "json":
+                    print_json({**cluster.describe(), "console": url})
+                else:
+                    _welcome(cluster, url, kept=dir is not None)
+                return _watch(cluster, stop)
         finally:
             cluster.stop(grace_s=3.0 if dir is not None else 0.0)
 
@@ -156,7 +168,7 @@ def _watch(cluster: LocalCluster, stop: threading.Event) -> int:
     return Exit.OK
 
 
-def _welcome(cluster: LocalCluster, *, kept: bool) -> None:
+def _welcome(cluster: LocalCluster, console_url: str, *, kept: bool) -> None:
     """Print the node table and first steps to stderr."""
     from rich.panel import Panel
     from rich.table import Table
@@ -169,6 +181,7 @@ def _welcome(cluster: LocalCluster, *, kept: bool) -> None:
     console = stderr_console()
     console.print(Panel(table, title="[bold]Corgi[/] is up", title_align="left", expand=False))
     there = "" if cluster.nodes[0].port == NATIVE_PORT else f" --cluster {cluster.native}"
+    say(f"Console: {console_url}")
     say("Try, in another terminal:")
     say(f"  corgi topic create hello --partitions 4{there}")
     say(f"  corgi sub hello --start earliest{there}")

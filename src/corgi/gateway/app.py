@@ -16,6 +16,7 @@ from litestar.types import ControllerRouterHandler, Scope
 from corgi.client.corgi import Corgi
 from corgi.gateway.api.routes import api_router
 from corgi.gateway.bodies import GatewayRequest
+from corgi.gateway.console.routes import Console
 from corgi.gateway.context import Gateway, gateway_of
 from corgi.gateway.limits import BODY_BYTES_MAX
 from corgi.gateway.problems import problem_response
@@ -32,6 +33,9 @@ def create_app(gateway: Gateway) -> Litestar:
 
     handlers: list[ControllerRouterHandler] = [livez, api_router(), openapi]
     lifespans: list[Any] = [_maintained(gateway)]  # they are left in reverse order, so the pool closes last
+    console = Console(gateway)
+    handlers.append(console.router())
+    lifespans.append(console.monitors.sampling())
     return Litestar(
         handlers,
         lifespan=lifespans,

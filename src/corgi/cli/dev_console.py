@@ -1,0 +1,83 @@
+"""The console and the demo traffic of ``corgi dev``, in a background thread.
+
+The port is bound at once, so that its address can be printed. The web framework is imported only when the first
+browser connects, so a cluster that nobody looks at starts as fast and stays as idle as one without a console.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import socket
+import threading
+from collections.abc import Iterator
+
+from corgi.base.errors import CorgiError
+from corgi.cli.terminal import say
+from corgi.gateway.options import GATEWAY_PORT, GatewayOptions
+from corgi.server.address import LOOPBACK
+
+STOP_S = 3.0
+
+
+@contextlib.contextmanager
+def console(servers: str, port: int | None, *, demo: bool) -> Iterator[str]:
+    """Serve the console until the block ends, and yield its address. If ``port`` is taken, a free one is used."""
+    with _listen(GATEWAY_PORT if port is None else port) as listener:
+        loop = asyncio.new_event_loop()
+        task = loop.create_task(_serve(servers, listener, demo=demo))
+
+        def run() -> None:
+            with contextlib.suppress(asyncio.CancelledError):
+                loop.run_until_complete(task)
+            loop.run_until_complete(loop.shutdown_asyncgens())
+
+        thread = threading.Thread(target=run, name="corgi-console", daemon=True)
+        address = f"http://{LOOPBACK}:{listener.getsockname()[1]}"
+        thread.start()
+        try:
+            yield address
+        finally:
+            loop.call_soon_threadsafe(task.cancel)
+            thread.join(STOP_S)
+            if not thread.is_alive():
+                loop.close()
+
+
+def _listen(port: int) -> socket.socket:
+    try:
+        return socket.create_server((LOOPBACK, port))
+    except (OSError, OverflowError):
+        say(f"port {port} is not available for the console: a free port is used instead")
+        return socket.create_server((LOOPBACK, 0))
+
+
+async def _open_overview(port: int) -> None:
+    """Request the first page, which starts the sampling, so that the charts have a history when the user arrives."""
+    reader, writer = await asyncio.open_connection(LOOPBACK, port)
+    with contextlib.closing(writer):
+        writer.write(b"GET / HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n\r\n")
+        await reader.read()
+
+
+async def _serve(servers: str, listener: socket.socket, *, demo: bool) -> None:
+    if not demo:
+        loop, connected = asyncio.get_running_loop(), asyncio.Event()
+        loop.add_reader(listener, connected.set)
+        try:
+            await connected.wait()
+        finally:
+            loop.remove_reader(listener)
+    from corgi.gateway.serving import serve
+
+    listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+    async with serve(GatewayOptions(servers), sock=listener) as running:
+        if demo:
+            from corgi.cli.demo_traffic import run_demo
+
+            await _open_overview(running.port)
+            try:
+                await run_demo(servers)
+            except CorgiError as error:
+                say(f"the demo traffic could not start: {error.message}")
+        await asyncio.Event().wait()

@@ -1,0 +1,84 @@
+"""Formatting of numbers, times and untrusted text for pages."""
+
+from __future__ import annotations
+
+import time
+from urllib.parse import quote, urlencode
+
+from corgi.client.arguments import as_datetime
+
+MISSING = "–"
+
+
+def number(value: float | None) -> str:
+    """Format a count: "1,204"."""
+    return MISSING if value is None else f"{value:,.0f}"
+
+
+def count(value: int, noun: str) -> str:
+    """Format a count with its noun: "1,204 messages"."""
+    return f"{value:,} {noun}{'' if value == 1 else 's'}"
+
+
+def rate(value: float | None) -> str:
+    """Format a rate, with a decimal only if it is small."""
+    return f"{value:.1f}" if value and value < 10 else number(value)
+
+
+def compact(value: float) -> str:
+    """Format an axis label: "2.5k"."""
+    for size, suffix in ((1e9, "G"), (1e6, "M"), (1e3, "k")):
+        if value >= size:
+            return f"{value / size:.3g}{suffix}"
+    return f"{value:.3g}"
+
+
+def duration(seconds: float) -> str:
+    """Format a duration in at most two units: "40 ms", "3.2 s", "4 min 10 s"."""
+    if seconds < 1:
+        return f"{seconds * 1000:.0f} ms" if seconds > 0 else "0 s"
+    if seconds < 60:
+        return f"{seconds:.1f} s".replace(".0", "") if seconds < 10 else f"{int(seconds)} s"
+    units = ((86_400, "d"), (3_600, "h"), (60, "min"), (1, "s"))
+    (size, name), (small, small_name) = next(units[at : at + 2] for at in range(3) if seconds >= units[at][0])
+    whole, rest = divmod(int(seconds), size)
+    return f"{whole} {name}" + (f" {rest // small} {small_name}" if rest >= small else "")
+
+
+def ago(timestamp_ms: int) -> str:
+    """Format a time relative to now: "12 s ago", "in 3 min"."""
+    seconds = round(time.time() - timestamp_ms / 1000)
+    if not seconds:
+        return "now"
+    text = " ".join(duration(abs(seconds)).split()[:2])
+    return f"{text} ago" if seconds > 0 else f"in {text}"
+
+
+def iso(timestamp_ms: int) -> str:
+    """Format a time in UTC, with milliseconds."""
+    return as_datetime(timestamp_ms).isoformat(timespec="milliseconds").replace("+00:00", "Z")
+
+
+def text_of(data: bytes | None, limit: int = 200) -> str:
+    """Decode the start of a key or header. Bytes that are not UTF-8 are shown as escapes."""
+    data = data or b""
+    text = data[: 4 * limit].decode(errors="backslashreplace")
+    return text if len(text) <= limit and len(data) <= 4 * limit else text[:limit] + "…"
+
+
+def visible(text: str) -> str:
+    """Escape control characters, lone surrogates and direction overrides, which could disguise a text."""
+    if text.isprintable():
+        return text
+    return "".join([c if c.isprintable() or c in "\n\t" else ascii(c)[1:-1] for c in text])
+
+
+def url(path: str, /, **query: object) -> str:
+    """Build a link. Names and keys can hold any bytes, so they travel in the query. None is left out."""
+    pairs = {name: value for name, value in query.items() if value is not None}
+    return f"{path}?{urlencode(pairs, quote_via=quote, errors='surrogateescape')}" if pairs else path
+
+
+def message_url(topic: str, partition: int, offset: int) -> str:
+    """Return the address of a message's page."""
+    return url("/message", topic=topic, partition=partition, offset=offset)

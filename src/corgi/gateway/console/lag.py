@@ -1,0 +1,138 @@
+"""A consumer group's lag in seconds, its history, and the diagnosis that the two give."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Mapping
+from typing import NamedTuple
+
+from corgi.base.errors import CorgiError
+from corgi.client.groups import GroupDescription, GroupUnit
+from corgi.client.inspection import Inspector
+from corgi.client.messages import Message, TopicDescription
+from corgi.gateway.console.formats import duration
+from corgi.gateway.console.series import Series, slope
+
+UNITS_MAX = 32  # the partitions with the most lag, whose oldest message is read
+CURRENT_S = 3.0  # commits are periodic, so a smaller lag means nothing
+TREND_S = 30.0
+TREND_MIN_S = 4.0
+STUCK_S = 15.0
+RATE_MIN_S = 1.5
+KEY_BYTES_MAX = 1_024
+READS_MAX = 4  # per partition, to get past transaction markers
+
+
+class Oldest(NamedTuple):
+    """The oldest message that a group has not finished in one partition."""
+
+    topic: str
+    partition: int
+    offset: int
+    timestamp: int
+    key: bytes | None
+
+
+class Trend(NamedTuple):
+    """A diagnosis. ``tone`` is "good", "warn", "bad" or "idle"."""
+
+    label: str
+    tone: str
+    detail: str
+
+
+class GroupLag:
+    """The latest description of a consumer group, and the history of its lag and rates."""
+
+    def __init__(self, description: GroupDescription) -> None:
+        self.description = description
+        self.oldest: list[Oldest] = []  # oldest first
+        self.behind_s = 0.0
+        self.seconds, self.messages, self.incoming, self.finished = Series(), Series(), Series(), Series()
+        self.at = 0.0
+        self._oldest_since = 0.0
+        self._totals: tuple[float, int, int, int] | None = None  # time, partitions, end offsets, lag
+
+    def record(self, at: float, description: GroupDescription, oldest: list[Oldest]) -> None:
+        """Add a sample."""
+        if oldest[:1] != self.oldest[:1]:
+            self._oldest_since = at
+        self.at, self.description, self.oldest = at, description, oldest
+        self.behind_s = max(at - oldest[0].timestamp / 1000, 0.0) if oldest else 0.0
+        self.seconds.add(at, self.behind_s)
+        self.messages.add(at, description.lag)
+        ends = {(unit.topic, unit.partition): unit.end for unit in description.units}
+        before, now = self._totals, (at, len(ends), sum(ends.values()), description.lag)
+        if before is None or before[1] != now[1]:
+            self._totals = now
+        elif (elapsed_s := at - before[0]) >= RATE_MIN_S:
+            self._totals, published = now, now[2] - before[2]
+            self.incoming.add(at, max(published, 0) / elapsed_s)
+            self.finished.add(at, max(published - (now[3] - before[3]), 0) / elapsed_s)
+
+    @property
+    def consumers(self) -> int:
+        """The number of members, or of queue workers."""
+        workers = {name for unit in self.description.units for name in unit.member.split(", ") if name}
+        return len(self.description.members) or len(workers)
+
+    @property
+    def trend(self) -> Trend:
+        """Whether the lag is getting better, and why not."""
+        lag = self.description.lag
+        if not lag or (self.oldest and self.behind_s < CURRENT_S):
+            return Trend("Up to date", "good", "Messages are handled as they arrive.")
+        points = self.messages.since(self.at - TREND_S)
+        moving = any(rate for _, rate in self.finished.since(self.at - STUCK_S))
+        if not self.consumers and not moving:
+            return Trend("No consumers", "bad", "Messages are waiting, and no consumer is running. Start one.")
+        if not points or self.at - points[0][0] < TREND_MIN_S:
+            return Trend("Measuring", "idle", "The trend appears after a few seconds.")
+        if self.oldest and self.at - self._oldest_since >= STUCK_S:
+            if moving:
+                return Trend("Stuck on a key", "warn", "Other messages are handled, but the oldest one is not.")
+            return Trend("Stalled", "bad", "Consumers are connected, but they finish no messages.")
+        growth = slope(points)
+        if abs(growth) * TREND_S < max(lag * 0.1, 2):
+            return Trend("Steady", "idle", "Consumers keep pace, but the backlog is not shrinking.")
+        if growth < 0:
+            return Trend("Catching up", "good", f"At this rate, the backlog is gone in {duration(lag / -growth)}.")
+        return Trend("Falling behind", "warn", f"The backlog grows by {growth:,.1f} messages per second.")
+
+
+async def oldest_messages(
+    inspector: Inspector, group: GroupDescription, topics: Mapping[str, TopicDescription], known: list[Oldest]
+) -> list[Oldest]:
+    """Return the first unfinished message of each lagging partition, oldest first. Reuse those in ``known``."""
+    cached = {one[:3]: one for one in known}
+
+    async def first(unit: GroupUnit) -> Oldest | None:
+        offset = max(unit.checkpoint, unit.start)
+        if (unit.topic, unit.partition, offset) in cached:
+            return cached[unit.topic, unit.partition, offset]
+        found = await _first_message(inspector, topics[unit.topic], unit.partition, offset)
+        if found is None:
+            return None
+        key = found.key if len(found.key or b"") <= KEY_BYTES_MAX else None
+        return Oldest(unit.topic, unit.partition, found.offset, found.timestamp, key)
+
+    late = [u for u in group.units if u.lag and u.topic in topics and u.partition < len(topics[u.topic].partitions)]
+    late.sort(key=lambda unit: -unit.lag)
+    found = await asyncio.gather(*map(first, late[:UNITS_MAX]))
+    return sorted({one for one in found if one is not None}, key=lambda one: (one.timestamp, one[:3]))
+
+
+async def _first_message(
+    inspector: Inspector, topic: TopicDescription, partition: int, offset: int
+) -> Message[bytes] | None:
+    for _ in range(READS_MAX):
+        try:
+            piece = await inspector.read(topic, partition, offset)
+        except CorgiError as error:
+            if error.retryable:
+                raise
+            return None  # deleted meanwhile, or the caller may not read the topic
+        if piece.messages or piece.onward <= offset:
+            return next(iter(piece.messages), None)
+        offset = piece.onward
+    return None

@@ -1,0 +1,206 @@
+"""An in-memory index of one consumer group's dead letters by error pattern.
+
+Each letter is read once, and takes 16 bytes. Whether it is still unresolved comes from the committed offsets of the
+redrive, so actions of other gateways and of the command line show up without reading anything again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import heapq
+from array import array
+from bisect import bisect_left
+from collections.abc import Collection, Iterable, Sequence
+from hashlib import blake2b
+from itertools import islice
+from typing import NamedTuple
+
+from corgi.base import dead_letters
+from corgi.base.errors import CorgiError
+from corgi.base.limits import KIB
+from corgi.client.consume.error_patterns import error_pattern
+from corgi.client.consume.redrive import Backlog, Letter, error_of
+from corgi.client.corgi import Corgi
+from corgi.client.messages import TopicDescription
+
+PATTERNS_MAX = 100  # further patterns are counted together
+LETTERS_MAX = 2_000_000
+READ_BYTES = 256 * KIB
+OTHER = "other"
+
+
+class Source(NamedTuple):
+    """A topic and a consumer group that has a dead-letter topic for it."""
+
+    topic: str
+    group: str
+
+    @property
+    def dead_topic(self) -> str:
+        """The name of the dead-letter topic."""
+        return dead_letters.dead_topic(self.topic, self.group)
+
+
+class ErrorGroup:
+    """The unresolved letters whose errors have the same pattern."""
+
+    def __init__(self, id_: str, pattern: str, example: str) -> None:
+        self.id, self.pattern, self.example = id_, pattern, example
+        self.partitions: dict[int, tuple[array[int], array[int]]] = {}  # ascending offsets, and their timestamps
+
+    @property
+    def size(self) -> int:
+        """The number of letters."""
+        return sum(len(offsets) for offsets, _ in self.partitions.values())
+
+    @property
+    def span_ms(self) -> tuple[int, int]:
+        """When the messages of the first and last letters were published."""
+        ends = [at for _, times in self.partitions.values() if times for at in (times[0], times[-1])]
+        return min(ends), max(ends)
+
+    def newest(self, skip: int, limit: int) -> list[tuple[int, int]]:
+        """Return the partitions and offsets of a page of letters, newest first."""
+        columns = [_entries(partition, *pair) for partition, pair in self.partitions.items()]
+        return [entry[1:] for entry in islice(heapq.merge(*columns, reverse=True), skip, skip + limit)]
+
+    def holds(self, partition: int, offset: int) -> bool:
+        """Return whether the letter at this position belongs to the group."""
+        offsets = self.partitions[partition][0] if partition in self.partitions else array("q")
+        at = bisect_left(offsets, offset)
+        return at < len(offsets) and offsets[at] == offset
+
+    def retain(self, partition: int, ranges: Sequence[tuple[int, int]]) -> None:
+        """Forget the letters of a partition that are outside of ``ranges``."""
+        offsets, times = self.partitions.get(partition, (array("q"), array("q")))
+        kept = array("q"), array("q")
+        for first, end in ranges:
+            low, high = bisect_left(offsets, first), bisect_left(offsets, end)
+            kept[0].extend(offsets[low:high])
+            kept[1].extend(times[low:high])
+        self.partitions[partition] = kept
+
+
+class LetterIndex:
+    """The index of one source.
+
+    Attributes:
+        unread: The number of unresolved offsets that are not indexed yet.
+        read_to: By partition, the offset below which all letters are indexed.
+        loaded: Whether ``unread`` is known.
+    """
+
+    def __init__(self, source: Source) -> None:
+        self.source = source
+        self.unread = 0
+        self.read_to: dict[int, int] = {}
+        self.loaded = False
+        self._groups: dict[str, ErrorGroup] = {}  # by pattern
+        self._other = ErrorGroup(OTHER, f"Other errors (beyond the first {PATTERNS_MAX} kinds)", "")
+        self._backlog: dict[int, tuple[tuple[int, int], ...]] = {}
+        self._topic_id = 0
+
+    @property
+    def groups(self) -> list[ErrorGroup]:
+        """The groups that have letters, largest first."""
+        return sorted([one for one in (*self._groups.values(), self._other) if one.size], key=lambda one: -one.size)
+
+    @property
+    def size(self) -> int:
+        """The number of indexed letters."""
+        return sum(group.size for group in self.groups)
+
+    async def update(self, mq: Corgi, topic: TopicDescription) -> LetterIndex:
+        """Forget resolved letters and read new ones. The index can be used, and the call cancelled, meanwhile."""
+        backlog = await mq.open_dead_letters(*self.source).backlog()
+        if topic.id != self._topic_id or any(map(self._reopened, backlog)):
+            self._topic_id, self.read_to, self._groups, self._backlog = topic.id, {}, {}, {}
+            self._other.partitions.clear()
+        for partition, ranges in backlog:
+            if self._backlog.get(partition) != ranges:
+                self._backlog[partition] = ranges
+                for group in (*self._groups.values(), self._other):
+                    group.retain(partition, ranges)
+        self._groups = {pattern: group for pattern, group in self._groups.items() if group.size}
+        self._count_unread()
+        self.loaded = True
+        for partition, ranges in backlog[: len(topic.partitions)]:
+            for first, end in ranges:
+                await self._read(mq, topic, partition, first, end)
+        return self
+
+    def _reopened(self, backlog: Backlog) -> bool:
+        """Return whether the bookkeeping group was reset, so that resolved letters count again."""
+        before = self._backlog.get(backlog.partition)
+        if before is None or not backlog.ranges:
+            return False
+        return backlog.ranges[0][0] < (before[0][0] if before else self.read_to.get(backlog.partition, 0))
+
+    async def _read(self, mq: Corgi, topic: TopicDescription, partition: int, first: int, end: int) -> None:
+        while (offset := max(first, self.read_to.get(partition, 0))) < end and self.size < LETTERS_MAX:
+            piece = await mq.open_inspector().read(topic, partition, offset, bytes_max=READ_BYTES)
+            if piece.onward <= offset:
+                return  # an open transaction
+            for letter in piece.messages:
+                if letter.offset < end:
+                    self._add(letter)
+            self.read_to[partition] = min(piece.onward, end)
+            self._count_unread()
+
+    def _add(self, letter: Letter) -> None:
+        error = error_of(letter)
+        pattern = error_pattern(error)
+        group = self._groups.get(pattern)
+        if group is None and len(self._groups) < PATTERNS_MAX:
+            id_ = blake2b(pattern.encode(), digest_size=8).hexdigest()
+            group = self._groups[pattern] = ErrorGroup(id_, pattern, error)
+        columns = (group or self._other).partitions
+        if letter.partition not in columns:
+            columns[letter.partition] = array("q"), array("q")
+        columns[letter.partition][0].append(letter.offset)
+        columns[letter.partition][1].append(letter.timestamp)
+
+    def _count_unread(self) -> None:
+        self.unread = sum(
+            max(end - max(first, self.read_to.get(partition, 0)), 0)
+            for partition, ranges in self._backlog.items()
+            for first, end in ranges
+        )
+
+
+def find_sources(topics: Collection[str], groups: Collection[str]) -> list[Source]:
+    """Return the sources of the dead-letter topics among ``topics``."""
+    found = []
+    for name in topics:
+        at = -1
+        while (at := name.find(".dead", at + 1)) > 0:
+            topic, separator, rest = name[:at], name[at + 5 : at + 6], name[at + 6 :]
+            if topic in topics and separator == "." and rest:
+                found.append(Source(topic, rest))
+            elif topic in topics and separator == "-":  # the group's name is hashed
+                found += [Source(topic, group) for group in groups if dead_letters.dead_topic(topic, group) == name]
+    return sorted(found)
+
+
+async def read_messages(mq: Corgi, topic: TopicDescription, places: Sequence[tuple[int, int]]) -> list[Letter]:
+    """Read messages by partition and offset, each batch once. Deleted ones are left out."""
+    found: dict[tuple[int, int], Letter] = {}
+    wanted = set(places)
+
+    async def read(partition: int) -> None:
+        for offset in sorted(offset for number, offset in wanted if number == partition):
+            if (partition, offset) not in found:
+                try:
+                    piece = await mq.open_inspector().read(topic, partition, offset, bytes_max=32 * KIB)
+                except CorgiError as error:
+                    if error.code != "offset-out-of-range":
+                        raise
+                else:
+                    found.update({(partition, m.offset): m for m in piece.messages if (partition, m.offset) in wanted})
+
+    await asyncio.gather(*map(read, {partition for partition, _ in wanted}))
+    return [found[place] for place in places if place in found]
+
+
+def _entries(partition: int, offsets: array[int], times: array[int]) -> Iterable[tuple[int, int, int]]:
+    return ((at, partition, offset) for at, offset in zip(reversed(times), reversed(offsets), strict=True))

@@ -1,0 +1,258 @@
+"""What the console knows about the cluster, per caller.
+
+The gateway has no rights of its own, so each caller's data is sampled with that caller's credentials and shown to
+nobody else. Sampling starts with the caller's first page, and ends after ``IDLE_S`` without one.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import time
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
+from typing import Any, NamedTuple, TypeVar
+
+from corgi.base.errors import CorgiError
+from corgi.client.consume.redrive import Outcome, Redrive
+from corgi.client.corgi import Corgi
+from corgi.client.groups import GroupSummary
+from corgi.client.health import check_health
+from corgi.client.messages import TopicDescription
+from corgi.gateway.callers import Credentials
+from corgi.gateway.console.feed import Feed
+from corgi.gateway.console.lag import GroupLag, oldest_messages
+from corgi.gateway.console.letter_index import LetterIndex, Source, find_sources
+from corgi.gateway.console.series import FINE_S, Series
+from corgi.gateway.pool import ClientPool
+
+T = TypeVar("T")
+SAMPLE_S = 2.0
+IDLE_S = 3_600.0
+MONITORS_MAX = 16
+GROUPS_MAX = 200  # with a history; any other group is sampled while its page is open
+TOPIC_SERIES_MAX = 200
+SOURCES_MAX = 100
+FEEDS_MAX = 256
+AT_ONCE = 8
+
+
+class TopicTotals(NamedTuple):
+    """The number of stored offsets of a topic, and its messages per second if there are two samples."""
+
+    stored: int
+    rate: float | None
+
+
+class Job(NamedTuple):
+    """An action on dead letters that is running or has ended."""
+
+    verb: str
+    total: int
+    redrive: Redrive
+    task: asyncio.Task[Outcome]
+
+
+class Monitor:
+    """One caller's feeds and histories."""
+
+    def __init__(self, pool: ClientPool, credentials: Credentials) -> None:
+        self.used_at = time.monotonic()
+        self._pool, self._credentials = pool, credentials
+        self.health = self._feed(self._health)
+        self.topics = self._feed(self._topics)
+        self.totals = self._feed(self._totals)
+        self.groups = self._feed(self._groups)
+        self.lags = self._feed(self._lags)
+        self.dead = self._feed(self._dead)
+        self.published, self.finished, self.dead_total = Series(), Series(), Series()
+        self.topic_rates: dict[str, Series] = {}
+        self.node_rates: dict[int, Series] = {}
+        self.group_lags: dict[str, GroupLag] = {}
+        self.jobs: dict[Source, Job] = {}
+        self._indexes: dict[Source, tuple[LetterIndex, Feed[LetterIndex]]] = {}
+        self._ends: tuple[float, dict[int, tuple[int, int]]] = (0.0, {})
+        self._requests: dict[int, tuple[float, float]] = {}  # by node: the time and its request counter
+        self._on_demand: dict[Hashable, Feed[Any]] = {}
+
+    def lease(self) -> contextlib.AbstractAsyncContextManager[Corgi]:
+        """Borrow the caller's client for work that outlives a request."""
+        return self._pool.lease(self._credentials)
+
+    def feed(self, key: Hashable, query: Callable[[Corgi], Awaitable[T]]) -> Feed[T]:
+        """Return the feed of a query that runs only while a page asks for it."""
+        feed = self._on_demand[key] = self._on_demand.pop(key) if key in self._on_demand else self._feed(query)
+        if len(self._on_demand) > FEEDS_MAX:
+            del self._on_demand[next(iter(self._on_demand))]
+        return feed
+
+    def letters(self, source: Source) -> tuple[LetterIndex, Feed[LetterIndex]]:
+        """Return the index of a source's dead letters, and the feed that updates it."""
+        if source not in self._indexes:
+            index = LetterIndex(source)
+
+            async def update(mq: Corgi) -> LetterIndex:
+                return await index.update(mq, await mq.topics.describe(source.dead_topic))
+
+            self._indexes[source] = index, self._feed(update)
+            if len(self._indexes) > 2 * SOURCES_MAX:
+                del self._indexes[next(iter(self._indexes))]
+        return self._indexes[source]
+
+    async def sample_group(self, mq: Corgi, name: str) -> GroupLag:
+        """Describe a consumer group and add the result to its history."""
+        description = await mq.groups.describe(name)
+        lag = self.group_lags.setdefault(name, GroupLag(description))
+        topics = await self._known(self.topics)
+        oldest = await oldest_messages(mq.open_inspector(), description, topics, lag.oldest)
+        lag.record(time.time(), description, oldest)
+        return lag
+
+    def poll(self) -> None:
+        """Start the samples that are due."""
+        for feed in self._sampled():
+            feed.poll()
+
+    async def close(self) -> None:
+        """Stop sampling, and cancel running actions."""
+        feeds = [*self._sampled(), *self._on_demand.values(), *[feed for _, feed in self._indexes.values()]]
+        tasks = [job.task for job in self.jobs.values() if job.task.cancel()]
+        await asyncio.gather(*[feed.close() for feed in feeds], *tasks, return_exceptions=True)
+
+    def _sampled(self) -> tuple[Feed[Any], ...]:
+        return self.health, self.topics, self.totals, self.groups, self.lags, self.dead
+
+    def _feed(self, query: Callable[[Corgi], Awaitable[T]]) -> Feed[T]:
+        async def leased() -> T:
+            async with self.lease() as mq:
+                return await query(mq)
+
+        return Feed(leased)
+
+    @staticmethod
+    async def _known(feed: Feed[T]) -> T:
+        """Return a feed's value, waiting for the first one if necessary."""
+        value = feed.value if feed.value is not None else await feed.get(60.0)
+        if value is None:
+            raise feed.error.copy() if feed.error else CorgiError("timeout")
+        return value
+
+    async def _health(self, mq: Corgi) -> dict[str, Any]:
+        report = await check_health(mq, links_s=1.0 if self.health.value is None else 0.0)
+        now = time.time()
+        for node in report["nodes"]:
+            requests = node["counters"].get("client_requests", 0.0)
+            then, before = self._requests.setdefault(node["node"], (now, requests))
+            if now - then >= FINE_S:
+                self._requests[node["node"]] = now, requests
+                self.node_rates.setdefault(node["node"], Series()).add(now, max(requests - before, 0) / (now - then))
+        return report
+
+    async def _topics(self, mq: Corgi) -> dict[str, TopicDescription]:
+        return {topic.name: topic for topic in await mq.topics.list()}
+
+    async def _totals(self, mq: Corgi) -> dict[str, TopicTotals]:
+        topics = await self._known(self.topics)
+        offsets = await mq.open_inspector().offset_totals(list(topics.values()))
+        now, (then, before), previous = time.time(), self._ends, self.totals.value or {}
+        due = now - then >= FINE_S
+        totals = {}
+        for name, topic in topics.items():
+            if topic.id in offsets:
+                start, end = offsets[topic.id]
+                rate = previous[name].rate if name in previous else None
+                if due and topic.id in before:
+                    rate = max(end - before[topic.id][1], 0) / (now - then)
+                totals[name] = TopicTotals(end - start, rate)
+        if due:
+            self._ends = now, offsets
+            if then:
+                self._record_rates(now, totals)
+        return totals
+
+    def _record_rates(self, now: float, totals: dict[str, TopicTotals]) -> None:
+        self.published.add(now, sum(one.rate or 0.0 for one in totals.values()))
+        self.topic_rates = {name: series for name, series in self.topic_rates.items() if name in totals}
+        for name, one in totals.items():
+            if name in self.topic_rates or (one.rate and len(self.topic_rates) < TOPIC_SERIES_MAX):
+                self.topic_rates.setdefault(name, Series()).add(now, one.rate or 0.0)
+
+    async def _groups(self, mq: Corgi) -> dict[str, GroupSummary]:
+        groups = await mq.groups.list()
+        return {one.name: one for one in groups if one.members or not one.name.endswith(".replay")}
+
+    async def _lags(self, mq: Corgi) -> dict[str, GroupLag]:
+        groups = await self._known(self.groups)
+        names = sorted(groups, key=lambda name: not groups[name].members)[:GROUPS_MAX]
+        lags = {}
+        for at in range(0, len(names), AT_ONCE):
+            some = names[at : at + AT_ONCE]
+            results = await asyncio.gather(*[self.sample_group(mq, name) for name in some], return_exceptions=True)
+            for name, result in zip(some, results, strict=True):
+                if isinstance(result, GroupLag):
+                    lags[name] = result
+                elif not isinstance(result, CorgiError) or result.retryable:
+                    raise result
+        recent = time.time() - 60
+        self.group_lags = {name: lag for name, lag in self.group_lags.items() if name in lags or lag.at > recent}
+        if rates := [lag.finished.last for lag in lags.values() if lag.finished.last is not None]:
+            self.finished.add(time.time(), sum(rates))
+        return lags
+
+    async def _dead(self, mq: Corgi) -> dict[Source, int]:
+        """Count the unresolved dead letters of each source that the caller may read."""
+        topics, groups = await self._known(self.topics), await self._known(self.groups)
+        counts = {}
+        for source in find_sources(topics, groups):
+            try:
+                counts[source] = sum(one.size for one in await mq.open_dead_letters(*source).backlog())
+            except CorgiError as error:
+                if error.retryable:
+                    raise
+        self.dead_total.add(time.time(), sum(counts.values()))
+        return counts
+
+
+class Monitors:
+    """The monitors of all callers. Beyond ``MONITORS_MAX``, the least recently used one is dropped."""
+
+    def __init__(self, pool: ClientPool) -> None:
+        self._pool = pool
+        self._monitors: dict[Credentials, Monitor] = {}
+
+    async def of(self, credentials: Credentials) -> Monitor:
+        """Return the caller's monitor, and keep it sampling."""
+        if credentials not in self._monitors and len(self._monitors) >= MONITORS_MAX:
+            await self.drop(min(self._monitors, key=lambda one: self._monitors[one].used_at))
+        if credentials not in self._monitors:
+            self._monitors[credentials] = Monitor(self._pool, credentials)
+            self._monitors[credentials].poll()
+        monitor = self._monitors[credentials]
+        monitor.used_at = time.monotonic()
+        return monitor
+
+    async def drop(self, credentials: Credentials) -> None:
+        """Forget a caller's data."""
+        if (monitor := self._monitors.pop(credentials, None)) is not None:
+            await monitor.close()
+
+    @contextlib.asynccontextmanager
+    async def sampling(self) -> AsyncIterator[None]:
+        """Sample in the background until the block ends."""
+        task = asyncio.create_task(self._sample())
+        try:
+            yield
+        finally:
+            task.cancel()
+            await asyncio.wait([task])
+            for credentials in list(self._monitors):
+                await self.drop(credentials)
+
+    async def _sample(self) -> None:
+        while True:
+            await asyncio.sleep(SAMPLE_S)
+            for credentials, monitor in list(self._monitors.items()):
+                revoked = monitor.topics.error is not None and monitor.topics.error.code == "authentication-failed"
+                if revoked or time.monotonic() - monitor.used_at > IDLE_S:
+                    await self.drop(credentials)
+                elif credentials in self._monitors:
+                    monitor.poll()

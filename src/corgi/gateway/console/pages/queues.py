@@ -1,0 +1,112 @@
+"""Topics with queues, the hot, long and old queues of one of them, and one queue."""
+
+from __future__ import annotations
+
+import asyncio
+from functools import partial
+
+from corgi.client.corgi import Corgi
+from corgi.client.queues import QueueDescription
+from corgi.gateway.console.formats import count, text_of, url
+from corgi.gateway.console.pages.topics import consumers_of
+from corgi.gateway.console.visit import Redirect, Result, View, Visit, confirm, page
+
+TOP = 10
+PARTITIONS_MAX = 8  # those with the most lag are searched for old queues
+KEYS_PER_PARTITION = 8
+
+
+async def queues(visit: Visit) -> Result:
+    """Which queues are hot, old or stuck?"""
+    monitor, topic, group = visit.monitor, visit.query["topic"], visit.query["group"]
+    if not topic:
+        await visit.load(monitor.topics, monitor.groups)
+        part = visit.query["q"].strip().lower()
+        known = monitor.topics.value or {}
+        shown = visit.slice([n for n, one in known.items() if one.config.get("queues") == "true" and part in n.lower()])
+        pairs = [(name, user) for name in shown.rows for user in consumers_of(visit, name) or [""]]
+        feeds = {pair: monitor.feed(("stats", pair), partial(_stats, *pair)) for pair in pairs[:100] if pair[1]}
+        await asyncio.gather(*[feed.get(0.1) for feed in feeds.values()])
+        return page("queue_topics", shown=shown, pairs=pairs, stats={pair: feed.value for pair, feed in feeds.items()})
+    hot = monitor.feed(("hot", topic), lambda mq: mq.queues.top(topic, limit=TOP))
+    if not group:
+        await visit.load(hot)
+        return page("queues", topic=topic, group="", hot=hot.value, longest=None, oldest=None, stats=None, failing=[])
+    longest = monitor.feed(("longest", topic, group), lambda mq: mq.queues.list(topic, group=group, limit=TOP))
+    oldest = monitor.feed(("oldest", topic, group), partial(_oldest, topic, group))
+    stats = monitor.feed(("stats", (topic, group)), partial(_stats, topic, group))
+    await asyncio.gather(visit.load(longest, stats), hot.get(), oldest.get())
+    seen = {one.key: one for one in (*(longest.value.longest if longest.value else ()), *(oldest.value or ()))}
+    failing = [one for one in seen.values() if one.attempts]
+    return page(
+        "queues", topic=topic, group=group, hot=hot.value, longest=longest.value, oldest=oldest.value,
+        stats=stats.value, failing=sorted(failing, key=lambda one: -one.attempts),
+    )  # fmt: skip
+
+
+async def queue(visit: Visit) -> Result:
+    """One queue and its next messages. Looking at them changes no delivery count."""
+    topic, group, key, api = visit.query["topic"], visit.query["group"], visit.query.raw("key"), visit.mq.queues
+    described, messages, controls = await asyncio.gather(
+        api.describe(topic, key, group=group),
+        api.peek(topic, key, group=group, limit=20),
+        api.controls(topic, group=group),
+    )
+    return page(
+        "queue", topic=topic, group=group, queue=described, messages=messages, paused=key in controls.paused_keys
+    )
+
+
+async def control(visit: Visit) -> Result:
+    """Pause, resume or purge one queue, or all queues of a topic, for one consumer group."""
+    topic, group, action, api = visit.query["topic"], visit.query["group"], visit.query["action"], visit.mq.queues
+    key = visit.query.raw("key") if "key" in visit.query else None
+    back = url("/queues" if key is None else "/queue", topic=topic, group=group, key=key)
+    what = f"all queues of {topic}" if key is None else f"the queue {text_of(key, 80)}"
+    if visit.form is None:
+        if action != "purge":
+            verb = "Resume" if action == "resume" else "Pause"
+            effect = "receives its messages again" if action == "resume" else "receives no more of its messages"
+            effects = [f"{group} {effect}. Messages in flight finish, and publishing is not affected."]
+            return confirm(f"{verb} {what}?", effects, verb, back, gentle=True)
+        if key is None:
+            stats = await api.stats(topic, group=group)
+            size = count(stats.ready + stats.retrying, "waiting message")
+        else:
+            length = (await api.describe(topic, key, group=group)).length
+            size = count(length, "message") + (" or more" if length >= 1_000 else "")
+        effects = [f"{group} will never receive {size}, nor any that arrive before you confirm."]
+        return confirm(
+            f"Purge {what}?", [*effects, "Other groups and delayed messages are not affected."], "Purge", back
+        )
+    if action == "purge":
+        purged = await (
+            api.purge(topic, group=group, delayed=False) if key is None else api.purge(topic, key, group=group)
+        )
+        notice = f"Purged {count(purged, 'message')}."
+    else:
+        await (api.resume if action == "resume" else api.pause)(topic, group=group, key=key)
+        notice = f"{'Resumed' if action == 'resume' else 'Paused'} {what}."
+    await visit.monitor.feed(("stats", (topic, group)), partial(_stats, topic, group)).renew()
+    return Redirect(back, notice)
+
+
+async def _stats(topic: str, group: str, mq: Corgi) -> object:
+    return await mq.queues.stats(topic, group=group)
+
+
+async def _oldest(topic: str, group: str, mq: Corgi) -> list[QueueDescription]:
+    """Describe the queues of the first unsettled messages of each partition, oldest first."""
+    described, progress = await asyncio.gather(mq.topics.describe(topic), mq.groups.describe(group))
+    units = sorted([unit for unit in progress.units if unit.topic == topic and unit.lag], key=lambda unit: -unit.lag)
+    keys: list[bytes] = []
+    for unit in units[:PARTITIONS_MAX]:
+        piece = await mq.open_inspector().read(
+            described, unit.partition, max(unit.checkpoint, unit.start), bytes_max=8_192
+        )
+        keys += list(dict.fromkeys(one.key for one in piece.messages if one.key is not None))[:KEYS_PER_PARTITION]
+    found = await asyncio.gather(*[mq.queues.describe(topic, key, group=group) for key in keys])
+    return sorted([one for one in found if one.length], key=lambda one: one.oldest_ms)[:TOP]
+
+
+ROUTES: dict[str, View] = {"/queues": queues, "/queue": queue, "/queues/control": control}

@@ -1,0 +1,51 @@
+"""The template environment. Every value is escaped, and its invisible characters are made visible."""
+
+from __future__ import annotations
+
+import time
+from functools import cache
+
+import jinja2
+from markupsafe import Markup
+
+from corgi.base.formatting import format_bytes
+from corgi.gateway.console import charts, formats, payloads
+
+
+@cache
+def environment() -> jinja2.Environment:
+    """Return the environment, which compiles each template on first use."""
+    templates = jinja2.Environment(
+        loader=jinja2.PackageLoader("corgi.gateway.console"),
+        autoescape=True,
+        undefined=jinja2.StrictUndefined,
+        finalize=_finalize,
+        trim_blocks=True,
+        lstrip_blocks=True,
+        auto_reload=False,
+    )
+    templates.filters.update(
+        number=formats.number,
+        count=formats.count,
+        rate=formats.rate,
+        duration=formats.duration,
+        ago=formats.ago,
+        iso=formats.iso,
+        text=formats.text_of,
+        bytes=format_bytes,
+        preview=payloads.preview,
+    )
+    templates.globals.update(
+        url=formats.url,
+        message_url=formats.message_url,
+        chart=charts.chart,
+        sparkline=charts.sparkline,
+        windows=charts.WINDOWS,
+        task_of=payloads.task_of,
+        now=time.time,
+    )
+    return templates
+
+
+def _finalize(value: object) -> object:
+    return formats.visible(value) if isinstance(value, str) and not isinstance(value, Markup) else value

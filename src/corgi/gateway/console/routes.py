@@ -1,0 +1,163 @@
+"""The console's HTTP layer: sessions, CSRF tokens, security headers, static files and error pages."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import hashlib
+import secrets
+import time
+from collections.abc import Awaitable, Callable
+from importlib import resources
+from typing import Any
+from urllib.parse import quote, unquote
+
+from litestar import Request, Response, Router, route
+from litestar.handlers import HTTPRouteHandler
+from litestar.response import Stream
+
+from corgi.base.errors import CorgiError
+from corgi.gateway.callers import SESSION_COOKIE, Credentials, credentials_of
+from corgi.gateway.console import findings, sessions
+from corgi.gateway.console.formats import url, visible
+from corgi.gateway.console.monitor import Monitors
+from corgi.gateway.console.pages import access, cluster, dead_letters, groups, message, queues, scheduled, topics
+from corgi.gateway.console.rendering import environment
+from corgi.gateway.console.visit import Download, Fields, Page, Redirect, Result, View, Visit, page
+from corgi.gateway.context import Gateway
+from corgi.gateway.problems import error_of, status_of
+
+HttpRequest = Request[Any, Any, Any]
+SECTIONS = (cluster, topics, message, groups, queues, dead_letters, scheduled, access)
+CSRF_COOKIE, NOTICE_COOKIE = "corgi_csrf", "corgi_notice"
+NOTICE_CHARACTERS_MAX = 300
+STALE_S = 15.0
+NO_QUORUM_S = 2.0  # a page's time limit while a Paxos group is known to have no majority
+STATIC = {"console.css": "text/css", "console.js": "text/javascript", "icon.svg": "image/svg+xml"}
+HEADERS = {
+    "content-security-policy": "default-src 'none'; style-src 'self'; script-src 'self'; img-src 'self'; "
+    "connect-src 'self'; form-action 'self'; frame-ancestors 'none'; base-uri 'none'",
+    "x-content-type-options": "nosniff",
+    "referrer-policy": "same-origin",
+    "cache-control": "no-store",
+}
+
+
+class Console:
+    """The console of one gateway. ``monitors.sampling()`` belongs among the application's lifespans."""
+
+    def __init__(self, gateway: Gateway) -> None:
+        self._gateway = gateway
+        self.monitors = Monitors(gateway.pool)
+        folder = resources.files("corgi.gateway.console") / "static"
+        self._static = {name: (folder / name).read_bytes() for name in STATIC}
+        self._version = hashlib.sha256(b"".join(self._static.values())).hexdigest()[:12]
+
+    def router(self) -> Router:
+        """Return the routes of all pages."""
+        handlers = [self._page(path, view) for section in SECTIONS for path, view in section.ROUTES.items()]
+        handlers += [self._file(name) for name in STATIC]
+        handlers += [self._handler("/login", self._log_in), self._handler("/logout", self._log_out)]
+        return Router("/", route_handlers=handlers, include_in_schema=False)
+
+    def _file(self, name: str) -> HTTPRouteHandler:
+        async def send() -> Response[bytes]:
+            headers = {**HEADERS, "cache-control": "max-age=86400"}  # links carry a hash of the contents
+            return Response(self._static[name], media_type=STATIC[name], headers=headers)
+
+        return route(f"/static/{name}", http_method=["GET"])(send)
+
+    def _page(self, path: str, view: View) -> HTTPRouteHandler:
+        async def show(request: HttpRequest, form: Fields | None, frame: dict[str, Any]) -> Result:
+            mq = await self._gateway.client(request)
+            monitor = await self.monitors.of(credentials_of(request.scope))
+            visit = frame["visit"] = Visit(path, Fields(request.scope["query_string"]), form, mq, monitor)
+            frame["outage"] = findings.outage(monitor.health.value)
+            limit_s = NO_QUORUM_S if frame["outage"] else self._gateway.options.timeout_s
+            try:
+                async with asyncio.timeout(limit_s if form is None else None):
+                    result = await view(visit)
+            except TimeoutError:
+                hint = "the Overview shows which nodes are unavailable"
+                raise CorgiError("timeout", f"the cluster did not answer within {limit_s:g} s", hint=hint) from None
+            failure = next((feed.error for feed in visit.feeds if feed.error), None)
+            if failure is not None and not failure.retryable and path != "/":
+                raise failure.copy()
+            oldest = min((feed.at for feed in visit.feeds if feed.value is not None), default=time.time())
+            frame["stale_ms"] = int(oldest * 1000) if time.time() - oldest > STALE_S else 0
+            frame["failure"], frame["loading"] = failure, any(feed.value is None for feed in visit.feeds)
+            frame["outage"] = findings.outage(monitor.health.value)
+            return result
+
+        return self._handler(path, show)
+
+    def _handler(
+        self, path: str, show: Callable[[HttpRequest, Fields | None, dict[str, Any]], Awaitable[Result]]
+    ) -> HTTPRouteHandler:
+        async def handle(request: Request[Any, Any, Any]) -> Response[Any]:
+            nonce = request.cookies.get(CSRF_COOKIE) or secrets.token_hex(16)
+            session = request.cookies.get(SESSION_COOKIE, "")
+            query = request.scope["query_string"].decode("latin-1")
+            frame: dict[str, Any] = {
+                "path": path,
+                "here": f"{path}?{query}" if query else path,
+                "csrf": sessions.csrf_token(nonce, session),
+                "notice": unquote(request.cookies.get(NOTICE_COOKIE, "")),
+                "logged_in": bool(session),
+                "version": self._version,
+                "cookies": {} if CSRF_COOKIE in request.cookies else {CSRF_COOKIE: (nonce, None)},
+                **dict.fromkeys(("visit", "outage", "failure", "stale_ms", "loading")),
+            }
+            try:
+                form = Fields(await request.body()) if request.method == "POST" else None
+                if form is not None:
+                    sessions.check_csrf(form, frame["csrf"])
+                return self._respond(await show(request, form, frame), frame, frame.get("status", 200))
+            except Exception as exception:  # noqa: BLE001 - `error_of` logs unexpected ones
+                error = error_of(exception)
+            if error.code == "authentication-failed":
+                return self._respond(Redirect(url("/login", next=frame["here"])), frame, 303)
+            return self._respond(page("error", error=error), frame, status_of(error))
+
+        return route(path, http_method=["GET", "POST"])(handle)
+
+    def _respond(self, result: Result, frame: dict[str, Any], status: int) -> Response[Any]:
+        cookies = frame["cookies"]
+        response: Response[Any]
+        if isinstance(result, Download):
+            headers = {**HEADERS, "content-disposition": f'attachment; filename="{result.name}"'}
+            response = Stream(result.chunks, status_code=200, media_type=result.media_type, headers=headers)
+        elif isinstance(result, Page):
+            html = environment().get_template(f"{result.template}.html").render({**frame, **result.values})
+            response = Response(html.encode(), status_code=status, media_type="text/html", headers=HEADERS)
+            if frame["notice"]:
+                cookies[NOTICE_COOKIE] = "", 0
+        else:
+            response = Response(b"", status_code=303, headers={**HEADERS, "location": result.to})
+            if result.notice:
+                cookies[NOTICE_COOKIE] = quote(visible(result.notice[:NOTICE_CHARACTERS_MAX]), safe=""), 30
+        secure = self._gateway.options.secure
+        for name, (value, age_s) in cookies.items():
+            response.set_cookie(name, value, max_age=age_s, httponly=True, secure=secure, samesite="lax")
+        return response
+
+    async def _log_in(self, request: HttpRequest, form: Fields | None, frame: dict[str, Any]) -> Result:
+        if form is None:
+            return page("login", error=None, user="")
+        try:
+            token = await sessions.log_in(self._gateway.pool, form)
+        except CorgiError as error:
+            frame["status"] = status_of(error)
+            return page("login", error=error, user=form["user"])
+        frame["cookies"][SESSION_COOKIE] = token, sessions.SESSION_S
+        return Redirect(sessions.local_address(Fields(request.scope["query_string"])["next"]))
+
+    async def _log_out(self, request: HttpRequest, form: Fields | None, frame: dict[str, Any]) -> Result:
+        if form is None:
+            return Redirect("/")
+        if token := request.cookies.get(SESSION_COOKIE):
+            await self.monitors.drop(Credentials(token=token))
+            with contextlib.suppress(CorgiError):  # it expires anyway
+                await sessions.log_out(self._gateway.pool, token)
+        frame["cookies"][SESSION_COOKIE] = "", 0
+        return Redirect("/login", "You are logged out.")

@@ -1,0 +1,22 @@
+"""A page in a real headless Chromium."""
+
+import contextlib
+from collections.abc import AsyncIterator
+
+import pytest
+from playwright.async_api import Page
+from tools.chromium import chromium, chromium_path
+
+
+@contextlib.asynccontextmanager
+async def browser_page() -> AsyncIterator[Page]:
+    """Yield a page, and fail on script errors and violations of the content security policy."""
+    if chromium_path() is None:
+        pytest.skip("needs chromium on PATH")
+    errors: list[str] = []
+    async with chromium() as browser:
+        page = await browser.new_page()
+        page.on("pageerror", lambda error: errors.append(str(error)))
+        page.on("console", lambda line: errors.append(line.text) if "Content Security Policy" in line.text else None)
+        yield page
+    assert not errors

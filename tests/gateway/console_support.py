@@ -1,0 +1,56 @@
+"""Helpers for tests of the console."""
+
+import asyncio
+import html
+import re
+from typing import Any
+
+import httpx
+
+import corgi
+
+HOSTILE = "=1+1\"'><script>alert(1)</script><img src=x onerror=alert(1)>{{7*7}}/../&a=b#\u202e"
+POLL_S = 0.05
+PATIENCE_S = 60.0
+
+
+async def page_with(http: httpx.AsyncClient, address: str, text: str) -> str:
+    """Reload a page until it shows ``text``, as its live updates would."""
+    deadline = asyncio.get_running_loop().time() + PATIENCE_S
+    while text not in (response := await http.get(address)).text:
+        assert response.status_code == 200, response.text
+        assert asyncio.get_running_loop().time() < deadline, f"{address} does not show {text!r}"
+        await asyncio.sleep(POLL_S)
+    return response.text
+
+
+def link(page: str, part: str) -> str:
+    """Return the first link of a page whose address contains ``part``."""
+    page = page.partition('id="alerts"')[2]
+    return next(address for address in map(html.unescape, re.findall(r'href="([^"]*)"', page)) if part in address)
+
+
+def hidden_fields(page: str) -> dict[str, str]:
+    found = re.findall(r'<input type="hidden" name="(\w+)" value="([^"]*)"', page)
+    return {name: html.unescape(value) for name, value in found}
+
+
+async def submit(http: httpx.AsyncClient, address: str, **fields: str) -> httpx.Response:
+    """Open a form, post it with its hidden fields, and follow the redirect."""
+    form = await http.get(address)
+    assert form.status_code == 200, form.text
+    return await http.post(address, data={**hidden_fields(form.text), **fields}, follow_redirects=True)
+
+
+async def consume(mq: corgi.Corgi, topic: str, group: str, count: int) -> None:
+    """Handle ``count`` messages, and reject those with an "error" header, giving it as the reason."""
+    stop, seen = asyncio.Event(), []
+
+    def handler(message: Any) -> None:
+        if (error := message.header("error")) is not None:
+            message.reject(error.decode())
+        seen.append(message)
+        if len(seen) == count:
+            stop.set()
+
+    await mq.run(handler, topic, group=group, start="earliest", stop=stop)

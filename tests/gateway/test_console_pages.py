@@ -1,0 +1,139 @@
+"""The console's pages and actions, over HTTP against a real node."""
+
+import csv
+import io
+import re
+import time
+from collections.abc import AsyncIterator
+
+import pytest
+from console_support import HOSTILE, consume, hidden_fields, link, page_with, submit
+from gateway_support import Site, embedded_site
+
+import corgi
+from corgi.gateway.console import search
+from corgi.gateway.console.formats import url
+
+
+@pytest.fixture
+async def site() -> AsyncIterator[Site]:
+    async with embedded_site() as running:
+        yield running
+
+
+async def test_each_empty_page_says_what_to_do_next(site: Site) -> None:
+    hints = {
+        "/": "corgi dev --demo",
+        "/topics": "corgi topic create",
+        "/groups": "--group NAME",
+        "/queues": "--queues",
+        "/dead-letters": "corgi dev --demo",
+        "/cluster": "corgi node invite",
+        "/node?id=1": "Do not stop this node",
+        "/access": "corgi cluster init",
+    }
+    for address, hint in hints.items():
+        await page_with(site.http, address, hint)
+    assert "default-src 'none'" in (await site.http.get("/")).headers["content-security-policy"]
+
+
+async def test_a_form_needs_its_csrf_token_and_a_deletion_the_typed_name(site: Site) -> None:
+    assert (await site.http.post("/topics", data={"name": "a", "csrf": "0" * 64})).status_code == 403
+    assert await site.mq.topics.list() == []
+    assert "Created a." in (await submit(site.http, "/topics", name="a")).text
+    assert "Published." in (await submit(site.http, "/topic/publish?name=a", value="[1]", headers="h=v")).text
+    await submit(site.http, "/topic/alter?name=a&setting=retention_ms&value=86400000")
+    assert (await site.mq.topics.describe("a")).config["retention_ms"] == "86400000"
+    assert "1 message and" in (await site.http.get("/topic/delete?name=a")).text
+    assert (await submit(site.http, "/topic/delete?name=a", typed="b")).status_code == 400
+    assert "Deleted a." in (await submit(site.http, "/topic/delete?name=a", typed="a")).text
+    assert await site.mq.topics.list() == []
+
+
+async def test_bad_addresses_get_an_explanation(site: Site) -> None:
+    await site.mq.topics.create("a")
+    for address, status in {
+        "/topic?name=b": 404,
+        "/topic?name=%ff": 400,
+        "/topic?name=a&cursor=x": 400,
+        "/topic?name=a&since=soon": 400,
+        "/message?topic=a&partition=0&offset=" + "9" * 5_000: 400,
+        "/message?topic=a&partition=0&offset=7": 410,
+        "/group?name=b": 404,
+        "/node?id=9": 404,
+        "/dead-letters?topic=a&group=b": 404,
+    }.items():
+        response = await site.http.get(address)
+        assert (response.status_code, "What to do" in response.text) == (status, True), address
+
+
+@pytest.mark.parametrize("filtered", [False, True])
+async def test_a_search_in_many_steps_returns_each_match_once(
+    site: Site, monkeypatch: pytest.MonkeyPatch, filtered: bool
+) -> None:
+    for name, value in {"PARTITIONS_AT_ONCE": 2, "STEP_S": 0.0, "READ_BYTES_MAX": 300}.items():
+        monkeypatch.setattr(search, name, value)
+    await site.mq.topics.create("a", partitions=3)
+    for first in range(0, 120, 12):
+        await site.mq.publish_many(
+            "a", [corgi.Message(value=b"v%d;" % n, partition=n % 3) for n in range(first, first + 12)]
+        )
+    found: list[int] = []
+    address = "/topic?name=a" + "&text=V1" * filtered
+    while address:
+        page = (await site.http.get(address)).text
+        found += map(int, re.findall(r"v(\d+);", page))
+        address = link(page, "cursor=") if 'id="continue"' in page else ""
+    assert sorted(found) == [n for n in range(120) if not filtered or str(n).startswith("1")]
+
+
+async def test_lag_is_the_age_of_the_oldest_unfinished_message(site: Site) -> None:
+    await site.mq.topics.create("a")
+    await site.mq.publish("a", b"")
+    await consume(site.mq, "a", "g", 1)
+    await site.mq.publish("a", b"", key="late-key", timestamp=int(time.time() - 2.505 * 3_600) * 1000)
+    page = await page_with(site.http, "/group?name=g", "2 h 30 min behind")
+    assert "No consumers" in page
+    assert "late-key" in page
+    await page_with(site.http, "/", "g is 2 h 30 min behind")
+
+
+async def test_an_action_covers_one_error_and_no_letter_that_arrived_after_the_question(site: Site) -> None:
+    async def fail(*errors: str) -> None:
+        for error in errors:
+            await site.mq.publish("a", error, headers={"error": error.encode()})
+        await consume(site.mq, "a", "g", len(errors))
+
+    await site.mq.topics.create("a")
+    await fail("no user 1", "disk full", "no user 2")
+    address = link(
+        await page_with(site.http, "/dead-letters", "3 dead letters, 2 distinct errors"), "action=drop&error="
+    )
+    question = (await site.http.get(address)).text
+    assert "Drop 2 dead letters?" in question
+    await fail("no user 3")
+    done = await site.http.post(address, data=hidden_fields(question), follow_redirects=True)
+    assert "Dropped 2 dead letters." in done.text
+    assert [one.value async for one in site.mq.open_dead_letters("a", "g").unresolved()] == [b"disk full", b"no user 3"]
+
+
+async def test_hostile_strings_stay_text_in_pages_and_downloads(site: Site) -> None:
+    await site.mq.topics.create("a", queues=True)
+    key = HOSTILE.encode() + b"\xff\x00\r\n"
+    headers = dict.fromkeys(("error", HOSTILE, "task", "argsrepr"), HOSTILE.encode())
+    await site.mq.publish("a", HOSTILE, key=key, headers=headers)
+    await consume(site.mq, "a", HOSTILE, 1)
+    await site.mq.publish("a", HOSTILE, key=key)
+    letters = await page_with(site.http, "/dead-letters", "1 dead letter, 1 distinct")
+    for address in (
+        "/", "/topics", "/groups", "/dead-letters", link(letters, "/dead-letters/error"), link(letters, "action=retry"),
+        url("/topic", name="a", key=key), url("/group", name=HOSTILE), url("/group/delete", name=HOSTILE),
+        url("/message", topic="a", partition=0, offset=0),
+    ):  # fmt: skip
+        page = await page_with(site.http, address, "&lt;script&gt;")
+        assert not re.search("<script>|<img src=x|\u202e|\x00", page), address
+    assert "0@1" in (await site.http.get(url("/topic", name="a", key=key))).text
+    for address in (link(letters, "/dead-letters/csv"), "/topic/csv?name=a"):
+        rows = list(csv.DictReader(io.StringIO((await site.http.get(address)).text)))
+        assert rows
+        assert all(row["key"].startswith("'=1+1") and row["value"].startswith("'=1+1") for row in rows)
