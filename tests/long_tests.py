@@ -46,6 +46,7 @@ LONG = (
     "test_joining",
     "test_tls_peers",
     "test_tls_ports",
+    "test_handshake_burst",
     "test_processes",
     "test_stored_data",
     "test_without_majority",

@@ -48,6 +48,7 @@ def test_commands_in_the_manual_use_existing_standard_names() -> None:
         for line in re.findall(r"(?:^|`|\| |&& )corgi ([a-z][^`|&#\n]*)", page.read_text(encoding="utf-8"), re.M):
             words = line.split()
             command = " ".join(words[: 2 if words[0] in groups else 1])
+            command = nested if (nested := " ".join(words[:3])) in options else command
             flags = {word for word in words if word.startswith("--")} - {"--cluster", "--output", "--help"}
             if command not in options or flags - options[command]:
                 wrong.append(f"{page.name}: corgi {line}")

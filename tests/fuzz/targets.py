@@ -57,6 +57,7 @@ from corgi.paxos import messages as p
 from corgi.runtime.folder import Folder
 from corgi.server.config import load
 from corgi.server.config_sources import parse_members
+from corgi.server.provisioning import parse_invitation
 from corgi.sim.world import SimClock, World
 from corgi.state.commands import encode_partition_open
 from corgi.state.machine import Machine
@@ -68,7 +69,7 @@ from corgi.wire.codec import Codec
 from corgi.wire.frame import encode_frame
 from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import ServerSession
-from fuzz import kafka_target
+from fuzz import kafka_target, tls_target
 from log.log_world import IDENTITY, Log, accept, state
 
 CLUSTER = b"c" * 16
@@ -477,6 +478,9 @@ TARGETS = {
         Target("log", logs, scan, ("log-damaged", "wrong-cluster", "unsupported-version")),
         Target("log-records", log_records, recover, ("log-damaged", "record-damaged", "unsupported-version")),
         Target("celery-envelope", lambda: [CELERY_ENVELOPE], read_celery_envelope, ("invalid-record",)),
+        Target("url", lambda: [tls_target.URL], tls_target.parse_url, ("invalid-argument",)),
+        Target("invitation", lambda: [tls_target.INVITATION], parse_invitation, ("invalid-argument",)),
+        Target("tls-handshake", tls_target.client_hellos, tls_target.accept, ()),
         Target("spool", spools, drain, ()),
         Target("configuration", lambda: [CONFIGURATION], configure, ("invalid-configuration", "unsafe-listener")),
         Target(

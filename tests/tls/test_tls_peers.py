@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 import shutil
 from pathlib import Path
 from typing import Any
@@ -12,13 +13,16 @@ from tls_world import HOST, PATIENCE_S, TlsCluster, steady_load, tls_cluster, un
 
 import corgi
 from corgi.base.errors import CorgiError
+from corgi.cli.main import main
 from corgi.client.tls_report import MODES, check_tls
 from corgi.runtime import tls
 from corgi.runtime.folder import joined
-from corgi.runtime.tls import TlsOptions
 from corgi.server.join_request import send_join
 from corgi.server.local import wait_until_settled
+from corgi.tls.options import TlsOptions
 from corgi.wire.node_messages import JoinCluster
+
+FILES = {"ca": "ca.crt", "cert": "node.crt", "key": "node.key"}
 
 
 @pytest.fixture(autouse=True)
@@ -189,3 +193,32 @@ async def test_every_mix_of_adjacent_modes_works_under_load_forwards_and_back(tm
             await step(mq, "b", "require", "prefer")
         async with corgi.connect(cluster.servers) as mq:
             await step(mq, "c", "allow", "off")
+
+
+async def test_the_commands_lead_a_plaintext_cluster_to_tls(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    async def command(*words: str) -> tuple[int, Any]:
+        code = await asyncio.to_thread(main, [*words, "--cluster", cluster.servers, "--output", "json"])
+        return code, json.loads(capsys.readouterr().out or "null")
+
+    async def restart(node: int, mode: str) -> None:
+        await cluster.stop(node, timeout_s=0.0)
+        await cluster.start(node, tls_mode=mode, **files)
+
+    issued = tmp_path / "issued"
+    files = {f"tls_{key}": f"{issued}/node-{{node}}/{name}" for key, name in FILES.items()}
+    async with tls_cluster(tmp_path, 2, tls_mode="off") as cluster:
+        assert "corgi cluster tls init" in (await command("cluster", "tls"))[1]["next"]
+        assert (await command("cluster", "tls", "init", "--dir", str(issued)))[0] == 0
+        await restart(1, "allow")
+        await cluster.linked()
+        assert (await command("cluster", "tls"))[1]["next"].startswith('next: restart node 2 with tls_mode = "allow"')
+        await restart(1, "prefer")
+        code, report = await command("cluster", "tls")
+        assert (code, report["problems"]) == (3, ["node 2 in mode off cannot work with node 1 in mode prefer"])
+        assert not cluster.drivers[1].peers.statistics()[0].data, "there is no fallback to plaintext"
+        await restart(1, "require")
+        await restart(2, "require")
+        await cluster.linked()
+        assert await command("cluster", "tls") == (4, None)
+        _, report = await command("--profile", str(issued / "admin"), "cluster", "tls")
+        assert report["next"] == "all connections use TLS"

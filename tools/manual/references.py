@@ -58,10 +58,14 @@ def _command(app: App, words: list[str]) -> Iterator[str]:
     yield f"{'#' * len(words)} {' '.join(words)}"
     if app.default_command is None:
         yield _escape(app.help)
-        for name in app:
-            if not name.startswith("-") and name == app[name].name[0]:
-                yield from _command(app[name], [*words, name])
-        return
+    else:
+        yield from _description(app, words)
+    for name in app:
+        if not name.startswith("-") and name == app[name].name[0]:
+            yield from _command(app[name], [*words, name])
+
+
+def _description(app: App, words: list[str]) -> Iterator[str]:
     summary, _, details = (inspect.getdoc(app.default_command) or "").partition("\n\n")
     details = re.split(r"^(?:Parameters\n-+|Args:)$", details, flags=re.MULTILINE)[0].strip()
     arguments = [one for one in app.assemble_argument_collection(parse_docstring=True) if one.show]

@@ -22,7 +22,7 @@ from corgi.cli.terminal import format_bytes, format_duration, plural, say
 from corgi.client.health import linked_nodes, survey_level
 from corgi.server import systemd
 from corgi.server.address import KAFKA_PORT
-from corgi.server.machine_files import CONFIG_FOLDER, METRICS_PORT, Site
+from corgi.server.layout import CONFIG_FOLDER, METRICS_PORT
 
 if TYPE_CHECKING:
     from corgi.client.corgi import Corgi
@@ -91,6 +91,7 @@ def init(
     """
     from corgi.server.cluster_folder import ADMIN
     from corgi.server.example import new_cluster_id
+    from corgi.server.machine_files import Site
     from corgi.server.provisioning import check_host, create_cluster, parse_machine
 
     machines = [parse_machine(part, what="--nodes") for part in nodes.split(",") if part.strip()]

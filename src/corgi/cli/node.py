@@ -15,7 +15,7 @@ from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import say
-from corgi.server.machine_files import CONFIG_FILE, CONFIG_FOLDER, UNIT_FILE
+from corgi.server.layout import CONFIG_FILE, CONFIG_FOLDER, UNIT_FILE
 
 if TYPE_CHECKING:
     from corgi.client.corgi import Corgi

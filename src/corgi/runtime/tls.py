@@ -10,18 +10,15 @@ import asyncio
 import logging
 import time
 from collections.abc import Callable
-from dataclasses import dataclass
 from functools import partial
-from typing import Literal
 
 from corgi.base.errors import CorgiError
 from corgi.base.limits import CERTIFICATE_WARNING_S
 from corgi.runtime.handshake_queue import HandshakeQueue
 from corgi.tls.contexts import Reloading
-from corgi.tls.identity import Identity, load_identity
+from corgi.tls.identity import Identity
 from corgi.tls.layer import TlsLayer
-
-Mode = Literal["off", "allow", "prefer", "require"]
+from corgi.tls.options import TlsOptions
 
 CHECK_S = 1.0
 HANDSHAKE_S = 10.0  # from the accepted connection to the end of its handshake
@@ -30,29 +27,6 @@ WARN_OF_EXPIRY_S = 86_400.0  # interval between warnings in the log
 PEER_HOSTS_MAX = 4096
 
 logger = logging.getLogger("corgi.tls")
-
-
-@dataclass(frozen=True, slots=True)
-class TlsOptions:
-    """The mode, and the paths of the PEM files.
-
-    In mode "allow" a node accepts TLS and plaintext, and dials in plaintext. In "prefer" it dials with TLS. In
-    "require" it also refuses plaintext.
-    """
-
-    mode: Mode = "off"
-    ca: str = ""
-    cert: str = ""
-    key: str = ""
-
-    @property
-    def dials(self) -> bool:
-        """Whether connections to other nodes use TLS."""
-        return self.mode in ("prefer", "require")
-
-    def load(self, name: str = "") -> Identity:
-        """Load and verify the files. Raises CorgiError "invalid-configuration"."""
-        return load_identity(self.ca, self.cert, self.key, name)
 
 
 class NodeTls:

@@ -24,7 +24,8 @@ import msgspec
 
 from corgi.base.errors import CorgiError
 from corgi.client.profiles import PROFILE_FILE
-from corgi.server.machine_files import CA_FILE, NODE_CERT, NODE_KEY, Site, write_files
+from corgi.server.layout import CA_FILE, NODE_CERT, NODE_KEY
+from corgi.server.machine_files import Site, write_files
 from corgi.tls import certificates as x
 from corgi.tls.certificates import VALID, Authority
 

@@ -32,7 +32,6 @@ from corgi.base.limits import (
     TAIL_BYTES_MAX,
 )
 from corgi.base.node_names import NAME_MAX
-from corgi.runtime.tls import Mode, TlsOptions
 from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, is_loopback, is_wildcard, parse_address
 from corgi.server.config_keys import describe_keys
 from corgi.server.config_sources import SECRET_KEYS, from_environment, from_flags, refuse_if_empty
@@ -48,6 +47,7 @@ from corgi.server.users import (
     security_of,
     sends_passwords,
 )
+from corgi.tls.options import Mode, TlsOptions
 
 NODE_ID_MAX = 65_535
 UNSAFE_PHRASE = "allow anyone to read and write"

@@ -9,9 +9,9 @@ import ssl
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.client.addresses import parse_addresses
 from corgi.client.core.links import Address
-from corgi.runtime.tls import TlsOptions
 from corgi.tls.contexts import dialling_context
 from corgi.tls.layer import explain
+from corgi.tls.options import TlsOptions
 from corgi.wire.client_session import CallerSession
 from corgi.wire.messages import ErrorReply
 from corgi.wire.node_messages import JoinCluster, JoinClusterReply

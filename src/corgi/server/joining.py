@@ -23,7 +23,8 @@ from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, is_wildcard, pa
 from corgi.server.config import ServerConfig, check, gather
 from corgi.server.join_request import send_join
 from corgi.server.kafka_listeners import NONE, parse_listeners
-from corgi.server.machine_files import CONFIG_FILE, NODE_KEY, write_files
+from corgi.server.layout import CONFIG_FILE, NODE_KEY
+from corgi.server.machine_files import write_files
 from corgi.tls.contexts import read_pem
 from corgi.wire.node_messages import JoinCluster, KnownNode
 

@@ -15,11 +15,7 @@ from msgspec import Meta
 from corgi.base.errors import CorgiError
 from corgi.server import systemd
 from corgi.server.address import KAFKA_PORT, Address, is_loopback
-
-CONFIG_FILE, UNIT_FILE = "corgi.toml", "corgi.service"
-NODE_CERT, NODE_KEY, CA_FILE = "node.crt", "node.key", "ca.crt"
-METRICS_PORT = 9450
-CONFIG_FOLDER = "/etc/corgi"
+from corgi.server.layout import CA_FILE, CONFIG_FILE, CONFIG_FOLDER, METRICS_PORT, NODE_CERT, NODE_KEY, UNIT_FILE
 
 
 class Site(msgspec.Struct, frozen=True, kw_only=True):

@@ -26,7 +26,6 @@ from corgi.base.errors import CorgiError
 from corgi.client.corgi import connect
 from corgi.client.endpoint import TLS
 from corgi.runtime.folder import IDENTITY, joined
-from corgi.runtime.tls import TlsOptions
 from corgi.server import logs
 from corgi.server.address import LOOPBACK, NATIVE_PORT, Address, parse_address
 from corgi.server.assemble import Loss, Mode
@@ -37,6 +36,7 @@ from corgi.server.kafka_listeners import parse_listeners
 from corgi.server.notify import Notifier, without_notifications
 from corgi.server.relocation import relocated
 from corgi.server.run import KILL_AFTER_S, Ready
+from corgi.tls.options import TlsOptions
 
 PROCESSES_MAX = 64
 LOOK_S = 0.5

@@ -22,6 +22,7 @@ from corgi.cli.bench.consumers import backlog, rebalance
 from corgi.cli.bench.queues import delays, queue_isolation, queues
 from corgi.cli.bench.scaling import growth
 from corgi.cli.bench.storage import reclaim, timer_list
+from corgi.cli.bench.tls import tls
 from corgi.cli.bench.traces import traces
 from corgi.cli.connection import run
 from corgi.cli.exit_codes import Exit
@@ -62,6 +63,7 @@ for measurement in (
     reclaim,
     traces,
     growth,
+    tls,
 ):
     app.command(measurement, help_epilogue="")
 

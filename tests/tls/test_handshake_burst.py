@@ -1,0 +1,16 @@
+"""A burst of TLS handshakes at real node processes."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+from corgi.bench.tls import TlsCluster, handshake_burst
+from corgi.server.local import LocalOptions
+
+
+def test_a_thousand_simultaneous_handshakes_change_no_leader(tmp_path: Path) -> None:
+    with TlsCluster(LocalOptions(tmp_path, groups=3, suspicion_ms=500)) as cluster:
+        result = asyncio.run(handshake_burst(cluster, 1000))
+    assert result["answered"] > 0
+    assert result["leader_changes"] == 0
