@@ -27,6 +27,7 @@ logger = logging.getLogger("corgi.celery")
 T = TypeVar("T")
 READS_AT_ONCE = 500
 INTERVAL_S = 0.5  # between calls of `on_interval`
+PARENTS_SHARE = 0.1  # of the time of a wait, for reading the states of a large chord header
 
 
 class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
@@ -108,21 +109,26 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
         callback: Any = None,
         propagate: bool = True,
     ) -> Any:
-        def between_waits() -> None:
+        next_check = 0.0
+
+        def check_parents() -> None:
             """Call Celery's callback, which raises the error of a failed parent. It reads the parents one by one."""
-            if on_interval is None:
+            nonlocal next_check
+            if on_interval is None or (started := time.monotonic()) < next_check:
                 return
             keys = [self.get_key_for_task(task_id) for task_id in _unfinished(result.parent)] if propagate else []
             self._read_ahead = dict(zip(keys, self.mget(keys), strict=True)) if len(keys) > 1 else {}
+            next_check = started + (time.monotonic() - started) / PARENTS_SHARE
             try:
                 on_interval()
             finally:
                 self._read_ahead = {}
 
-        meta = self.wait_for(result.id, timeout, interval, no_ack, between_waits, on_message)
+        meta = self.wait_for(result.id, timeout, interval, no_ack, check_parents, on_message)
         result._maybe_set_cache(meta)
         if meta["status"] in states.PROPAGATE_STATES:
-            between_waits()  # a header task's own exception takes precedence over the body's ChordError
+            next_check = 0.0
+            check_parents()  # a header task's own exception takes precedence over the body's ChordError
         return result.maybe_throw(propagate=propagate, callback=callback)
 
     def wait_for(
