@@ -79,6 +79,8 @@ def test_chains_groups_and_chords(app: Celery) -> None:
     assert chord([add.s(n, 0) for n in range(30)], echo.s()).delay().get(WAIT_S) == list(range(30))
     with pytest.raises(ValueError, match="no stock"):
         chord([add.s(1, 1), fail.s("no stock")], echo.s()).delay().get(WAIT_S)
+    with pytest.raises(ValueError, match="too early"):
+        (fail.s("too early") | group(echo.s(), echo.s())).delay().get(WAIT_S)
 
 
 def test_retries_report_each_state_and_are_traced(app: Celery, servers: str) -> None:
@@ -143,6 +145,14 @@ def test_priorities_expiry_and_revocation_without_a_running_worker(idle: Celery)
                 result.get(WAIT_S)
         assert [result.get(WAIT_S) for result in ranked] == [0, 9, 3]
     assert [result.result for result in sorted(ranked, key=lambda result: result.date_done)] == [9, 3, 0]
+
+
+def test_a_deduplication_id_publishes_once_and_a_key_is_stored(idle: Celery, servers: str) -> None:
+    for _ in range(2):
+        idle.tasks["echo"].apply_async([1], corgi_dedup_id="report-7", headers={"corgi_key": 42})
+    with corgi.connect_sync(servers) as mq:
+        topic = f"{idle.conf.broker_url.rpartition('/')[2]}.celery"
+        assert [(message.key, message.header("task")) for message in mq.replay(topic)] == [(b"42", b"echo")]
 
 
 def test_purge_includes_delayed_tasks(idle: Celery) -> None:

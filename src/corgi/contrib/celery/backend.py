@@ -191,8 +191,17 @@ class CorgiBackend(KeyValueStoreBackend):  # type: ignore[misc]
                 yield member.id, member._cache
             else:
                 members[member.id] = member
-        for task_id, meta in self.get_many(members, **options):
-            yield task_id, members[task_id]._maybe_set_cache(meta)
+        if not members:
+            return
+        parent = [result.parent.id] if hasattr(result.parent, "_cache") else []
+        for task_id, meta in self.get_many([*members, *parent], **options):
+            if task_id in members:
+                yield task_id, members.pop(task_id)._maybe_set_cache(meta)
+            elif meta["status"] in states.PROPAGATE_STATES:  # the task before the group has failed, so it never starts
+                yield from [(never_started, meta) for never_started in members]
+                return
+            if not members:
+                return
 
     # Chords
 
