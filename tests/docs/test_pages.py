@@ -58,7 +58,7 @@ def test_commands_in_the_manual_use_existing_standard_names() -> None:
 def test_metrics_in_the_manual_exist() -> None:
     named = {name for page in MANUAL for name in re.findall(r"`corgi_(\w+)`", page.read_text(encoding="utf-8"))}
     assert "voting" in named
-    not_metrics = {"embedded", "checkpoints"}  # the pytest fixture and the database table
+    not_metrics = {"embedded", "checkpoints", "worker", "key"}  # a fixture, a table, a Django command, a task option
     assert not {name.removesuffix("_total") for name in named} - {*METRICS, *not_metrics}
 
 

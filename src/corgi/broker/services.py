@@ -190,6 +190,7 @@ class Services:
             self._holders,
             self.key_indexes.search,
         )  # fmt: skip
+        scheduler = Scheduler(node)
         self.registered: tuple[Service, ...] = (
             self.metadata,
             self.router,
@@ -230,10 +231,10 @@ class Services:
             self.group_configs,
             self.share_groups,
             DelayRequests(node, self.router, self.queries, lambda: node.levels.noted),
-            Release(node, self.delivering.values),
+            Release(node, self.delivering.values, scheduler),
             Deduplication(node, self.router, self.queries),
             ScheduleRequests(node, self.router, self.queries),
-            Scheduler(node),
+            scheduler,
             ProducerRequests(node, producers, self.producer_names),
             self.node_requests,
             membership,

@@ -19,6 +19,7 @@ from corgi.base.origin_headers import is_named
 from corgi.base.records import read_batch
 from corgi.broker.delays.batches import Batches
 from corgi.broker.delays.schedule import Schedule
+from corgi.broker.delays.scheduler import Scheduler
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.delivery.values import Values
@@ -65,9 +66,10 @@ class _Decoded:
 
 
 class Release(Service):
-    """Publishes due timers."""
+    """Publishes due timers, and drives the scheduler of recurring messages."""
 
-    def __init__(self, host: ServiceHost, values: Values) -> None:
+    def __init__(self, host: ServiceHost, values: Values, scheduler: Scheduler) -> None:
+        self._scheduler = scheduler
         self._host = host
         self._values = values
         self._terms: dict[GroupId, _Term] = {}
@@ -77,6 +79,8 @@ class Release(Service):
     # -- events -------------------------------------------------------------------------------------------------------
 
     def applied(self, group: PaxosGroup) -> None:
+        if group.machine.schedules.changed:
+            self._scheduler.changed(group)
         if group.id in self._paused and not group.machine.backups.paused:
             self._paused.remove(group.id)
             self.leader_changed(group)
@@ -109,10 +113,12 @@ class Release(Service):
     # -- time ---------------------------------------------------------------------------------------------------------
 
     def next_deadline(self) -> float | None:
-        if not self._terms:
+        if not self._terms and not self._scheduler.heap:
             return None
         now, now_ms = self._host.clock.now(), self._host.wall_ms()
         times: list[float] = []
+        if (due_ms := self._scheduler.due_ms()) is not None:
+            times.append(now + min(max(due_ms - now_ms, 0) / 1000, CLOCK_CHECK_S))
         for term in self._terms.values():
             if term.schedule.exhausted:
                 return now
@@ -122,6 +128,8 @@ class Release(Service):
         return min(times, default=None)
 
     def advance(self, now: float) -> None:
+        if self._scheduler.heap:
+            self._scheduler.fire_due(self._host.wall_ms())
         if not self._terms:
             return
         now_ms = self._host.wall_ms()

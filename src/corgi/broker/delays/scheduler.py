@@ -13,13 +13,15 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId
 from corgi.base.origin_headers import SCHEDULE, SCHEDULED_AT
 from corgi.base.records import encode_batch, read_batch
-from corgi.broker.delays.release import CLOCK_CHECK_S, RETRY_S, SUBMIT_TIMEOUT_S
 from corgi.broker.service.host import PaxosGroup, ServiceHost
 from corgi.broker.service.service import Service
 from corgi.state.data_records import data_record
 from corgi.state.outcomes import Outcome
 from corgi.state.schedules import Fired, Schedule, ScheduleKey
 
+SUBMIT_TIMEOUT_S = 5.0
+RETRY_MS = 250
+PAUSED_CHECK_MS = 1_000
 LATE_MS = 60_000  # with missed="skip", a time that is later than this is not published
 FIRED_PER_TURN = 25  # evaluating an expression takes up to a millisecond
 IN_FLIGHT_MAX = 200
@@ -29,39 +31,38 @@ _Key = tuple[GroupId, ScheduleKey]
 
 
 class Scheduler(Service):
-    """``_due`` has the time of each schedule that is not in flight. Heap entries that differ from it are stale."""
+    """``Release`` drives it while ``heap`` has entries, so that a node without schedules makes no calls for it.
+
+    ``_due`` has the time of each schedule that is not in flight. Heap entries that differ from it are stale.
+    """
 
     def __init__(self, host: ServiceHost) -> None:
         self._host = host
         self._due: dict[_Key, int] = {}
-        self._heap: list[tuple[int, _Key]] = []
+        self.heap: list[tuple[int, _Key]] = []
         self._in_flight: set[_Key] = set()
 
-    def applied(self, group: PaxosGroup) -> None:
+    def changed(self, group: PaxosGroup) -> None:
+        """Plan the schedules that were put or have fired."""
         schedules = group.machine.schedules
-        if schedules.changed:
-            changed, schedules.changed = schedules.changed, {}
-            for key in changed:
-                self._plan((group.id, key))
+        changed, schedules.changed = schedules.changed, {}
+        for key in changed:
+            self._plan((group.id, key))
 
     def leader_changed(self, group: PaxosGroup) -> None:
         if group.held and group.replica.leading:
             for key in group.machine.schedules.by_key:
                 self._plan((group.id, key))
 
-    def next_deadline(self) -> float | None:
-        if not self._heap or len(self._in_flight) >= IN_FLIGHT_MAX:
-            return None
-        return self._host.clock.now() + min(max(self._heap[0][0] - self._host.wall_ms(), 0) / 1000, CLOCK_CHECK_S)
+    def due_ms(self) -> int | None:
+        """Return the wall clock time at which ``fire_due`` must be called."""
+        return self.heap[0][0] if self.heap and len(self._in_flight) < IN_FLIGHT_MAX else None
 
-    def advance(self, now: float) -> None:
-        if not self._heap:
-            return
-        now_ms = self._host.wall_ms()
+    def fire_due(self, now_ms: int) -> None:
         for _ in range(min(FIRED_PER_TURN, IN_FLIGHT_MAX - len(self._in_flight))):
-            if not self._heap or self._heap[0][0] > now_ms:
+            if not self.heap or self.heap[0][0] > now_ms:
                 return
-            at_ms, key = heappop(self._heap)
+            at_ms, key = heappop(self.heap)
             if self._due.get(key) == at_ms:
                 del self._due[key]
                 self._fire(key, now_ms)
@@ -81,18 +82,18 @@ class Scheduler(Service):
         at_ms = max(schedule.next_ms, not_before_ms)
         if self._due.get(key) != at_ms:
             self._due[key] = at_ms
-            heappush(self._heap, (at_ms, key))
-        if len(self._heap) > 2 * len(self._due) + 100 or len(self._due) > 2 * self.gauges()["schedules"] + 100:
+            heappush(self.heap, (at_ms, key))
+        if len(self.heap) > 2 * len(self._due) + 100 or len(self._due) > 2 * self.gauges()["schedules"] + 100:
             self._due = {one: time_ms for one, time_ms in self._due.items() if self._led(one) is not None}
-            self._heap = [(time_ms, one) for one, time_ms in self._due.items()]
-            heapify(self._heap)
+            self.heap = [(time_ms, one) for one, time_ms in self._due.items()]
+            heapify(self.heap)
 
     def _fire(self, key: _Key, now_ms: int) -> None:
         schedule, group = self._led(key), self._host.groups[key[0]]
-        if schedule is None:
+        if schedule is None or not group.held:
             return
         if schedule.next_ms > now_ms or group.machine.backups.paused:
-            self._plan(key, now_ms + int(RETRY_S * 4000))
+            self._plan(key, now_ms + PAUSED_CHECK_MS)
             return
         try:
             time_ms, next_ms = _times(schedule, now_ms)
@@ -110,7 +111,7 @@ class Scheduler(Service):
             self._in_flight.discard(key)
             if not outcome.error:
                 self._host.count("schedules_fired" if batch else "schedules_skipped")
-            self._plan(key, self._host.wall_ms() + int(RETRY_S * 1000) if outcome.error else 0)
+            self._plan(key, self._host.wall_ms() + RETRY_MS if outcome.error else 0)
 
         fired = Fired(schedule.topic, schedule.name, schedule.version, schedule.next_ms, time_ms, next_ms)
         body = encode_data([(schedule.topic, schedule.partition, batch)] if batch else [], records=[data_record(fired)])
