@@ -64,7 +64,7 @@ lowest: $(READY) ## Run the tests that tell most of the dependencies with their 
 	$(BIN)/python -m tools.lowest $(ARGS)
 
 clean: ## Remove .venv, caches and results
-	rm -rf $(VENV) .clients build dist htmlcov .coverage .coverage.*
+	rm -rf $(VENV) .clients .programs build dist htmlcov .coverage .coverage.*
 	rm -rf .hypothesis .import_linter_cache .mypy_cache .pytest_cache .ruff_cache
 	find . -name __pycache__ -type d -prune -exec rm -rf {} +
 

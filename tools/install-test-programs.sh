@@ -1,0 +1,26 @@
+#!/bin/sh
+# Install the programs that some tests drive, for CI. A program that cannot be had is left out, and its tests skip.
+# Debian's packages go into the system, which needs root. The others go into $1/bin, which must be on the PATH.
+set -u
+
+folder=$1
+missing() { ! PATH="$folder/bin:$PATH" command -v "$1" >/dev/null 2>&1; }
+
+if command -v micromamba >/dev/null 2>&1 && missing weed; then
+    micromamba create --yes --quiet --prefix "$folder" --channel conda-forge seaweedfs kubernetes-helm docker-compose
+fi
+mkdir -p "$folder/bin"
+
+[ "$(id -u)" = 0 ] && command -v apt-get >/dev/null 2>&1 || exit 0
+packages=
+for pair in chromium:chromium ip:iproute2 systemd-analyze:systemd; do
+    missing "${pair%%:*}" && packages="$packages ${pair#*:}"
+done
+[ -n "$packages" ] || missing promtool || exit 0
+apt-get update -qq
+# shellcheck disable=SC2086 # a list of names
+DEBIAN_FRONTEND=noninteractive apt-get install -qq --yes --no-install-recommends $packages >/dev/null
+if missing promtool; then # only unpacked, because installing the package starts a server
+    cd "$folder" && apt-get download -qq prometheus && dpkg-deb --extract prometheus_*.deb prometheus.deb.d &&
+        cp prometheus.deb.d/usr/bin/promtool bin/
+fi
