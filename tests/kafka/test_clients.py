@@ -224,7 +224,7 @@ async def test_each_key_of_a_kafka_client_is_a_queue(cluster: LocalCluster, topi
 
 
 @pytest.mark.parametrize("key", [b"key-3", None])
-def test_a_record_that_nobody_would_find_in_its_queue_is_refused(
+def test_only_a_record_with_a_key_must_be_in_the_partition_of_its_queue(
     cluster: LocalCluster, topic: str, key: bytes | None
 ) -> None:
     create(cluster, topic, "corgi.queues")
@@ -235,4 +235,4 @@ def test_a_record_that_nobody_would_find_in_its_queue_is_refused(
             topic, key=key, value=b"x", partition=partition, on_delivery=lambda error, _: told.append(error)
         )
     assert producer.flush(20) == 0
-    assert [error.name() for error in told if error] == ["INVALID_RECORD"] * (3 if key is None else 2)
+    assert [error.name() for error in told if error] == ["INVALID_RECORD"] * (0 if key is None else 2)
