@@ -242,6 +242,39 @@ async def test_a_delayed_message_can_be_listed_and_cancelled(site: Site) -> None
     assert (await site.http.get("/v1/timers", params=only)).json()["total"] == 0
 
 
+async def test_a_paused_group_receives_nothing_and_then_the_highest_priority(site: Site) -> None:
+    topic, group = await new_topic(site, 1, queues=True, priorities=3), {"group": "app"}
+    assert (await site.http.post(f"{topic}/queues/pause", params=group)).status_code == 204
+    for priority in (0, 2, 1):
+        await site.http.post(f"{topic}/messages", params={"priority": priority}, content=str(priority))
+    assert await receive(site.http, topic, wait=0) == []
+    assert (await site.http.get(f"{topic}/queues/stats", params=group)).json()["ready"] == 3
+    await site.http.post(f"{topic}/queues/resume", params=group)
+    for expected in "21":
+        (message,) = await receive(site.http, topic, limit=1)
+        assert message["value"] == expected
+        await settle(site.http, topic, ack=[message["receipt"]])
+    assert (await site.http.post(f"{topic}/queues/purge", params=group)).json() == {"purged": 1}
+
+
+async def test_an_idempotency_key_makes_a_retry_safe(site: Site, other: httpx.AsyncClient) -> None:
+    topic, headers = await new_topic(site), {"idempotency-key": "order-1"}
+    batch = {"messages": [{"value": "b"}, {"value": "c"}]}
+    for http, duplicate in ((site.http, None), (other, True)):
+        one = (await http.post(f"{topic}/messages", content="a", headers=headers)).json()
+        many = (await http.post(f"{topic}/batch", json=batch, headers=headers)).json()["results"]
+        assert [result.get("duplicate") for result in (one, *many)] == [duplicate] * 3
+    assert sorted([one["value"] for one in (await other.get(f"{topic}/messages")).json()["messages"]]) == list("abc")
+
+
+async def test_a_schedule_can_be_put_listed_and_deleted(site: Site) -> None:
+    topic = await new_topic(site, delays=True)
+    created = await site.http.put(f"{topic}/schedules/yearly", json={"cron": "0 0 1 1 *", "value": "x"})
+    assert (await site.http.get("/v1/schedules")).json()["items"] == [created.json()]
+    assert (await site.http.delete(f"{topic}/schedules/yearly")).status_code == 204
+    assert problem(await site.http.delete(f"{topic}/schedules/yearly")) == (404, "unknown-schedule")
+
+
 async def test_pages_cover_a_list_once(site: Site) -> None:
     for _ in range(3):
         await new_topic(site)

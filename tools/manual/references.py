@@ -18,6 +18,7 @@ from corgi.cli.main import COMMANDS, build
 from corgi.server.config import NESTED, ServerConfig
 from corgi.server.config_keys import describe_keys
 from corgi.server.metric_catalog import SECTIONS
+from tools.manual.http_reference import http
 
 ENTRY_POINTS = ("connect", "connect_sync", "embedded")
 CLIENT_ATTRIBUTES = ("topics", "groups", "queues", "timers", "nodes")
@@ -138,4 +139,5 @@ GENERATORS: dict[str, Callable[[], str]] = {
     **{name: partial(configuration, struct) for name, struct in NESTED.items()},
     "metrics": metrics,
     "errors": errors,
+    "http": partial(http, _table),
 }

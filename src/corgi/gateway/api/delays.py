@@ -1,15 +1,18 @@
-"""Administration of delayed messages."""
+"""Administration of delayed messages and recurring schedules."""
 
 from __future__ import annotations
 
 from typing import Annotated
 
 import msgspec
-from litestar import delete, get
-from litestar.params import PathParameter, QueryParameter
+from litestar import delete, get, put
+from litestar.params import JSONBody, PathParameter, QueryParameter
 
-from corgi.gateway.api.common import Client, Limit
+from corgi.client.schedules import Missed, Schedule
+from corgi.gateway.api.common import After, Client, Limit, Page, TopicPath, bytes_of, page_of
 
+SCHEDULES_MAX = 10_000  # the SDK lists no more
+SchedulePath = Annotated[str, PathParameter(description="The schedule's name.", max_length=249)]
 OnlyTopic = Annotated[str | None, QueryParameter(description="Only this topic.", max_length=249)]
 
 
@@ -41,6 +44,48 @@ class PendingTimers(msgspec.Struct):
     items: list[PendingTimer]
 
 
+class NewSchedule(msgspec.Struct, forbid_unknown_fields=True):
+    """A message to publish repeatedly.
+
+    Attributes:
+        cron: A cron expression.
+        zone: Its time zone.
+        missed: What to do about times that passed while the cluster was down.
+        key: The message's key.
+        value: Its value, as text.
+        value_base64: Its value in Base64, if it is not text.
+        headers: Its headers.
+    """
+
+    cron: str
+    zone: str = "UTC"
+    missed: Missed = "once"
+    key: str | None = None
+    value: str | None = None
+    value_base64: str | None = None
+    headers: dict[str, str] = {}
+
+
+class ActiveSchedule(msgspec.Struct):
+    """A recurring schedule.
+
+    Attributes:
+        name: Its name.
+        topic: The topic that it publishes to.
+        cron: Its cron expression.
+        zone: Its time zone.
+        next_ms: When it fires next, in milliseconds since 1970.
+        last_ms: When it last fired.
+    """
+
+    name: str
+    topic: str
+    cron: str
+    zone: str
+    next_ms: int | None
+    last_ms: int | None
+
+
 @get("/timers")
 async def list_timers(mq: Client, topic: OnlyTopic = None, limit: Limit = 100) -> PendingTimers:
     """List the timers that are due first"""
@@ -56,4 +101,39 @@ async def cancel_timer(
     await mq.timers.cancel(timer)
 
 
-HANDLERS = (list_timers, cancel_timer)
+@get("/schedules")
+async def list_schedules(
+    mq: Client, topic: OnlyTopic = None, after: After = None, limit: Limit = 100
+) -> Page[ActiveSchedule]:
+    """List schedules
+
+    Covers the 10,000 schedules that fire first.
+    """
+    found = await mq.schedules.list(topic, limit=SCHEDULES_MAX)
+    return page_of(map(_active, found), lambda one: f"{one.topic}/{one.name}", after, limit)
+
+
+@put("/topics/{topic:str}/schedules/{name:str}")
+async def put_schedule(mq: Client, topic: TopicPath, name: SchedulePath, data: JSONBody[NewSchedule]) -> ActiveSchedule:
+    """Create or replace a schedule"""
+    value = bytes_of(data.value, data.value_base64, "value")
+    headers = {header: text.encode() for header, text in data.headers.items()}
+    return _active(
+        await mq.schedules.put(
+            name, topic, value, cron=data.cron, zone=data.zone, missed=data.missed, key=data.key, headers=headers
+        )
+    )
+
+
+@delete("/topics/{topic:str}/schedules/{name:str}")
+async def delete_schedule(mq: Client, topic: TopicPath, name: SchedulePath) -> None:
+    """Delete a schedule"""
+    await mq.schedules.delete(name, topic)
+
+
+def _active(one: Schedule) -> ActiveSchedule:
+    next_ms, last_ms = (None if time is None else int(time.timestamp() * 1000) for time in (one.next, one.last))
+    return ActiveSchedule(one.name, one.topic, one.cron, one.zone, next_ms, last_ms)
+
+
+HANDLERS = (list_timers, cancel_timer, list_schedules, put_schedule, delete_schedule)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import inspect
 from itertools import repeat
 from operator import attrgetter
 from typing import Annotated, Any
@@ -26,12 +25,11 @@ from corgi.gateway.problems import Problem, problem_of
 from corgi.gateway.responses import Encoded
 
 TASKS_AT_ONCE = 500  # messages with options that are published concurrently
-_ABSENT = msgspec.Raw(b"")
+_ABSENT: Any = msgspec.UNSET  # a Raw field cannot be in a union, and null is a value
 _options_of = attrgetter(
     "key_base64", "partition", "timestamp", "delay", "deliver_at", "priority", "expires", "headers", "dedup_id"
 )
 _NO_OPTIONS = (None,) * 9
-_SDK_ARGUMENTS = frozenset(inspect.signature(Corgi.publish).parameters)
 _Time = Annotated[int, Meta(ge=0, le=2**53)]
 
 
@@ -142,7 +140,7 @@ async def publish_message(request: GatewayRequest) -> Encoded[Published]:
     body = await read_body(scope, request.receive)
     if is_json:
         decode_json(body, msgspec.Raw)
-    return Encoded(_published(await mq.publish(request.path_params["topic"], body, **_supported(arguments))), 201)
+    return Encoded(_published(await mq.publish(request.path_params["topic"], body, **arguments)), 201)
 
 
 @post("/topics/{topic:str}/batch", opt={"partial": True, "idempotent": True})
@@ -210,7 +208,7 @@ async def _publish_each(
                 arguments["headers"] = {name: v if v is None else v.encode() for name, v in message.headers.items()}
             if message.dedup_id is not None or prefix is not None:
                 arguments["dedup_id"] = f"{prefix}:{index}" if message.dedup_id is None else message.dedup_id
-            return _published(await mq.publish(topic, values[index], **_supported(arguments)))
+            return _published(await mq.publish(topic, values[index], **arguments))
         except CorgiError as error:
             errors.append(error)
             return Published(error=problem_of(error))
@@ -248,15 +246,8 @@ def _arguments(options: Options) -> dict[str, Any]:
     return {name: value for name, value in arguments.items() if value is not None}
 
 
-def _supported(arguments: dict[str, Any]) -> dict[str, Any]:
-    if not arguments.keys() <= _SDK_ARGUMENTS:
-        names = ", ".join(sorted(arguments.keys() - _SDK_ARGUMENTS))
-        raise CorgiError("unsupported-version", f"this release cannot publish with {names}", hint="omit the option")
-    return arguments
-
-
 def _published(result: Receipt | Timer) -> Published:
-    duplicate = getattr(result, "duplicate", False)
+    duplicate = result.duplicate
     if isinstance(result, Timer):
         return Published(result.partition, None, duplicate, result.id, result.due)
     offset = result.offset if result.offset >= 0 else None

@@ -5,8 +5,9 @@ from __future__ import annotations
 import msgspec
 from litestar import get, post
 
+from corgi.client.queue_controls import QueueStats
 from corgi.client.queues import QueueDescription
-from corgi.gateway.api.common import Client, Group, Key, KeyBase64, Limit, TopicPath, required_key
+from corgi.gateway.api.common import Client, Group, Key, KeyBase64, Limit, TopicPath, bytes_of, required_key
 from corgi.gateway.messages import StoredMessage, text_or_base64, to_json
 from corgi.wire.queue_bounds import HOT_MAX
 
@@ -115,9 +116,40 @@ async def purge_queue(
     return Purged(await mq.queues.purge(topic, required_key(key, key_base64), group=group))
 
 
+@get("/topics/{topic:str}/queues/stats")
+async def count_messages(mq: Client, topic: TopicPath, group: Group) -> QueueStats:
+    """Count a consumer group's messages"""
+    return await mq.queues.stats(topic, group=group)
+
+
+@post("/topics/{topic:str}/queues/purge", status_code=200)
+async def purge_queues(mq: Client, topic: TopicPath, group: Group) -> Purged:
+    """Purge all queues and the delayed messages"""
+    return Purged(await mq.queues.purge(topic, group=group))
+
+
+@post("/topics/{topic:str}/queues/pause", status_code=204)
+async def pause_queues(
+    mq: Client, topic: TopicPath, group: Group, key: Key = None, key_base64: KeyBase64 = None
+) -> None:
+    """Pause a consumer group, or one of its queues"""
+    await mq.queues.pause(topic, group=group, key=bytes_of(key, key_base64, "key"))
+
+
+@post("/topics/{topic:str}/queues/resume", status_code=204)
+async def resume_queues(
+    mq: Client, topic: TopicPath, group: Group, key: Key = None, key_base64: KeyBase64 = None
+) -> None:
+    """Resume a consumer group, or one of its queues"""
+    await mq.queues.resume(topic, group=group, key=bytes_of(key, key_base64, "key"))
+
+
 def _queue(one: QueueDescription) -> Queue:
     text, encoded = text_or_base64(one.key)
     return Queue(text, encoded, one.partition, one.length, one.oldest_ms, one.attempts, one.not_before_ms, one.worker)
 
 
-HANDLERS = (list_queues, list_busy_queues, describe_queue, peek_queue, purge_queue)
+HANDLERS = (
+    list_queues, list_busy_queues, describe_queue, peek_queue, purge_queue,
+    count_messages, purge_queues, pause_queues, resume_queues,
+)  # fmt: skip
