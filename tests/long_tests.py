@@ -77,5 +77,6 @@ LONG = (
     "test_shutdown",
     "test_repair",
     "test_gateway_guard",
+    "test_gateway_process",
     "test_http_api",
 )

@@ -1,0 +1,155 @@
+"""``corgi gateway`` as a process: the guide's examples, Schemathesis, HTTPS, and the loss of gateways and nodes."""
+
+import asyncio
+import contextlib
+import re
+import shutil
+import ssl
+import subprocess
+import sys
+from collections.abc import AsyncIterator
+from pathlib import Path
+
+import httpx
+import pytest
+from gateway_support import embedded_site, events_of, gateway_for, http_client, problem
+
+import corgi
+from corgi.server.local import LocalCluster, LocalOptions
+
+GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/gateway/http.md"
+BLOCK = re.compile(r"(?<!not run -->\n)^```(sh|js)\n(.*?)^```$", re.MULTILINE | re.DOTALL)
+
+
+def needs(*programs: str) -> pytest.MarkDecorator:
+    return pytest.mark.skipif(not all(map(shutil.which, programs)), reason=f"needs {' and '.join(programs)}")
+
+
+async def output_of(*command: str | Path, folder: Path) -> str:
+    process = await asyncio.create_subprocess_exec(
+        *command, cwd=folder, stdout=subprocess.PIPE, stderr=subprocess.STDOUT
+    )
+    try:
+        output = (await process.communicate())[0].decode()
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
+    assert process.returncode == 0, output
+    return output
+
+
+@contextlib.asynccontextmanager
+async def gateway_process(servers: str, *flags: str) -> AsyncIterator[tuple[asyncio.subprocess.Process, str]]:
+    command = ["-m", "corgi", "gateway", "--listen", "127.0.0.1:0", "--cluster", servers, *flags]
+    process = await asyncio.create_subprocess_exec(sys.executable, *command, stdout=subprocess.PIPE)
+    try:
+        yield process, (await process.stdout.readline()).decode().strip()
+    finally:
+        if process.returncode is None:
+            process.terminate()
+        await process.communicate()
+
+
+@needs("curl", "node")
+async def test_the_examples_of_the_guide_run(tmp_path: Path) -> None:
+    node = ["node", "--no-warnings", "--input-type=module"]
+    if "undefined" in await output_of("node", "-p", "typeof WebSocket", folder=tmp_path):
+        node.append("--experimental-websocket")  # before Node.js 22
+    outputs = []
+    async with embedded_site() as site:
+        for language, code in BLOCK.findall(GUIDE.read_text()):
+            program = ["sh", "-ec"] if language == "sh" else [*node, "-e"]
+            outputs.append(await output_of(*program, code.replace(":7480", f":{site.running.port}"), folder=tmp_path))
+    publishing, polling, websocket, reading = outputs
+    assert '"failed":0' in publishing
+    assert "urn:corgi:error" not in publishing
+    assert re.search(r"settled: [123], failed: \[\]", polling)
+    assert "acknowledged" in websocket
+    assert reading.count("\nid: ") == 4
+
+
+async def test_schemathesis_finds_no_violation(tmp_path: Path) -> None:
+    (tmp_path / "schemathesis.toml").write_text(
+        '[parameters]\n"path.topic" = "jobs"\n"query.wait" = "0s"\n"query.group" = "app"\n'
+        "[checks.not_a_server_error]\nexpected-statuses = ['2xx', '4xx', '501']\n"
+    )
+    checks = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
+    async with embedded_site() as site:
+        await site.mq.topics.create("jobs", queues=True, delays=True)
+        await site.mq.publish("jobs", b"\xff", key="a")
+        output = await output_of(
+            *(sys.executable, "-m", "schemathesis.cli", "run", f"{site.running.url}/openapi.json", "--checks", checks),
+            *("--phases", "fuzzing", "--max-examples", "8", "--generation-deterministic", "--no-shrink"),
+            *("--exclude-path-regex", "/stream$", "--exclude-operation-id", "delete_topic"),  # streams never end
+            *("--suppress-health-check", "all"),
+            folder=tmp_path,
+        )
+    assert int(re.search(r"Tested: (\d+)", output)[1]) > 30, output
+
+
+@needs("openssl")
+async def test_https_and_a_graceful_stop(tmp_path: Path) -> None:
+    await output_of(
+        *(
+            "openssl",
+            "req",
+            "-x509",
+            "-newkey",
+            "ec",
+            "-pkeyopt",
+            "ec_paramgen_curve:P-256",
+            "-nodes",
+            "-subj",
+            "/CN=t",
+        ),
+        *("-addext", "subjectAltName=IP:127.0.0.1", "-keyout", "key", "-out", "cert"),
+        folder=tmp_path,
+    )
+    flags = ("--https-cert", f"{tmp_path}/cert", "--https-key", f"{tmp_path}/key")
+    async with corgi.embedded() as mq, gateway_process(mq.servers, *flags) as (process, url):
+        await mq.topics.create("news")
+        assert url.startswith("https://")
+        trust = ssl.create_default_context(cafile=tmp_path / "cert")
+        async with http_client(url, verify=trust) as http, events_of(http, "/v1/topics/news/stream") as events:
+            await anext(events)
+            process.terminate()
+            assert [event async for event in events] == []
+        assert await process.wait() == 0
+
+
+async def test_a_stream_has_no_gap_after_a_node_and_a_gateway_are_killed(tmp_path: Path) -> None:
+    path, seen = "/v1/topics/news/stream", []
+    cluster = LocalCluster(LocalOptions(tmp_path, groups=1))
+    with contextlib.ExitStack() as stack:
+        stack.callback(cluster.stop)
+        await asyncio.to_thread(cluster.start)
+        async with corgi.connect(cluster.native) as mq:
+            leader = (await mq.topics.create("news", partitions=2)).partitions[0].leader or 1
+
+            async def publish(first: int) -> None:
+                (await mq.publish_many("news", [(b"%d" % n, b"v") for n in range(first, first + 50)])).raise_first()
+
+            async with gateway_process(cluster.native) as (process, url), http_client(url) as http:
+                with contextlib.suppress(httpx.TransportError):
+                    async with events_of(http, path) as events:
+                        await anext(events)
+                        await publish(0)
+                        cluster.kill(leader)
+                        await publish(50)
+                        seen += [await anext(events) for _ in range(75)]
+                        process.kill()
+                await process.wait()
+            await publish(100)
+        async with (
+            gateway_for(cluster.native) as (_, http),
+            events_of(http, path, headers={"last-event-id": seen[-1].id}) as events,
+        ):
+            await anext(events)
+            seen += [await anext(events) for _ in range(75)]
+        assert sorted([int(event.data["key"]) for event in seen]) == list(range(150))
+
+        cluster.kill(leader % 3 + 1)  # no quorum remains
+        async with gateway_for(cluster.native, timeout_s=2) as (_, http):
+            assert (await http.get("/v1/status")).json()["problems"]
+            assert problem(await http.post("/v1/topics/news/messages"))[0] in (503, 504)
