@@ -137,3 +137,25 @@ async def test_hostile_strings_stay_text_in_pages_and_downloads(site: Site) -> N
         rows = list(csv.DictReader(io.StringIO((await site.http.get(address)).text)))
         assert rows
         assert all(row["key"].startswith("'=1+1") and row["value"].startswith("'=1+1") for row in rows)
+
+
+async def test_timers_and_schedules_are_listed_and_cancelled(site: Site) -> None:
+    await site.mq.topics.create("a")
+    await site.mq.publish("a", b"", delay="2h")
+    await site.mq.schedules.put("nightly", "a", b"", cron="0 3 * * *")
+    await page_with(site.http, "/scheduled", "0 3 * * *")
+    page = await page_with(site.http, "/scheduled", "The next 1 of 1")
+    await page_with(site.http, link(page, "/message?"), "Delayed message")
+    await submit(site.http, link(page, "/scheduled/cancel"))
+    await submit(site.http, link(page, "/scheduled/delete"))
+    assert ((await site.mq.timers.list()).total, list(await site.mq.schedules.list())) == (0, [])
+
+
+async def test_a_queue_is_paused_resumed_and_purged(site: Site) -> None:
+    await site.mq.topics.create("a", queues=True)
+    await site.mq.publish_many("a", [("k", b"1"), ("k", b"2"), ("other", b"3")])
+    control = "/queues/control?topic=a&group=g&key=k&action="
+    assert "This queue is paused" in (await submit(site.http, control + "pause")).text
+    assert "This queue is paused" not in (await submit(site.http, control + "resume")).text
+    assert "Purged 2 messages." in (await submit(site.http, control + "purge")).text
+    assert (await site.mq.queues.list("a", group="g")).total == 1
