@@ -70,20 +70,28 @@ def test_invalid_credentials_are_not_echoed(text: str) -> None:
 @pytest.mark.parametrize(
     ("variable", "hint"),
     [
-        ("CORGI_LOG_LEVL", "CORGI_LOG_LEVEL"),
-        ("CORGI_ACL", "CORGI_ACLS"),
-        ("CORGI_DTAA", "CORGI_DATA"),
-        ("CORGI_KAFKASECURITY", "CORGI_KAFKA_SECURITY"),
+        ("CORGI_TLS_CRET", "CORGI_TLS_CERT"),
+        ("CORGI_TSL_MODE", "CORGI_TLS_MODE"),
+        ("CORGI_AUTH", "unset"),
+        ("CORGI_FIRST_ADMIN_PASS", "unset"),
         ("CORGI_TLS_EVERYWHERE", "unset"),
     ],
 )
-def test_a_misspelled_variable_stops_the_start(variable: str, hint: str) -> None:
+def test_a_misspelled_security_variable_stops_the_start(variable: str, hint: str) -> None:
     with pytest.raises(CorgiError, match=variable) as caught:
         load(None, LEAST | {variable: "x"})
     assert hint in caught.value.hint
 
 
-@pytest.mark.parametrize("name", ["PORT", "PORT_7450_TCP_ADDR", "TLS_SERVICE_HOST", "SERVICE_PORT_METRICS", "HOME"])
+@pytest.mark.parametrize(("name", "key"), [("NODES", "NODE"), ("LOG_LEVL", "LOG_LEVEL"), ("DTAA", "DATA")])
+def test_other_misspelled_variables_only_warn(name: str, key: str) -> None:
+    (warning,) = load(None, LEAST | {f"CORGI_{name}": "x"})[1]
+    assert warning.endswith(f"CORGI_{name} is not a configuration key and is ignored; did you mean CORGI_{key}?")
+
+
+@pytest.mark.parametrize(
+    "name", ["AUTHOR", "PORT", "PORT_7450_TCP_ADDR", "TLS_SERVICE_HOST", "SERVICE_PORT_METRICS", "HOME"]
+)
 def test_variables_of_container_platforms_only_warn(name: str) -> None:
     assert len(load(None, LEAST | {f"CORGI_{name}": "x"})[1]) == 1
 

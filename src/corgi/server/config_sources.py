@@ -1,7 +1,7 @@
 """Configuration values given as text: environment variables and command-line flags.
 
-Both are derived from the fields of the configuration struct, so a new key needs no code here. A setting that was
-probably meant to have an effect must never be ignored: misspelled variables and empty values are errors.
+Both are derived from the fields of the configuration struct, so a new key needs no code here. An empty value is an
+error, and so is a misspelled security variable. Other unknown variables only cause a warning, as in earlier releases.
 """
 
 from __future__ import annotations
@@ -56,7 +56,8 @@ MAY_BE_EMPTY = frozenset(
 )
 
 _SIMILARITY_MIN = 0.85
-_SECURITY_PREFIXES = ("tls", "auth")
+_SECURITY_NAME = re.compile(r"(tls|auth|authentication|first_admin)(_|$)")  # refused even if it resembles no key
+_SECURITY_KEY = re.compile(r"tls_\w+|(kafka_|metrics_)?authentication|first_admin\w*")  # none of these was in 0.2.0
 _SERVICE_LINK = re.compile(r"(^|_)(service_host|service_port(_\w+)?|port(_\d+_\w+)?)$")  # set by Kubernetes and Docker
 _BOOLEANS = {"true": True, "1": True, "yes": True, "on": True, "false": False, "0": False, "no": False, "off": False}
 
@@ -67,9 +68,9 @@ def flag_of(key: str) -> str:
 
 
 def from_environment(struct: type[msgspec.Struct], environment: Mapping[str, str]) -> tuple[dict[str, Any], list[str]]:
-    """Return the values of the CORGI_* variables, and a warning for each variable that resembles no key.
+    """Return the values of the CORGI_* variables, and a warning for each variable that is not a key.
 
-    Raises CorgiError "invalid-configuration" for an invalid value or a misspelled key.
+    Raises CorgiError "invalid-configuration" for an invalid value or a misspelled security key.
     """
     values: dict[str, Any] = {}
     warnings: list[str] = []
@@ -81,8 +82,7 @@ def from_environment(struct: type[msgspec.Struct], environment: Mapping[str, str
         if key in keys:
             values[key] = _parse(struct, key, text, f"the variable {variable}")
         else:
-            _refuse_if_misspelled(variable, key, keys)
-            warnings.append(f"the variable {variable} is not a configuration key and is ignored")
+            warnings.append(_check_unknown(variable, key, keys))
     return values, warnings
 
 
@@ -147,19 +147,19 @@ def _split(text: str) -> list[str]:
     return [part for piece in text.split(",") if (part := piece.strip())]
 
 
-def _refuse_if_misspelled(variable: str, key: str, keys: tuple[str, ...]) -> None:
-    """Refuse an unknown variable that resembles a key, or that looks like a security setting."""
+def _check_unknown(variable: str, key: str, keys: tuple[str, ...]) -> str:
+    """Return the warning for an unknown variable. Refuse it if ignoring it could leave the node unprotected."""
+    what = f"the variable {variable} is not a configuration key"
     if _SERVICE_LINK.search(key):
-        return
+        return f"{what} and is ignored"
     similar = difflib.get_close_matches(key, keys, n=1, cutoff=_SIMILARITY_MIN)
     similar = similar or [known for known in keys if sorted(known) == sorted(key)]  # swapped letters in a short key
-    if similar:
-        hint = f"did you mean {ENVIRONMENT_PREFIX}{similar[0].upper()}? If not, unset the variable"
-    elif key.startswith(_SECURITY_PREFIXES):
-        hint = "unset the variable; corgi server --help lists the keys"
-    else:
-        return
-    raise _refuse(f"the variable {variable} is not a configuration key", hint=hint)
+    guess = f"did you mean {ENVIRONMENT_PREFIX}{similar[0].upper()}?" if similar else ""
+    if similar and _SECURITY_KEY.fullmatch(similar[0]):
+        raise _refuse(what, hint=f"{guess} If not, unset the variable")
+    if _SECURITY_NAME.match(key):
+        raise _refuse(what, hint="unset the variable; corgi server --help lists the keys")
+    return f"{what} and is ignored; {guess}" if guess else f"{what} and is ignored"
 
 
 def _refuse(message: str, *, hint: str = "") -> CorgiError:
