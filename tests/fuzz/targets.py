@@ -11,6 +11,7 @@ import tempfile
 from array import array
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -37,6 +38,9 @@ from corgi.base.ports import LogRecord, RecordKind
 from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
+from corgi.gateway.bodies import decode_json
+from corgi.gateway.cursors import parse_cursor
+from corgi.gateway.receipts import Receipt, parse_receipt
 from corgi.log import spool
 from corgi.log.recovery import Scan
 from corgi.log.slots import Run, SlotTable
@@ -482,6 +486,24 @@ TARGETS = {
         Target("invitation", lambda: [tls_target.INVITATION], parse_invitation, ("invalid-argument",)),
         Target("tls-handshake", tls_target.client_hellos, tls_target.accept, ()),
         Target("spool", spools, drain, ()),
+        Target(
+            "http_body",
+            lambda: [b'{"a": ["\\"[", {"b": null}], "c": "%b"}' % (b"[" * 70)],
+            partial(decode_json, kind=object),
+            ("invalid-argument",),
+        ),
+        Target(
+            "http_cursor",
+            lambda: [b"20-5.0.17"],
+            lambda data: parse_cursor(data.decode("latin-1")),
+            ("invalid-argument",),
+        ),
+        Target(
+            "http_receipt",
+            lambda: [str(Receipt(20, 1, 5, "app", "w", 1, 5)).encode()],
+            lambda data: parse_receipt(data.decode("latin-1")),
+            ("invalid-argument",),
+        ),
         Target("configuration", lambda: [CONFIGURATION], configure, ("invalid-configuration", "unsafe-listener")),
         Target(
             "members",

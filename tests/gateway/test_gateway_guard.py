@@ -1,8 +1,9 @@
 """What the gateway refuses before a request reaches the cluster. No node runs in these tests."""
 
 import asyncio
+import contextlib
 import socket
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterator
 
 import httpx
 import pytest
@@ -18,14 +19,23 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 FRIEND = "https://app.corgi.test"
 
 
-@pytest_asyncio.fixture(scope="module", loop_scope="module")
-async def http() -> AsyncIterator[httpx.AsyncClient]:
+@pytest.fixture(scope="module")
+def no_cluster() -> Iterator[str]:
     with socket.socket() as silent:  # bound and not listening, so it refuses connections
         silent.bind(("127.0.0.1", 0))
-        servers = f"127.0.0.1:{silent.getsockname()[1]}"
-        options = {"allowed_hosts": ("mq.corgi.test",), "allowed_origins": (FRIEND,), "timeout_s": 0.2}
-        async with gateway_for(servers, **options) as (_, client):
-            yield client
+        yield f"127.0.0.1:{silent.getsockname()[1]}"
+
+
+@pytest_asyncio.fixture(scope="module", loop_scope="module")
+async def http(no_cluster: str) -> AsyncIterator[httpx.AsyncClient]:
+    options = {"allowed_hosts": ("mq.corgi.test",), "allowed_origins": (FRIEND,), "timeout_s": 0.2}
+    async with gateway_for(no_cluster, **options) as (_, client):
+        yield client
+
+
+async def test_the_gateway_answers_without_a_cluster(http: httpx.AsyncClient) -> None:
+    response = await http.get("/v1/topics")
+    assert (problem(response), response.headers["retry-after"]) == ((503, "unreachable"), "1")
 
 
 @pytest.mark.parametrize("host", ["localhost:1", "127.0.0.1", "[::1]:80", "MQ.corgi.test:443"])
@@ -83,3 +93,18 @@ async def test_plain_http_is_for_the_loopback_only() -> None:
     with pytest.raises(CorgiError, match="unsafe-listener"):
         GatewayOptions("127.0.0.1:1", host="0.0.0.0")
     assert not GatewayOptions("127.0.0.1:1", host="0.0.0.0", behind_proxy=True).serves_anonymous
+
+
+@pytest.mark.parametrize(
+    "sent", [b"", b"GET /li", b"POST /v1/topics HTTP/1.1\r\nhost: [::1]\r\ncontent-length: 9\r\n\r\n{"]
+)
+async def test_a_client_that_stops_sending_is_dropped(
+    sent: bytes, no_cluster: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("corgi.gateway.serving.HEAD_TIMEOUT_S", 0.05)
+    async with serve(GatewayOptions(no_cluster)) as running:
+        reader, writer = await asyncio.open_connection("127.0.0.1", running.port)
+        writer.write(sent)
+        with contextlib.suppress(ConnectionResetError):
+            assert await reader.read() == b""
+        writer.close()

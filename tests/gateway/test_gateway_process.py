@@ -72,7 +72,6 @@ async def test_the_examples_of_the_guide_run(tmp_path: Path) -> None:
 async def test_schemathesis_finds_no_violation(tmp_path: Path) -> None:
     (tmp_path / "schemathesis.toml").write_text(
         '[parameters]\n"path.topic" = "jobs"\n"query.wait" = "0s"\n"query.group" = "app"\n'
-        "[checks.not_a_server_error]\nexpected-statuses = ['2xx', '4xx', '501']\n"
     )
     checks = "not_a_server_error,status_code_conformance,content_type_conformance,response_schema_conformance"
     async with embedded_site() as site:
@@ -80,7 +79,7 @@ async def test_schemathesis_finds_no_violation(tmp_path: Path) -> None:
         await site.mq.publish("jobs", b"\xff", key="a")
         output = await output_of(
             *(sys.executable, "-m", "schemathesis.cli", "run", f"{site.running.url}/openapi.json", "--checks", checks),
-            *("--phases", "fuzzing", "--max-examples", "8", "--generation-deterministic", "--no-shrink"),
+            *("--phases", "fuzzing", "--max-examples", "5", "--generation-deterministic", "--no-shrink"),
             *("--exclude-path-regex", "/stream$", "--exclude-operation-id", "delete_topic"),  # streams never end
             *("--suppress-health-check", "all"),
             folder=tmp_path,

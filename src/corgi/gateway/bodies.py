@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 from array import array
 from itertools import accumulate
@@ -14,7 +13,7 @@ from litestar import Request
 from litestar.types import Scope
 
 from corgi.base.errors import CorgiError
-from corgi.gateway.limits import BODY_BYTES_MAX, BODY_TIMEOUT_S, JSON_DEPTH_MAX
+from corgi.gateway.limits import BODY_BYTES_MAX, JSON_DEPTH_MAX
 from corgi.gateway.problems import body_too_large
 
 T = TypeVar("T")
@@ -49,6 +48,9 @@ class GatewayRequest(Request[Any, Any, Any]):
         if self.content_type[0] != JSON or self.headers.get("content-encoding", "identity") != "identity":
             message = f"the body must be uncompressed JSON, not {self.content_type[0] or 'without a type'!r}"
             raise CorgiError("unsupported-media-type", message, hint=f"send the header 'Content-Type: {JSON}'")
+        if flat := self.route_handler.opt.get("flat_body"):  # a common form that cannot nest, and so needs no scan
+            with contextlib.suppress(msgspec.DecodeError, UnicodeDecodeError):
+                return msgspec.json.decode(await self.body(), type=flat)
         declared = self.route_handler.parsed_data_field
         return decode_json(await self.body(), Any if declared is None else declared.annotation)
 
@@ -60,16 +62,14 @@ async def read_body(scope: Scope, receive: Any) -> bytes:
             raise body_too_large()
     pieces: list[bytes] = []
     size = 0
-    with contextlib.suppress(TimeoutError):
-        async with asyncio.timeout(BODY_TIMEOUT_S):
-            while (piece := await receive())["type"] == "http.request":
-                pieces.append(piece["body"])
-                size += len(pieces[-1])
-                if size > BODY_BYTES_MAX:
-                    raise body_too_large()
-                if not piece["more_body"]:
-                    return b"".join(pieces)
-    raise CorgiError("invalid-argument", f"the body did not arrive within the limit of {BODY_TIMEOUT_S:g} s")
+    while (piece := await receive())["type"] == "http.request":
+        pieces.append(piece["body"])
+        size += len(pieces[-1])
+        if size > BODY_BYTES_MAX:
+            raise body_too_large()
+        if not piece["more_body"]:
+            return b"".join(pieces)
+    raise CorgiError("invalid-argument", "the connection closed before the end of the body")
 
 
 def protect_slashes(scope: Scope) -> None:

@@ -1,4 +1,4 @@
-"""Limits on HTTP connections that uvicorn does not have: on the size of a request's head, and on the wait for it."""
+"""Limits on HTTP connections that uvicorn does not have: on the size of a request's head, and on slow senders."""
 
 from __future__ import annotations
 
@@ -19,7 +19,7 @@ class LimitedProtocol(HttpToolsProtocol):
     """See the module."""
 
     _head_bytes: int | None = 0  # None while a body is being received
-    _overdue = False  # the last call of `expire` found the connection without a request
+    _overdue = False  # the last call of `expire` found the connection waiting for its client
 
     def connection_made(self, transport: asyncio.Transport) -> None:  # type: ignore[override]
         super().connection_made(transport)
@@ -37,7 +37,7 @@ class LimitedProtocol(HttpToolsProtocol):
         super().on_headers_complete()
 
     def on_message_complete(self) -> None:
-        self._head_bytes = 0
+        self._head_bytes, self._overdue = 0, False
         super().on_message_complete()
 
     def handle_websocket_upgrade(self) -> None:
@@ -45,8 +45,9 @@ class LimitedProtocol(HttpToolsProtocol):
         super().handle_websocket_upgrade()
 
     def expire(self) -> None:
-        """Drop the connection if no request was in progress at any time since the previous call."""
+        """Drop the connection if it has been waiting for the same request's head, or its body, since the last call."""
         idle = getattr(self.cycle, "response_complete", True)  # there is no cycle before the first request
+        idle = idle or self._head_bytes is None
         if idle and self._overdue:
             self.transport.abort()
         self._overdue = idle

@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 from itertools import repeat
 from operator import attrgetter
-from typing import Annotated, Any
+from typing import Annotated, Any, cast
 from urllib.parse import parse_qsl
 
 import msgspec
 from litestar import post
-from litestar.params import JSONBody
+from litestar.params import JSONBody, SkipValidation
 from msgspec import Meta
 
 from corgi.base.errors import CorgiError
@@ -85,6 +86,15 @@ class Batch(msgspec.Struct, forbid_unknown_fields=True):
     messages: Annotated[list[NewMessage], Meta(min_length=1, max_length=BATCH_MESSAGES_MAX)]
 
 
+class _TextMessage(msgspec.Struct, forbid_unknown_fields=True, gc=False):
+    value: str
+    key: str | None = None
+
+
+class _TextBatch(msgspec.Struct, forbid_unknown_fields=True):
+    messages: Annotated[list[_TextMessage], Meta(min_length=1, max_length=BATCH_MESSAGES_MAX)]
+
+
 class Published(msgspec.Struct, omit_defaults=True, gc=False):
     """The outcome of publishing one message.
 
@@ -143,28 +153,29 @@ async def publish_message(request: GatewayRequest) -> Encoded[Published]:
     return Encoded(_published(await mq.publish(request.path_params["topic"], body, **arguments)), 201)
 
 
-@post("/topics/{topic:str}/batch", opt={"partial": True, "idempotent": True})
+@post("/topics/{topic:str}/batch", opt={"partial": True, "idempotent": True, "flat_body": _TextBatch})
 async def publish_batch(
-    request: GatewayRequest, mq: Client, topic: TopicPath, data: JSONBody[Batch]
+    request: GatewayRequest, mq: Client, topic: TopicPath, data: SkipValidation[JSONBody[Batch]]
 ) -> Encoded[BatchResult]:
     """Publish a batch
 
     The status is 207 if only some messages were stored, and that of the first error if none was. With an
     `Idempotency-Key`, each message without a `dedup_id` gets that key and its position as its ID.
     """
-    messages, prefix = data.messages, request.headers.get("idempotency-key")
-    values = [one.value.encode() if _is_text(one) else _value_of(one) for one in messages]  # type: ignore[union-attr]
-    if prefix is None and all(map(_NO_OPTIONS.__eq__, map(_options_of, messages))):
-        results, errors = await _publish_plain(mq, topic, messages, values)
+    prefix = request.headers.get("idempotency-key")
+    batch = cast("Batch | _TextBatch", data)
+    if isinstance(batch, _TextBatch) and prefix is not None:
+        batch = Batch([NewMessage(key=one.key, value=one.value) for one in batch.messages])
+    messages = batch.messages
+    if isinstance(batch, _TextBatch):
+        results, errors = await _publish_plain(mq, topic, messages, [one.value.encode() for one in batch.messages])
+    elif prefix is None and all(map(_NO_OPTIONS.__eq__, map(_options_of, messages))):
+        results, errors = await _publish_plain(mq, topic, messages, list(map(_value_of, batch.messages)))
     else:
-        results, errors = await _publish_each(mq, topic, messages, values, prefix)
+        results, errors = await _publish_each(mq, topic, batch.messages, list(map(_value_of, batch.messages)), prefix)
     if len(errors) == len(messages):
         raise errors[0]
     return Encoded(BatchResult(len(errors), results), 207 if errors else 201)
-
-
-def _is_text(one: NewMessage) -> bool:
-    return one.value is not None and one.value_base64 is None and one.json is _ABSENT
 
 
 def _value_of(message: NewMessage) -> bytes | None:
@@ -176,7 +187,7 @@ def _value_of(message: NewMessage) -> bytes | None:
 
 
 async def _publish_plain(
-    mq: Corgi, topic: str, messages: list[NewMessage], values: list[bytes | None]
+    mq: Corgi, topic: str, messages: Sequence[NewMessage | _TextMessage], values: list[bytes | None]
 ) -> tuple[list[Published], list[CorgiError]]:
     """Publish keys and values. The results are built for each run of offsets, not for each message."""
     items: list[Any] = values
