@@ -13,6 +13,8 @@ LONG = (
     "test_queues_on_three_nodes",
     "test_backup_and_restore",
     "test_chaos",
+    "test_authentication",
+    "test_user_directory",
     "test_kafka_failover",
     "test_failover",
     "test_demo",

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 import crc32c
+import login_target
 
 from corgi.base.batch import CRC_FROM, check_batch
 from corgi.base.command import (
@@ -471,6 +472,8 @@ TARGETS = {
             (*STREAM_ERRORS, "overloaded", "authentication-failed"),
             memory=8 * MIB,
         ),
+        Target("native-logins", login_target.streams, login_target.log_in, STREAM_ERRORS, memory=8 * MIB),
+        Target("scram-challenge", login_target.challenges, login_target.answer, ("authentication-failed",)),
         Target("node-frames", node_streams, call, tuple(BY_CODE)),  # a node may tell of any error
         Target("peer-frames", peer_streams, hear, (*STREAM_ERRORS, "record-damaged")),
         Target("batch", batches, read_batch, ("corrupt-batch",)),

@@ -14,6 +14,7 @@ from sasl_world import user
 from corgi.auth.access import Access, Kind, Operation, Rule
 from corgi.auth.security import Security
 from corgi.base.records import encode_batch
+from corgi.broker.users.authority import Principal
 from corgi.kafka.codec import Body, read_body, write_body
 from corgi.kafka.primitives import Reader
 from one_node import START_MS
@@ -41,7 +42,8 @@ def with_and_without(operation: Operation, kind: Kind, name: str = THEIRS) -> tu
 
 def come(world: KafkaNode, name: str) -> KafkaClient:
     client = world.client()
-    client.session.user = name
+    client.session.caller.principal = Principal(name, "password")
+    client.session.caller.refresh()
     return client
 
 

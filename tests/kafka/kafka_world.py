@@ -12,6 +12,7 @@ from kio.serial import entity_reader, entity_writer
 from tests.kafka.kafka_python_codec import REQUEST, RESPONSE, there_and_back
 
 from corgi.auth.credentials import Derivation
+from corgi.auth.security import OPEN
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
@@ -52,6 +53,9 @@ class KafkaClient:
 
     def release(self) -> None:
         self.held = False
+
+    def throttle(self, held: bool) -> None:
+        self.throttled = held
 
     def admit(self) -> None:
         self.admitted = True
@@ -123,6 +127,7 @@ class KafkaNode:
         self.node.client_request = self.node.requests.received  # type: ignore[attr-defined]
         addresses = {NodeId(member): ("127.0.0.1", 9090 + member) for member in members}
         advertised = dict.fromkeys(listeners, addresses)
+        self.node.services.users.authority.configure(options.pop("security", OPEN))
         self.context = KafkaContext(self.node, KafkaOptions(advertised, **options), APIS)  # type: ignore[arg-type]
 
     def client(self, listener: str = LISTENER) -> KafkaClient:

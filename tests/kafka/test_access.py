@@ -10,7 +10,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corgi.auth.access import ANY_NAME, ANYBODY, Access, Kind, Operation, Rule
-from corgi.kafka.acls import ALLOW, ANY, DENY, LITERAL, MATCH, PREFIXED, Filter, entries
+from corgi.kafka.acls import ALLOW, ANY, DENY, LITERAL, MATCH, PREFIXED, Filter, entry_of
 
 TOPIC, GROUP, CLUSTER = Kind.TOPIC, Kind.GROUP, Kind.CLUSTER
 READ, WRITE, DESCRIBE, ALL = Operation.READ, Operation.WRITE, Operation.DESCRIBE, Operation.ALL
@@ -189,4 +189,4 @@ def test_administrators_find_rules_as_kafkas_do(changed: dict[str, int | str], f
     every = {"resource": ANY, "name": None, "pattern": ANY, "principal": None, "host": None}
     wanted = Filter(**{**every, "operation": ANY, "permission": ANY, **changed})  # type: ignore[arg-type]
     assert wanted.sound
-    assert [i for i, entry in enumerate(entries(SHOWN)) if wanted.takes(entry)] == found
+    assert [i for i, entry in enumerate(map(entry_of, SHOWN.rules)) if wanted.takes(entry)] == found

@@ -496,7 +496,7 @@ def test_without_rules_everybody_may_do_everything() -> None:
     assert produced(come(world, "bob"), THEIRS, BATCH) == 0
 
 
-def test_rules_are_described_and_only_the_file_changes_them(world: KafkaNode) -> None:
+def test_rules_are_described_and_unchangeable_below_level_3(world: KafkaNode) -> None:
     admin = come(world, "admin")
     every = (1, None, 1, None, None, 1, 1)
     told = put(admin, describe_acls, describe_acls.Request(*every))
@@ -508,7 +508,8 @@ def test_rules_are_described_and_only_the_file_changes_them(world: KafkaNode) ->
     assert codes(put(admin, describe_acls, describe_acls.Request(99, None, 1, None, None, 1, 1))) == {42}
     rule = create_acls.Wanted(2, "x", 3, "User:bob", "*", 3, 3)
     assert codes(put(admin, create_acls, create_acls.Request((rule, rule)))) == {44}
-    assert codes(put(admin, delete_acls, delete_acls.Request((delete_acls.Filter(*every),)))) == {44}
+    [result] = put(admin, delete_acls, delete_acls.Request((delete_acls.Filter(*every),))).results
+    assert {match.error for match in result.matches} == {44}
 
 
 def test_credentials_are_described_without_telling_them(world: KafkaNode) -> None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import functools
 import struct
 import threading
 from collections.abc import AsyncIterator
@@ -13,10 +12,8 @@ from sasl_world import PASSWORD, user
 
 from corgi.auth.credentials import MECHANISMS, PLAIN, Derivation
 from corgi.auth.security import Security
-from corgi.kafka.context import KafkaOptions
 from corgi.kafka.login import REQUEST_BYTES_MAX
 from corgi.runtime import kafka, listening, password_worker
-from corgi.runtime.drive import Driver
 from corgi.runtime.password_worker import PasswordWorker
 from corgi.testing import embedded
 from corgi.testing.embedded import Broker
@@ -30,8 +27,8 @@ Wire = tuple[asyncio.StreamReader, asyncio.StreamWriter]
 @pytest.fixture
 async def broker(monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[Broker]:
     monkeypatch.setattr(listening, "SWEEP_S", 0.01)
-    options = KafkaOptions(security=Security([user("alice")], {embedded.KAFKA: MECHANISMS}))
-    monkeypatch.setattr(embedded, "Driver", functools.partial(Driver, kafka=options))
+    security = Security([user("alice")], {embedded.KAFKA: MECHANISMS})
+    monkeypatch.setattr(embedded, "OPEN", security)
     async with asyncio.timeout(60), Broker(kafka=True) as running:
         yield running
 

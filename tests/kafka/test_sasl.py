@@ -23,11 +23,13 @@ from corgi.auth.credentials import (
     credential_of,
     parse_credential,
 )
+from corgi.auth.policy import Policy
 from corgi.auth.sasl import NAME_BYTES_MAX, TOKEN_BYTES_MAX, Authenticated, Challenge, Plain, Refused, Scram, begin
 from corgi.auth.security import Security, User
+from corgi.base.directory import EMPTY
 from corgi.base.errors import CorgiError
 
-SECURITY = Security([user("alice"), user("bob"), user("with,comma=")])
+SECURITY = Policy(Security([user("alice"), user("bob"), user("with,comma=")]), EMPTY)
 BOTH = [SCRAM_SHA_256, SCRAM_SHA_512]
 
 
@@ -76,17 +78,17 @@ def test_who_is_not_there_is_told_the_same_as_who_has_a_wrong_password(mechanism
 
 
 def test_the_salt_of_who_is_not_there_is_the_same_on_every_node_and_differs_by_name_and_mechanism() -> None:
-    other = Security([user("with,comma="), user("bob"), user("alice")])
+    other = Policy(Security([user("with,comma="), user("bob"), user("alice")]), EMPTY)
     for mechanism in MECHANISMS:
         assert other.credential(mechanism, "nobody") == SECURITY.credential(mechanism, "nobody")
     salts = {SECURITY.credential(mechanism, name).salt for mechanism in BOTH for name in ("x", "y")}
     assert len(salts) == 4
-    changed = Security([User("alice", {SCRAM_SHA_256: credential(SCRAM_SHA_256, "other")})])
+    changed = Policy(Security([User("alice", {SCRAM_SHA_256: credential(SCRAM_SHA_256, "other")})]), EMPTY)
     assert changed.credential(SCRAM_SHA_256, "nobody") != SECURITY.credential(SCRAM_SHA_256, "nobody")
 
 
 def test_a_mechanism_for_which_a_user_has_no_credential_knows_nobody() -> None:
-    security = Security([User("alice", {SCRAM_SHA_256: credential(SCRAM_SHA_256)}), user("bob")])
+    security = Policy(Security([User("alice", {SCRAM_SHA_256: credential(SCRAM_SHA_256)}), user("bob")]), EMPTY)
     assert security.credential(SCRAM_SHA_512, "alice").stored_key != credential(SCRAM_SHA_512).stored_key
     assert security.credential(PLAIN, "alice") == credential(SCRAM_SHA_256)
 
@@ -199,7 +201,7 @@ ODD = st.binary(max_size=60) | st.lists(SCRAM_PIECES, max_size=14).map(b"".join)
 @settings(max_examples=300)
 @given(st.sampled_from(MECHANISMS), st.lists(ODD, min_size=1, max_size=3))
 def test_any_tokens_are_refused_or_answered_and_nobody_comes_in(mechanism: str, tokens: list[bytes]) -> None:
-    exchange = begin(mechanism, Security([user("alice")]).credential, SaslRuntime("N"))
+    exchange = begin(mechanism, Policy(Security([user("alice")]), EMPTY).credential, SaslRuntime("N"))
     for token in tokens:
         assert isinstance(put(exchange, token), Challenge | Refused)
 
@@ -210,7 +212,7 @@ def test_any_tokens_are_refused_or_answered_and_nobody_comes_in(mechanism: str, 
     st.sampled_from(BOTH),
 )
 def test_any_name_comes_in_by_its_password_and_by_no_other(name: str, mechanism: str) -> None:
-    security = Security([user(name)])
+    security = Policy(Security([user(name)]), EMPTY)
     for password, comes_in in ((PASSWORD, True), (PASSWORD + " ", False)):
         client = scram_client(mechanism, name, password)
         exchange = begin(mechanism, security.credential, SaslRuntime())

@@ -207,8 +207,8 @@ def test_administrators_see_rules_and_credentials(cluster: LocalCluster, mine: s
         AclPermissionType.ALLOW,
     )  # fmt: skip
     with pytest.raises(KafkaException) as caught:
-        root.create_acls([rule])[rule].result(WAIT_S)
-    assert caught.value.args[0].code() == KafkaError.POLICY_VIOLATION
+        alice.create_acls([rule])[rule].result(WAIT_S)
+    assert caught.value.args[0].code() == KafkaError.CLUSTER_AUTHORIZATION_FAILED
     for client, name, code in ((alice, mine, None), (alice, "other", KafkaError.TOPIC_AUTHORIZATION_FAILED)):
         made = client.create_topics([NewTopic(name, 1, 3)])[name]
         if code is None:

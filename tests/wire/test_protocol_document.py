@@ -26,6 +26,7 @@ from corgi.wire import node_messages as n
 from corgi.wire import queue_messages as q
 from corgi.wire import trace_messages as r
 from corgi.wire import transaction_messages as t
+from corgi.wire import user_messages as u
 from corgi.wire.catalog import REPLIES, REQUESTS
 from corgi.wire.codec import Codec
 from corgi.wire.frame import FRAME, encode_frame
@@ -39,6 +40,7 @@ _PARTS = (
     t.Checkpoint, t.TransactionInfo, q.QueueInfo, d.TimerInfo, n.ClusterNode, n.GroupPlace, n.KnownNode,
     r.TraceInfo, r.RecordInfo, r.EventInfo,
     n.ReplicaMove,
+    u.UserSummary, u.DenialInfo,
 )  # fmt: skip
 NESTED: dict[str, type[m.WireMessage]] = {part.__name__: part for part in _PARTS}
 MESSAGES: dict[str, type[m.WireMessage]] = {

@@ -7,9 +7,11 @@ delete and alter each imply describe, and alter_configs implies describe_configs
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from enum import IntEnum
+
+from corgi.base.dead_letters import holds_letters, owners_of
 
 ANYBODY = "*"
 ANONYMOUS = "ANONYMOUS"  # the user on a listener without authentication
@@ -58,6 +60,9 @@ _IMPLY_DESCRIBE = (Operation.READ, Operation.WRITE, Operation.DELETE, Operation.
 _IMPLIED_BY = {Operation.DESCRIBE: _IMPLY_DESCRIBE, Operation.DESCRIBE_CONFIGS: (Operation.ALTER_CONFIGS,)}
 EVERYTHING = sum(1 << operation for operation in Operation)
 _DENIED = len(Operation) + min(Operation)  # the deny bits start here, above the allow bits
+_READS = 1 << Operation.READ | 1 << Operation.DESCRIBE
+_OF_LETTERS = _READS | 1 << Operation.WRITE | 1 << Operation.CREATE
+_REDRIVES = ".replay"  # the suffix of the consumer group that tracks which dead letters were redriven
 _IMPOSSIBLE = "\0"  # a character that no name contains
 
 
@@ -121,15 +126,26 @@ class _RuleIndex:
 
 
 class Access:
-    """A node's rules, which do not change while it runs."""
+    """An immutable set of rules.
 
-    def __init__(self, rules: Iterable[Rule], superusers: Iterable[str] = ()) -> None:
+    The users in ``derived_for`` also get the permissions that consuming implies. Read on a topic and a consumer group
+    covers that group's retry and dead-letter topics, and Read on a group covers the group that tracks its redrives.
+    """
+
+    def __init__(
+        self, rules: Iterable[Rule], superusers: Iterable[str] = (), derived_for: frozenset[str] = frozenset()
+    ) -> None:
         self.rules = tuple(rules)
         self.superusers = frozenset(superusers)
-        of: dict[tuple[str, Kind], list[Rule]] = {}
+        self._derived_for = derived_for
+        self._by_user: dict[str, list[Rule]] = {}
         for rule in self.rules:
-            of.setdefault((rule.user, rule.kind), []).append(rule)
-        self._indexes = {key: _RuleIndex(found) for key, found in of.items()}
+            self._by_user.setdefault(rule.user, []).append(rule)
+        self._indexes: dict[tuple[str, Kind], list[_RuleIndex]] = {}  # built on first use
+
+    def rules_of(self, user: str) -> Sequence[Rule]:
+        """Return the rules that name this user."""
+        return self._by_user.get(user, ())
 
     def may(self, user: str, operation: Operation, kind: Kind, name: str) -> bool:
         """Return whether the user may perform the operation on the resource."""
@@ -139,15 +155,46 @@ class Access:
         """Return a bit mask of the operations that the user may perform on the resource."""
         if user in self.superusers:
             return EVERYTHING
-        found = 0
-        for index in self._of(user, kind):
-            found |= index.bits_for(name)
+        found = self._bits(user, kind, name)
+        if kind == Kind.TOPIC and self.owns_letters(user, name):
+            found |= _OF_LETTERS
+        elif kind == Kind.GROUP and name.endswith(_REDRIVES) and user in self._derived_for:
+            found |= _READS if self._reads(user, kind, name.removesuffix(_REDRIVES)) else 0
         return found & ~(found >> _DENIED) & EVERYTHING
+
+    def owns_letters(self, user: str, name: str) -> bool:
+        """Return whether ``name`` is the retry or dead-letter topic of a topic and group that the user may read."""
+        if user not in self._derived_for or not holds_letters(name):
+            return False
+        rules = (*self.rules_of(user), *self.rules_of(ANYBODY))
+        topics, groups = ([rule.name for rule in rules if rule.kind == kind] for kind in (Kind.TOPIC, Kind.GROUP))
+        return any(
+            self._reads(user, Kind.TOPIC, topic) and self._reads(user, Kind.GROUP, group)
+            for topic, group in owners_of(name, topics, groups)
+        )
 
     def may_somewhere(self, user: str, operation: Operation, kind: Kind) -> bool:
         """Return whether the user may perform the operation on any resource, existing or not (KIP-679)."""
         names = (name for index in self._of(user, kind) for name in index.examples(operation))
         return user in self.superusers or any(self.may(user, operation, kind, name) for name in names)
 
+    def _reads(self, user: str, kind: Kind, name: str) -> bool:
+        found = self._bits(user, kind, name)
+        return bool((found & ~(found >> _DENIED)) >> Operation.READ & 1)
+
+    def _bits(self, user: str, kind: Kind, name: str) -> int:
+        found = 0
+        for index in self._of(user, kind):
+            found |= index.bits_for(name)
+        return found
+
     def _of(self, user: str, kind: Kind) -> list[_RuleIndex]:
-        return [index for who in (user, ANYBODY) if (index := self._indexes.get((who, kind))) is not None]
+        """Return the indexes of the user's own rules and of those for everybody."""
+        indexes = self._indexes.get((user, kind))
+        if indexes is None:
+            if user not in self._by_user and user != ANYBODY:
+                return self._of(ANYBODY, kind)
+            own = [rule for rule in self.rules_of(user) if rule.kind == kind]
+            shared = [] if user == ANYBODY else self._of(ANYBODY, kind)
+            indexes = self._indexes[user, kind] = [_RuleIndex(own), *shared] if own else shared
+        return indexes

@@ -14,7 +14,8 @@ import binascii
 import hashlib
 import hmac
 import re
-from dataclasses import dataclass
+from collections.abc import Callable
+from dataclasses import dataclass, field
 
 from corgi.base.errors import CorgiError
 
@@ -26,6 +27,7 @@ ITERATIONS_DEFAULT = 15_000  # recommended by the same RFC
 ITERATIONS_MAX = 200_000  # the node computes this many for a PLAIN login
 SALT_BYTES = 16
 SALT_BYTES_MAX = 64
+PASSWORD_BYTES_MAX = 1024
 _TEXT = re.compile(r"(SCRAM-SHA-(?:256|512))\$([0-9]{1,7}):([\w+/=]+)\$([\w+/=]+):([\w+/=]+)", re.ASCII)
 
 
@@ -34,7 +36,7 @@ class Derivation:
     """The slow step from a password to its salted form: ``iterations`` rounds of PBKDF2."""
 
     mechanism: str
-    password: bytes
+    password: bytes = field(repr=False)
     salt: bytes
     iterations: int
 
@@ -83,15 +85,32 @@ class Credential:
 
 def credential_of(derivation: Derivation) -> Credential:
     """Compute the credential for a password, salt and iteration count."""
-    salted = derivation.run()
-    mechanism = derivation.mechanism
-    return Credential(
-        mechanism,
-        derivation.salt,
-        derivation.iterations,
-        _stored_key(mechanism, salted),
-        keyed(mechanism, salted, b"Server Key"),
-    )
+    return credential_from(derivation.mechanism, derivation.salt, derivation.iterations, derivation.run())
+
+
+def credential_from(mechanism: str, salt: bytes, iterations: int, salted_password: bytes) -> Credential:
+    """Compute the credential for a password that is already salted."""
+    server_key = keyed(mechanism, salted_password, b"Server Key")
+    return Credential(mechanism, salt, iterations, _stored_key(mechanism, salted_password), server_key)
+
+
+def new_credentials(password: bytes, random_bytes: Callable[[int], bytes]) -> list[Credential]:
+    """Compute a credential for each SCRAM mechanism. Raises CorgiError "invalid-argument" for an unusable password."""
+    check_password(password)
+    return [credential_of(Derivation(one, password, random_bytes(SALT_BYTES), ITERATIONS_DEFAULT)) for one in HASHES]
+
+
+def check_password(password: bytes) -> None:
+    """Raise CorgiError "invalid-argument" for a password that SASL cannot carry."""
+    if not password or b"\0" in password or len(password) > PASSWORD_BYTES_MAX:
+        raise CorgiError("invalid-argument", f"a password must have 1 to {PASSWORD_BYTES_MAX} bytes and no NUL")
+
+
+def client_proof(mechanism: str, salted_password: bytes, auth_message: bytes) -> bytes:
+    """Return the proof that a client sends (RFC 5802 section 3)."""
+    client_key = keyed(mechanism, salted_password, b"Client Key")
+    signature = keyed(mechanism, _digest(mechanism, client_key), auth_message)
+    return bytes(a ^ b for a, b in zip(client_key, signature, strict=True))
 
 
 def parse_credential(text: str) -> Credential:

@@ -12,13 +12,14 @@ import base64
 import binascii
 import re
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Protocol
 
 from corgi.auth.credentials import PLAIN, Credential, Derivation
 
 TOKEN_BYTES_MAX = 16 * 1024
 NAME_BYTES_MAX = 255
+ANY_HASH = PLAIN  # like PLAIN, it accepts a credential of either SCRAM mechanism
 _NONCE = re.compile(r"[\x21-\x2b\x2d-\x7e]{1,1024}")  # printable ASCII except the comma
 _ESCAPES = {"=2C": ",", "=3D": "="}
 _NO_BINDING = ("n", "y")
@@ -27,9 +28,10 @@ _WRONG = "the user or the password is wrong"
 
 @dataclass(frozen=True, slots=True)
 class Challenge:
-    """The exchange continues with this token for the client."""
+    """The exchange continues with this token for the client. ``mechanism`` is that of the user's credential."""
 
     token: bytes
+    mechanism: str = field(default="", compare=False)
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,18 +47,23 @@ class Refused:
     """Authentication failed. ``why`` is safe to send to the client."""
 
     why: str
+    user: str = field(default="", compare=False)  # the name that the client claimed; only for the node's records
 
 
 Outcome = Challenge | Authenticated | Refused
 Then = Callable[[Outcome], None]
 
 
-class SaslRuntime(Protocol):
-    """The services that an exchange needs from the runtime."""
+class Nonces(Protocol):
+    """The source of a SCRAM exchange's randomness."""
 
     def nonce(self) -> str:
         """Return fresh, unpredictable, printable text without a comma."""
         ...
+
+
+class SaslRuntime(Nonces, Protocol):
+    """The services that any exchange may need from the runtime."""
 
     def derive(self, work: Derivation, then: Callable[[bytes], None]) -> None:
         """Run ``work`` off the event loop and pass the result to ``then``. Close the connection if too many wait."""
@@ -107,15 +114,19 @@ class Plain:
         credential = self._credentials(PLAIN, user)
 
         def derived(salted: bytes) -> None:
-            then(Authenticated(user) if credential.fits(salted) else Refused(_WRONG))
+            then(Authenticated(user) if credential.fits(salted) else Refused(_WRONG, user))
 
         self._runtime.derive(credential.derivation(password), derived)
 
 
 class Scram:
-    """The server side of RFC 5802, without channel binding."""
+    """The server side of RFC 5802, without channel binding.
 
-    def __init__(self, mechanism: str, credentials: Credentials, runtime: SaslRuntime) -> None:
+    The client's first message does not depend on the hash function. So with the mechanism ANY_HASH, the exchange uses
+    whichever credential the user has, and names its mechanism in the challenge.
+    """
+
+    def __init__(self, mechanism: str, credentials: Credentials, runtime: Nonces) -> None:
         self._mechanism = mechanism
         self._credentials = credentials
         self._runtime = runtime
@@ -161,7 +172,7 @@ class Scram:
         salt = base64.b64encode(credential.salt).decode()
         answer = f"r={self._nonce},s={salt},i={credential.iterations}"
         self._messages = f"{bare},{answer}"
-        return Challenge(answer.encode())
+        return Challenge(answer.encode(), credential.mechanism)
 
     def _final(self, text: str, credential: Credential) -> Outcome:
         """Process ``c=header,r=nonce[,extensions],p=proof``."""
@@ -177,7 +188,7 @@ class Scram:
             return Refused("the client's final SCRAM message does not match its first")
         message = f"{self._messages},{without_proof}".encode()
         if not credential.proves(message, proof):
-            return Refused(_WRONG)
+            return Refused(_WRONG, self._user)
         return Authenticated(self._user, b"v=" + base64.b64encode(credential.signature(message)))
 
 

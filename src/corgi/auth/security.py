@@ -1,21 +1,21 @@
-"""A node's security configuration for Kafka clients: users, access rules, and which listeners authenticate.
+"""A node's security configuration: the users and rules of its file, and how each listener authenticates.
 
-An unknown user gets a decoy credential that no password matches. It is derived from the name and the real users'
-credentials. So it looks like a real one, and is the same at every attempt, after a restart, and on every node with the
-same users.
+An unknown user gets a decoy credential that no password matches. It is derived from the name and a secret: the
+directory's, or else the real users' credentials. So it looks like a real one, and is the same at every attempt, after a
+restart, and on every node.
 """
 
 from __future__ import annotations
 
 import hmac
-from collections.abc import Iterable, Mapping
+from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass
+from typing import Literal
 
 from corgi.auth.access import ANONYMOUS, ANYBODY, Access
 from corgi.auth.credentials import (
     HASHES,
     ITERATIONS_DEFAULT,
-    MECHANISMS,
     PLAIN,
     SALT_BYTES,
     SCRAM_SHA_256,
@@ -23,8 +23,13 @@ from corgi.auth.credentials import (
     Credential,
 )
 from corgi.auth.sasl import NAME_BYTES_MAX
+from corgi.base.directory import UserRecord
 from corgi.base.errors import CorgiError
 
+# "off" allows everything. "audit" does too, and records what would be denied. "required" enforces the rules.
+Mode = Literal["off", "audit", "required"]
+
+RECOVERY = "RECOVERY"  # the user of a client that has proved its access to the data folder
 _SHOWN_MAX = 50  # characters of an invalid name that are shown
 
 
@@ -36,11 +41,13 @@ def check_user_name(name: str) -> None:
 
 @dataclass(frozen=True, slots=True)
 class User:
-    """A user, with at least one credential, by SCRAM mechanism."""
+    """A user, with its credentials by SCRAM mechanism, and its quotas per node (0: no limit)."""
 
     name: str
     credentials: Mapping[str, Credential]
     superuser: bool = False
+    connections: int = 0
+    bytes_per_s: int = 0
 
     def credential(self, mechanism: str) -> Credential | None:
         """Return the credential for a mechanism. PLAIN can use either, and prefers the one that is twice as fast."""
@@ -50,10 +57,16 @@ class User:
 
 
 class Security:
-    """The users and rules of a node.
+    """The security settings of a node.
 
-    ``mechanisms`` lists the SASL mechanisms by listener; other listeners do not authenticate. If ``access`` is None,
-    every operation is allowed.
+    Attributes:
+        users: The users of the configuration file.
+        mechanisms: The SASL mechanisms by Kafka listener. Other Kafka listeners have no login.
+        access: The rules of the configuration file. None allows its users everything.
+        native: How the native listener enforces rules.
+        kafka: The same for Kafka listeners, or None to derive it (``Policy.kafka_mode``).
+        metrics: The same for the metrics endpoint.
+        first_admin: The administrator of a cluster whose directory is still empty.
     """
 
     def __init__(
@@ -61,35 +74,48 @@ class Security:
         users: Iterable[User] = (),
         mechanisms: Mapping[str, tuple[str, ...]] = {},
         access: Access | None = None,
+        *,
+        native: Mode = "off",
+        kafka: Mode | None = None,
+        metrics: Mode = "off",
+        first_admin: UserRecord | None = None,
     ) -> None:
         self.users = {user.name: user for user in sorted(users, key=lambda user: user.name)}
         self.mechanisms = dict(mechanisms)
         self.access = access
-        self._decoys = {mechanism: _Decoys(mechanism, self.users.values()) for mechanism in MECHANISMS}
-
-    def credential(self, mechanism: str, name: str) -> Credential:
-        """Return the user's credential or a decoy. Both take the same time."""
-        decoy = self._decoys[mechanism].of(name)
-        user = self.users.get(name)
-        found = None if user is None else user.credential(mechanism)
-        return decoy if found is None else found
+        self.native: Mode = native
+        self.kafka = kafka
+        self.metrics: Mode = metrics
+        self.first_admin = first_admin
 
 
-class _Decoys:
+class Decoys:
     """Credentials for unknown users, each shaped like a real user's."""
 
-    def __init__(self, mechanism: str, users: Iterable[User]) -> None:
-        found = [user.credential(mechanism) for user in users]
-        self._known = [one for one in found if one is not None] or [_form(mechanism)]
-        keys = b"".join([one.server_key for one in self._known])
-        self._secret = hmac.digest(keys or b"nobody", mechanism.encode(), "sha512")
+    def __init__(self, users: Collection[User], secret: bytes = b"") -> None:
+        self._users = users
+        self._secret = secret
+        self._known: dict[str, tuple[list[Credential], bytes]] = {}  # real credentials and the key, by mechanism
 
-    def of(self, name: str) -> Credential:
-        seed = hmac.digest(self._secret, name.encode(), "sha512")
-        like = self._known[int.from_bytes(seed[-8:]) % len(self._known)]
+    def of(self, mechanism: str, name: str) -> Credential:
+        known, key = self._known.get(mechanism) or self._prepare(mechanism)
+        seed = hmac.digest(key, name.encode(), "sha512")
+        like = known[int.from_bytes(seed[-8:]) % len(known)]
+        # A real user has one salt per hash function, whether it logs in natively or through Kafka.
+        seed = hmac.digest(self._known_key(like.mechanism), name.encode(), "sha512")
         salt = hmac.digest(seed, b"salt", "sha512")[: len(like.salt)]
         key = hmac.digest(seed, b"key", HASHES[like.mechanism])
         return Credential(like.mechanism, salt, like.iterations, key, key)
+
+    def _known_key(self, mechanism: str) -> bytes:
+        return (self._known.get(mechanism) or self._prepare(mechanism))[1]
+
+    def _prepare(self, mechanism: str) -> tuple[list[Credential], bytes]:
+        found = [user.credential(mechanism) for user in self._users]
+        known = [one for one in found if one is not None] or [_form(mechanism)]
+        secret = self._secret or b"".join([one.server_key for one in known]) or b"nobody"
+        self._known[mechanism] = known, hmac.digest(secret, mechanism.encode(), "sha512")
+        return self._known[mechanism]
 
 
 def _form(mechanism: str) -> Credential:

@@ -65,6 +65,7 @@ class CommandKind(IntEnum):
     SPOOLED = 16  # batches that a node accepted without a quorum (feature level 2)
     TRIM_SETTLED = 17  # moves log starts over messages that all declared groups have settled (feature level 3)
     RECLAIM = 18  # drops, rewrites or moves batches of a topic with cleanup=settled (feature level 3)
+    USERS = 19  # changes the user directory and appends to `__audit` (feature level 3)
     CUT = 21  # one of the two barriers of a backup's cut (feature level 3)
     RESUME = 22  # resumes retention and timers after a restore (feature level 3)
 

@@ -10,7 +10,7 @@ pair of topic and consumer group has a legal dead-letter topic name.
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from hashlib import sha256
 from itertools import islice
 from typing import NamedTuple
@@ -46,6 +46,7 @@ _GROUP_NAME_MAX = 249
 _LEGAL_NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{TOPIC_NAME_MAX}}}")
 _NOT_IN_SLUG = re.compile(r"[^A-Za-z0-9_-]")
 _PLAIN_INFIX = re.compile(r"\.(dead|retry)(?=\.)")
+_HASHED = re.compile(rf"(.+)\.(dead|retry)-([^.]*)-[0-9a-f]{{{_DIGEST_CHARACTERS}}}")
 _ANY_INFIX = re.compile(r"\.(dead|retry)[.-]")
 
 assert _TOPIC_PREFIX_CHARACTERS + len(".retry--") + _GROUP_SLUG_CHARACTERS + _DIGEST_CHARACTERS <= TOPIC_NAME_MAX
@@ -95,6 +96,21 @@ def retry_topic(topic: str, group: str) -> str:
 def holds_letters(name: str) -> bool:
     """Return whether ``name`` has the form of a dead-letter or retry topic."""
     return _ANY_INFIX.search(name) is not None
+
+
+def owners_of(name: str, topics: Sequence[str], groups: Sequence[str]) -> Iterator[tuple[str, str]]:
+    """Yield the pairs of topic and consumer group whose dead-letter or retry topic has this name.
+
+    A hashed name does not always spell them out, so the given ``topics`` and ``groups`` are tried too.
+    """
+    for infix in _PLAIN_INFIX.finditer(name):
+        yield name[: infix.start()], name[infix.end() + 1 :]
+    hashed = _HASHED.fullmatch(name)
+    if hashed is not None:
+        prefix, kind, slug = hashed.groups()
+        alike = [group for group in groups if _NOT_IN_SLUG.sub("_", group[:_GROUP_SLUG_CHARACTERS]) == slug]
+        for topic in {prefix, *[topic for topic in topics if topic.startswith(prefix)]}:
+            yield from [(topic, group) for group in {slug, *alike} if _derived_name(topic, kind, group) == name]
 
 
 def limit_for(batch_bytes: int) -> int:

@@ -22,12 +22,12 @@ Code = Literal[
     "inconsistent-protocol", "member-id-required", "generation-over", "rebalancing", "instance-fenced",
     "checkpoint-unstable", "invalid-session-timeout", "metadata-too-large", "authentication-failed",
     "too-many-partitions", "too-many-groups", "too-many-members", "too-many-subscriptions", "timer-over",
-    "member-epoch-over", "node-id-in-use",
-    "backup-cut-failed", "backup-interrupted", "backup-damaged", "backup-store-failed", "unknown-backup",
-    "duplicate", "too-many-dedup-ids", "unknown-schedule", "too-many-schedules",
-    "spool-full",
-    "request-too-large", "not-found", "method-not-allowed", "origin-refused", "unsupported-media-type",
-    "tls-failed", "tls-required", "certificate-refused", "node-removed",
+    "member-epoch-over", "node-id-in-use", "spool-full", "backup-cut-failed", "backup-interrupted",
+    "backup-damaged", "backup-store-failed", "unknown-backup", "duplicate", "too-many-dedup-ids",
+    "unknown-schedule", "too-many-schedules", "request-too-large", "not-found", "method-not-allowed",
+    "origin-refused", "unsupported-media-type", "tls-failed", "tls-required", "certificate-refused", "node-removed",
+    "permission-denied", "unknown-user", "user-exists", "unknown-token", "quota-exceeded", "last-administrator",
+    "directory-full",
 ]  # fmt: skip
 
 
@@ -132,7 +132,7 @@ _ROWS: tuple[ErrorKind, ...] = (
     ErrorKind(66, "invalid-session-timeout", False, "The session timeout is out of range.", "set session.timeout.ms between 500 and 3,600,000"),
     ErrorKind(67, "metadata-too-large", False, "The checkpoint's metadata is too long.", "use at most 4,096 characters"),
     ErrorKind(68, "authentication-failed", False, "Authentication failed.",
-              "check the user, the password and the mechanism; see docs/guides/kafka.md"),
+              "check the user and the password, token or certificate; see docs/guides/operations/users.md"),
     ErrorKind(69, "too-many-partitions", False, "The consumer group would exceed its limit of partitions or partition slices.",
               "consume fewer topics in one group, or use fewer slices per partition"),
     ErrorKind(70, "too-many-groups", False, "The cluster has reached its limit of consumer groups.", "delete unused groups: corgi group delete NAME"),
@@ -176,6 +176,16 @@ _ROWS: tuple[ErrorKind, ...] = (
               "give each node its own certificate; see: corgi cluster tls"),
     ErrorKind(84, "node-removed", False, "The node was removed from the cluster.",
               "to add the machine again, empty its data folder and join with a new invitation: corgi node invite"),
+    ErrorKind(86, "permission-denied", False, "The user lacks a permission for this request.",
+              "show your permissions: corgi user whoami; an administrator adds more with: corgi user grant NAME"),
+    ErrorKind(87, "unknown-user", False, "The user does not exist.", "see: corgi user list"),
+    ErrorKind(88, "user-exists", False, "A user with this name already exists.", "change it with corgi user grant or corgi user password"),
+    ErrorKind(89, "unknown-token", False, "The token does not exist.", "see: corgi token list"),
+    ErrorKind(90, "quota-exceeded", True, "The user has reached its limit of connections to this node.",
+              "close unused clients, or raise the limit: corgi user quota NAME --connections N"),
+    ErrorKind(91, "last-administrator", False, "The cluster's last administrator cannot be removed.", "add another one first: corgi user add NAME --admin"),
+    ErrorKind(92, "directory-full", False, "The cluster has reached its limit of users, access rules or tokens.",
+              "remove unused ones, or create tokens with a shorter lifetime"),
 )  # fmt: skip
 
 BY_NUMBER: dict[int, ErrorKind] = {row.number: row for row in _ROWS}

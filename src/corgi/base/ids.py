@@ -19,13 +19,14 @@ LeaderEpoch = NewType("LeaderEpoch", int)  # 1.. within a group; incremented by 
 Origin = NewType("Origin", int)  # node << 48 | boot counter: the process that assigned a command's id
 Position = NewType("Position", int)  # byte position in a node's WAL: segment number * segment bytes + offset
 
-# System topics: one partition per group each (``__meta`` only in group 0).
+# System topics: one partition per group each (``__meta`` and ``__audit`` only in group 0).
 META = TopicId(1)
 CHECKPOINTS = TopicId(2)
 TRANSACTIONS = TopicId(3)
 GROUPS = TopicId(4)
 EVENTS = TopicId(5)
 DELAY = TopicId(6)
+AUDIT = TopicId(7)
 FIRST_USER_TOPIC = TopicId(16)
 
 SYSTEM_TOPIC_NAMES = {
@@ -36,6 +37,7 @@ SYSTEM_TOPIC_NAMES = {
     EVENTS: "__events",
     DELAY: "__delay",
 }
+AUDIT_NAME = "__audit"  # exists from the first change of users on; an older user topic of this name hides it
 RESERVED_NAMES = frozenset(  # Corgi's system topics, and the names that Kafka clients treat as internal
     (*SYSTEM_TOPIC_NAMES.values(), "__consumer_offsets", "__transaction_state", "__share_group_state")
 )

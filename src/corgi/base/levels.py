@@ -40,6 +40,7 @@ NODE_NAMES = Level(3)  # `__meta` binds certificate names to node ids; peers tel
 JOB_QUEUES = Level(3)  # queue topics accept messages without a key, priorities, and controls of their consumer groups
 BACKUPS = Level(3)  # cuts for backups, and the pause after a restore
 GROUP_SETTINGS = Level(3)  # all of Kafka's group settings, pattern subscriptions and the range assignor
+USERS = Level(3)  # the replicated directory of users, rules and tokens, and `__audit`
 
 # The peer protocol version of the first release of each level.
 PEER_VERSIONS = {FIRST: 1, Level(2): 4, Level(3): 5}

@@ -250,6 +250,7 @@ class Node(NodeContext):
     def _build_services(self) -> None:
         services = self.services = Services(self)
         self.requests: Requests = Requests((*services.registered, self.backups), self.meta, self.count, self.counters)
+        services.users.dispatch = self.requests.received
         periodic = (LogTimeCorrector(self, self.timekeeper, self.submitter), services.retention, services.compaction)
         self.maintenance = Maintenance(
             self,
@@ -293,6 +294,7 @@ class Node(NodeContext):
             self.backups,
             services.answers,
             services.queries,
+            services.users.copy.received,
         )
 
     def _new_group(self, number: GroupId, machine: Machine, founders: tuple[NodeId, ...]) -> Group:
@@ -360,6 +362,7 @@ class Node(NodeContext):
                 self.submitter.renew_origin(own.origin)
         self.applier.changed.clear()
         self.meta.follow()
+        self.services.users.copy.follow(self.groups[META_GROUP])
         self.roster.add_recorded_groups()
         self.roster.refresh()
         self.local_groups.start()
@@ -390,6 +393,7 @@ class Node(NodeContext):
         self.levels.peer_connected(peer, version)
         self.services.queries.peer_connected(peer, version)
         self.installs.peer_connected(peer)
+        self.services.users.copy.peer_connected(peer)
         for group in self.groups:
             group.replica.peer_connected(peer)
         self.heartbeat_soon()
@@ -488,6 +492,7 @@ class Node(NodeContext):
             self.outgoing.retry_forwards(now)
             self.leadership.check(now)
             self.levels.advance(now)
+            self.services.users.tick(now)
             if self.spread:
                 self.announcements.advance(now)
                 self.migration.advance(now)

@@ -13,6 +13,7 @@ from corgi.base.errors import CorgiError, InvariantError
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.host import PaxosGroup
 from corgi.broker.service.service import Handler, Service, own
+from corgi.broker.users.guard import Guard
 from corgi.state.catalog import Catalog
 from corgi.wire import messages as m
 
@@ -51,10 +52,15 @@ class Requests:
     # -- events --------------------------------------------------------------------------------------------------------
 
     def received(self, session: ClientSession, correlation: int, message: Message, payload: memoryview) -> None:
-        """Handle a client's request. Raises only InvariantError."""
+        """Handle a client's request, after authorizing it if its connection has a guard. Raises only InvariantError."""
         kind = type(message)
         handler = self._handlers.get(kind)
         try:
+            if type(session) is Guard:
+                permitted = session.authorize(correlation, message, payload)
+                if permitted is None:
+                    return
+                message, payload = permitted
             if handler is None:
                 raise CorgiError("invalid-argument", f"{kind.__name__} is not a request type")
             self._counts[kind] = self._counts.get(kind, 0) + 1

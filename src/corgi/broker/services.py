@@ -75,6 +75,7 @@ from corgi.broker.trace.find_together import FindTogetherService
 from corgi.broker.trace.service import Traces
 from corgi.broker.transactions import queries as transactions
 from corgi.broker.transactions.requests import TransactionRequests
+from corgi.broker.users.service import Users
 from corgi.paxos.messages import PeerMessage
 from corgi.wire.messages import StatusReply
 
@@ -120,6 +121,7 @@ class Services:
     def __init__(self, node: NodeParts) -> None:
         self.router = PartitionRouter(node)
         self.barriers = Barriers(node)
+        self.users = Users(node, node.send)
         self.answers = Answers(node, node.send, KINDS)
         self.queries = Queries(node, node.send, self.answers)
         self.producer_names = ProducerNameLog(node, self.queries)
@@ -239,6 +241,7 @@ class Services:
             self.node_requests,
             membership,
             self.movers,
+            self.users,
         )
 
     def _holders(self, topic: TopicId, partition: int, offset: int) -> list[tuple[str, str]]:

@@ -37,7 +37,8 @@ COMMANDS = {
     "group": ("corgi.cli.group:app", "List, describe, reset and delete consumer groups."),
     "tx": ("corgi.cli.tx:app", "List open transactions; commit or roll back prepared messages."),
     "dlq": ("corgi.cli.dlq:app", "List, replay, retry and drop dead letters."),
-    "user": ("corgi.cli.user:app", "Create credentials for users of the Kafka listeners."),
+    "user": ("corgi.cli.user:app", "Manage users and their permissions."),
+    "token": ("corgi.cli.token:app", "Create, list and revoke login tokens."),
     "node": ("corgi.cli.node:app", "List, invite, drain, remove and replace the nodes of a cluster."),
     "cluster": ("corgi.cli.cluster:app", "Create a cluster; manage TLS, replica moves and the feature level."),
     "backup": ("corgi.cli.backup:app", "Take, list, verify, prune and restore backups."),
@@ -52,7 +53,21 @@ COMMANDS = {
     "version": ("corgi.cli.version:version", "Show the version."),
 }
 
-_GROUPS = ("topic", "queue", "timer", "schedule", "group", "tx", "dlq", "user", "node", "cluster", "backup", "bench")
+_GROUPS = (
+    "topic",
+    "queue",
+    "timer",
+    "schedule",
+    "group",
+    "tx",
+    "dlq",
+    "user",
+    "token",
+    "node",
+    "cluster",
+    "backup",
+    "bench",
+)
 STDIN = "/dev/stdin"
 _COMMON = ("-o", "--output", "-c", "--cluster")
 _UNWRITABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EIO, errno.EBADF)

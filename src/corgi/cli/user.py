@@ -1,10 +1,13 @@
-"""``corgi user``: credentials for users of the Kafka listeners."""
+"""``corgi user``: users, their permissions and quotas, and the audit log."""
 
 from __future__ import annotations
 
 import json
 import sys
-from typing import Annotated, Literal
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Literal, TypeVar
 
 from cyclopts import App, Parameter
 
@@ -12,6 +15,7 @@ from corgi.auth.credentials import (
     ITERATIONS_DEFAULT,
     ITERATIONS_MAX,
     ITERATIONS_MIN,
+    PASSWORD_BYTES_MAX,
     SALT_BYTES,
     SCRAM_SHA_256,
     SCRAM_SHA_512,
@@ -20,22 +24,380 @@ from corgi.auth.credentials import (
     credential_of,
 )
 from corgi.auth.security import check_user_name
+from corgi.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX, SECRET_BYTES, digest_of, token_text
 from corgi.base.errors import CorgiError
+from corgi.cli.connection import ClusterOption, connected, endpoint_of, run
 from corgi.cli.exit_codes import Exit
-from corgi.cli.output import OutputOption, print_json
+from corgi.cli.output import LimitOption, OutputOption, print_json, print_table
+from corgi.cli.terminal import say
+
+if TYPE_CHECKING:
+    from corgi.client.corgi import Corgi
+    from corgi.client.users import Roles, UserInfo
 
 app = App(
     name="user",
-    help="Create credentials for users of the Kafka listeners.",
+    help="Manage users and their permissions.",
     help_epilogue="""Examples:
 
-corgi user entry alice >> node-1.toml
+corgi user add billing --publish invoices --consume 'orders.*'
 
-corgi user entry alice < password.txt""",
+corgi user list""",
     help_format="plaintext",
 )
-PASSWORD_BYTES_MAX = 1024
+T = TypeVar("T")
+Flag = Annotated[bool, Parameter(negative=())]
+Patterns = Annotated[list[str], Parameter(negative=())]
 _BOTH = (SCRAM_SHA_256, SCRAM_SHA_512)
+
+
+@Parameter(name="*")
+@dataclass(frozen=True, kw_only=True)
+class RoleOptions:
+    """The roles of a user.
+
+    Parameters
+    ----------
+    publish
+        Topics to publish to: a name, or a prefix with * at its end. Repeatable.
+    consume
+        Topics to consume, in the consumer groups NAME and NAME.*. Repeatable.
+    group
+        Further consumer groups. Repeatable.
+    transactional_id
+        Transactional names beside NAME and NAME.*. Repeatable.
+    monitor
+        May describe everything, but read no message.
+    admin
+        May do everything.
+    """
+
+    publish: Patterns = field(default_factory=list)
+    consume: Patterns = field(default_factory=list)
+    group: Patterns = field(default_factory=list)
+    transactional_id: Patterns = field(default_factory=list)
+    monitor: Flag = False
+    admin: Flag = False
+
+    def roles(self) -> Roles:
+        return {
+            "publish": self.publish,
+            "consume": self.consume,
+            "groups": self.group,
+            "transactional_ids": self.transactional_id,
+            "monitor": self.monitor,
+            "admin": self.admin,
+        }
+
+
+_NO_ROLES = RoleOptions()
+
+
+@app.command(help_epilogue="")
+def add(
+    name: str,
+    /,
+    *,
+    roles: RoleOptions = _NO_ROLES,
+    ask_password: Flag = False,
+    no_password: Flag = False,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Add a user, and print its generated password.
+
+    Example: corgi user add billing --publish invoices --consume 'orders.*'
+
+    JSON: the user as in corgi user list, with "password" if it was generated
+
+    Parameters
+    ----------
+    name
+        The name to log in with.
+    ask_password
+        Prompt for the password, or read it from the first line of stdin.
+    no_password
+        The user logs in only by token or certificate.
+    """
+    if ask_password and no_password:
+        raise CorgiError("invalid-argument", "--ask-password and --no-password exclude each other")
+    password = None if no_password else _new_password(ask=ask_password)
+    user = call(cluster, lambda mq: mq.users.add(name, password=password, **roles.roles()))
+    _show("added", user, output, None if ask_password else password)
+    return Exit.OK
+
+
+@app.command(name="list", alias="ls", help_epilogue="")
+def list_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """List the users and their roles.
+
+    Example: corgi user list
+
+    JSON: [{"name", "admin", "mechanisms", "source", "permissions", "roles",
+    "connections", "bytes_per_s"}]
+    """
+    _list(call(cluster, lambda mq: mq.users.list()), output)
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def grant(
+    name: str, /, *, roles: RoleOptions = _NO_ROLES, cluster: ClusterOption = None, output: OutputOption = "table"
+) -> int:
+    """Give a user further roles.
+
+    Example: corgi user grant billing --consume refunds --group accounting
+
+    JSON: the user as in corgi user list
+
+    Parameters
+    ----------
+    name
+        The user.
+    """
+    _require(roles)
+    _show("changed", call(cluster, lambda mq: mq.users.grant(name, **roles.roles())), output)
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def revoke(
+    name: str, /, *, roles: RoleOptions = _NO_ROLES, cluster: ClusterOption = None, output: OutputOption = "table"
+) -> int:
+    """Take roles from a user, at once and on open connections too.
+
+    Example: corgi user revoke billing --consume refunds
+
+    JSON: the user as in corgi user list
+
+    Parameters
+    ----------
+    name
+        The user.
+    """
+    _require(roles)
+    _show("changed", call(cluster, lambda mq: mq.users.revoke(name, **roles.roles())), output)
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def remove(name: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Remove a user with its rules and tokens, and close its connections.
+
+    Example: corgi user remove billing
+
+    JSON: {"removed"}
+
+    Parameters
+    ----------
+    name
+        The user.
+    """
+    call(cluster, lambda mq: mq.users.remove(name))
+    if output == "json":
+        print_json({"removed": name})
+    else:
+        say(f"removed the user {name}")
+    return Exit.OK
+
+
+@app.command(name="password", help_epilogue="")
+def password_(
+    name: str, /, *, ask_password: Flag = False, cluster: ClusterOption = None, output: OutputOption = "table"
+) -> int:
+    """Replace a user's password, and print the generated one.
+
+    Example: corgi user password billing
+
+    JSON: the user as in corgi user list, with "password" if it was generated
+
+    Parameters
+    ----------
+    name
+        The user.
+    ask_password
+        Prompt for the password, or read it from the first line of stdin.
+    """
+    password = _new_password(ask=ask_password)
+
+    async def work(mq: Corgi) -> UserInfo:
+        await mq.users.set_password(name, password)
+        return await mq.users.describe(name)
+
+    _show("changed", call(cluster, work), output, None if ask_password else password)
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def quota(
+    name: str,
+    /,
+    *,
+    connections: int | None = None,
+    bytes_per_s: int | None = None,
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Limit a user on each node. The value 0 removes a limit.
+
+    Example: corgi user quota billing --connections 50 --bytes-per-s 10000000
+
+    JSON: the user as in corgi user list
+
+    Parameters
+    ----------
+    name
+        The user.
+    connections
+        Maximum number of connections. A client has one to each node.
+    bytes_per_s
+        Maximum traffic, in both directions together.
+    """
+    user = call(cluster, lambda mq: mq.users.set_quota(name, connections=connections, bytes_per_s=bytes_per_s))
+    if output == "json":
+        print_records(user)
+    else:
+        _list([user], output)
+    return Exit.OK
+
+
+@app.command(name="import", help_epilogue="")
+def import_(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Move the users and acls of the configuration files into the cluster.
+
+    The files are ignored afterwards. If they have no acls, their users become
+    administrators, since they could do everything before.
+
+    Example: corgi user import
+
+    JSON: as for corgi user list
+    """
+    _list(call(cluster, lambda mq: mq.users.import_file_users()), output)
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def whoami(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Show your user and its roles.
+
+    Example: corgi user whoami
+
+    JSON: {"user", "method", "admin", "enforced", "token", "permissions", "roles"}
+    """
+    me = call(cluster, lambda mq: mq.whoami())
+    if output == "json":
+        print_records(me)
+    else:
+        print_table(("user", "login", "roles"), [(me.user, me.method, ", ".join(me.roles))])
+        if not me.enforced:
+            say("this node does not require authentication, so everything is allowed")
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def denials(*, limit: LimitOption = 20, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """List recent denials and failed logins, newest first.
+
+    Example: corgi user denials
+
+    JSON: [{"time_ms", "node", "user", "address", "request", "operation",
+    "resource", "name", "count", "enforced"}]
+
+    Parameters
+    ----------
+    limit
+        Maximum number of rows.
+    """
+    found = call(cluster, lambda mq: mq.users.denials(limit))
+    if output == "json":
+        print_records(found)
+    elif found:
+        rows = [
+            (
+                local_time(one.time_ms), one.user, one.address, " ".join(filter(None, (one.operation, one.resource))),
+                one.name, str(one.count), "denied" if one.enforced else "allowed (audit)",
+            )
+            for one in found
+        ]  # fmt: skip
+        print_table(("last", "user", "address", "operation", "name", "count", "result"), rows)
+    else:
+        say("nothing was denied since the nodes started")
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def audit(*, limit: LimitOption = 20, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """List administrative changes, newest first.
+
+    Example: corgi user audit --limit 100
+
+    JSON: [{"time_ms", "user", "address", "action", "subject", "detail"}]
+
+    Parameters
+    ----------
+    limit
+        Maximum number of rows.
+    """
+    found = call(cluster, lambda mq: mq.users.audit(limit))
+    if output == "json":
+        print_records(found)
+    elif found:
+        rows = [(local_time(one.time_ms), one.user, one.action, one.subject, one.detail) for one in found]
+        print_table(("time", "user", "action", "subject", "detail"), rows)
+    else:
+        say("the audit log is empty; it starts with the first user")
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def recover(name: str, /, *, data: Path, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Regain access: make NAME an administrator with a new password.
+
+    Run it on a node's machine while the cluster is running. Write access to the
+    data folder takes the place of a login.
+
+    Example: corgi user recover admin --data /var/lib/corgi
+
+    JSON: the user as in corgi user list, with "password"
+
+    Parameters
+    ----------
+    name
+        The user, who is added if necessary.
+    data
+        The data folder of the node that --cluster names.
+    """
+    import secrets
+
+    check_user_name(name)
+    token, password = token_text(secrets.token_bytes(SECRET_BYTES), RECOVERY_PREFIX), _new_password(ask=False)
+    proof = data / RECOVERY_FILE
+    if not (data / "node.json").is_file():
+        raise CorgiError(
+            "invalid-argument", f"{data} is not a readable data folder", hint="run this as the node's user"
+        )
+    try:
+        proof.write_text(digest_of(token.encode()).hex())
+        proof.chmod(0o644)  # the node may run as another user; a digest is no secret
+    except OSError as error:
+        raise CorgiError("invalid-argument", f"{proof} cannot be written: {error.strerror}") from None
+    try:
+        user = run(_recover(cluster, token, name, password))
+    finally:
+        proof.unlink(missing_ok=True)
+    _show("recovered", user, output, password)
+    return Exit.OK
+
+
+async def _recover(cluster: str | None, token: str, name: str, password: str) -> UserInfo:
+    from corgi.client.corgi import connect
+
+    endpoint = endpoint_of(cluster)
+    async with connect(endpoint.servers, tls=endpoint.tls, token=token) as mq:
+        if all(user.name != name for user in await mq.users.list()):
+            return await mq.users.add(name, password=password, admin=True)
+        await mq.users.set_password(name, password)
+        return await mq.users.grant(name, admin=True)
 
 
 @app.command(help_epilogue="")
@@ -86,6 +448,67 @@ def entry(
     if superuser:
         print("superuser = true")
     return Exit.OK
+
+
+def call(cluster: str | None, work: Callable[[Corgi], Awaitable[T]]) -> T:
+    """Connect, run ``work`` and return its result."""
+
+    async def connect_and_work() -> T:
+        async with connected(cluster) as mq:
+            return await work(mq)
+
+    return run(connect_and_work())
+
+
+def print_records(records: object) -> None:
+    """Print the SDK's records as JSON."""
+    import msgspec
+
+    print_json(msgspec.to_builtins(records))
+
+
+def local_time(time_ms: int) -> str:
+    """Format a timestamp for a table."""
+    from datetime import datetime
+
+    return datetime.fromtimestamp(time_ms / 1000).astimezone().isoformat(" ", "seconds")
+
+
+def _require(roles: RoleOptions) -> None:
+    if roles == _NO_ROLES:
+        raise CorgiError("invalid-argument", "no role is given", hint="name one, for example: --consume 'orders.*'")
+
+
+def _show(verb: str, user: UserInfo, output: str, password: str | None = None) -> None:
+    """Report a changed user. A generated password is all that goes to stdout, so that a script can capture it."""
+    import msgspec
+
+    if output == "json":
+        print_json(msgspec.to_builtins(user) | ({} if password is None else {"password": password}))
+        return
+    say(f"{verb} the user {user.name}: {', '.join(user.roles) or 'no roles'}")
+    if password is not None:
+        say("its password, which cannot be shown again:")
+        print(password)
+
+
+def _list(users: Sequence[UserInfo], output: str) -> None:
+    if output == "json":
+        print_records(users)
+    elif users:
+        rows = [
+            (one.name, one.source, str(one.connections or ""), str(one.bytes_per_s or ""), ", ".join(one.roles))
+            for one in users
+        ]
+        print_table(("user", "source", "connections", "bytes/s", "roles"), rows)
+    else:
+        say("there are no users; add one with: corgi user add NAME")
+
+
+def _new_password(*, ask: bool) -> str:
+    import secrets
+
+    return _password().decode(errors="surrogateescape") if ask else secrets.token_hex(SALT_BYTES)
 
 
 def _password() -> bytes:

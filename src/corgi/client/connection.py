@@ -7,6 +7,7 @@ that the kernel sends while the publisher continues.
 from __future__ import annotations
 
 import asyncio
+import secrets
 from collections.abc import Sequence
 from typing import Protocol, cast
 
@@ -15,16 +16,19 @@ from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.limits import KIB, MIB
 from corgi.client.core.client import Client
 from corgi.client.core.links import Address, Done
+from corgi.client.core.login import ClientLogin
 from corgi.client.core.options import ClientOptions
 from corgi.client.faults import guarded
 from corgi.wire.client_session import CallerSession
 from corgi.wire.messages import ErrorReply, HelloReply, WireMessage
 from corgi.wire.receiver import Scratch
+from corgi.wire.user_messages import LoginReply
 
 WRITE_NOW_BYTES = 256 * KIB
 WRITE_HIGH = 1 * MIB
 WRITE_LOW = 256 * KIB
-HELLO_S = 5.0
+HELLO_S = 5.0  # for the handshake and the login
+NONCE_BYTES = 24
 NO_HANDSHAKE = "closed before the handshake; by default, port 7450 is Corgi's native protocol and 9092 is Kafka's"
 _NOTHING = memoryview(b"")
 
@@ -58,6 +62,7 @@ class Connection(asyncio.BufferedProtocol):
         self._transport: asyncio.Transport | None = None
         self._open: dict[int, Done] = {}  # by correlation id
         self._up = False
+        self._login: ClientLogin | None = None
         self._closing = False
         self._gone = False
         self._error = CorgiError("unreachable", NO_HANDSHAKE)
@@ -194,20 +199,39 @@ class Connection(asyncio.BufferedProtocol):
         self._shell.wake()
 
     def _on_handshake(self, message: WireMessage) -> None:
-        """Handle the first response: the node's HelloReply, or an error."""
+        """Handle a response that precedes the first request: the HelloReply, a step of the login, or an error."""
+        try:
+            request = self._next_step(message)
+        except CorgiError as error:
+            self._error = error
+            self.close()
+            return
+        if request is not None:
+            self._session.request(request)
+            self.write()
+            return
         if self._handshake_timer is not None:
             self._handshake_timer.cancel()
-        if isinstance(message, HelloReply):
-            self._up = True
-            self._error = CorgiError("unreachable", "the connection was closed by the node")
-            self._shell.core.link_up(self, message, self._address)
-            self._shell.greeted()
-            return
-        if isinstance(message, ErrorReply):
-            self._error = error_from_number(message.error, message.message)
-        else:
-            self._error = CorgiError("malformed-frame", "the node sent an unexpected handshake")
-        self.close()
+        assert self._session.greeting is not None
+        self._up = True
+        self._error = CorgiError("unreachable", "the connection was closed by the node")
+        self._shell.core.link_up(self, self._session.greeting, self._address)
+        self._shell.greeted()
+
+    def _next_step(self, message: WireMessage) -> WireMessage | None:
+        """Return the next request of the login, or None if the connection is ready. Raises CorgiError."""
+        if isinstance(message, HelloReply) and self._login is None:
+            self._login = self._shell.core.credentials.begin(lambda: secrets.token_urlsafe(NONCE_BYTES))
+            return None if self._login is None else self._login.first
+        if isinstance(message, LoginReply) and self._login is not None:
+            return self._login.answered(message)
+        if not isinstance(message, ErrorReply):
+            raise CorgiError("malformed-frame", "the node sent an unexpected handshake")
+        error = error_from_number(message.error, message.message)
+        if self._login is not None and error.code == "unsupported-version":
+            text = "the node runs a release without logins"
+            raise CorgiError("unsupported-version", text, hint="upgrade the node, or connect without credentials")
+        raise error
 
     def _handshake_timed_out(self) -> None:
         self._error = CorgiError("timeout", f"the node did not complete the handshake within {HELLO_S:.0f} s")

@@ -36,10 +36,12 @@ from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
 from corgi.client.trace.search import Traces
 from corgi.client.transaction_api import TransactionApi
 from corgi.client.typed import Topic
+from corgi.client.users import Identity, Tokens, Users, whoami
 from corgi.wire.messages import RaiseLevel, RaiseLevelReply, Status, StatusReply
 
 V = TypeVar("V")
-VIEWS = ("topics", "groups", "queues", "timers", "schedules", "nodes")  # attributes that only a connected client has
+# The attributes that only a connected client has.
+VIEWS = ("topics", "groups", "queues", "timers", "schedules", "users", "tokens", "nodes")
 
 
 class Corgi(ConsumerApi, TransactionApi):
@@ -55,6 +57,8 @@ class Corgi(ConsumerApi, TransactionApi):
         timers: Listing and cancelling of delayed messages.
         schedules: Recurring messages.
         nodes: Cluster membership.
+        users: Users and their permissions.
+        tokens: Login tokens.
     """
 
     def __init__(self, shell: Shell, endpoint: Endpoint) -> None:
@@ -64,6 +68,12 @@ class Corgi(ConsumerApi, TransactionApi):
         self.schedules = Schedules(shell)
         self.queues = Queues(shell)
         self.nodes = Nodes(shell)
+        self.users = Users(shell)
+        self.tokens = Tokens(shell)
+
+    async def whoami(self) -> Identity:
+        """Return this client's user, how it has logged in, and its permissions."""
+        return await whoami(self._shell)
 
     async def trace(
         self,
@@ -283,7 +293,9 @@ class Connecting:
         if endpoint.tls is None:
             return Shell(self._options, endpoint.addresses, process_name=self._name)
         encrypt = Encryption(endpoint.tls).wrap
-        return Shell(self._options, endpoint.addresses, process_name=self._name, encrypt=encrypt)
+        shell = Shell(self._options, endpoint.addresses, process_name=self._name, encrypt=encrypt)
+        shell.core.credentials.certificate = bool(endpoint.tls.cert)
+        return shell
 
     def __await__(self) -> Generator[Any, None, Corgi]:
         return self._connect().__await__()

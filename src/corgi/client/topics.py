@@ -8,7 +8,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import TypedDict, TypeVar, Unpack
 
 from corgi.base.command import Buffer
-from corgi.base.errors import CorgiError, error_from_number
+from corgi.base.errors import BY_CODE, CorgiError, error_from_number
 from corgi.base.ids import RESERVED_NAMES, TopicId
 from corgi.client.arguments import Duration, Time, group_name, moment, seconds, topic_name
 from corgi.client.core.links import Answer
@@ -165,6 +165,8 @@ async def info_of(shell: Shell, topic: str) -> TopicInfo:
     reply = await ask_for(shell, Metadata((topic,)), MetadataReply)
     info = next((info for info in reply.topics if info.name == topic and not info.error), None)
     if info is None:
+        if any(one.error == BY_CODE["permission-denied"].number for one in reply.topics):
+            raise CorgiError("permission-denied", f"the user lacks the permission describe on the topic {topic!r}")
         raise CorgiError("unknown-topic", f"the topic {topic!r} does not exist")
     return info
 

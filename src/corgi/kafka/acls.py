@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
 from typing import NamedTuple
 
-from corgi.auth.access import ANY_NAME, CLUSTER_NAME, Access, Kind, Rule
+from corgi.auth.access import ANY_NAME, CLUSTER_NAME, Kind, Rule
+from corgi.base.directory import RuleRecord
+from corgi.base.errors import BY_CODE, CorgiError
 from corgi.kafka.errors import Code
 
 REFUSALS = {
@@ -22,7 +23,17 @@ RESOURCES = range(ANY, 8)  # all of Kafka's resource types, including those with
 OPERATIONS = range(ANY, 16)
 PATTERNS = (ANY, MATCH, LITERAL, PREFIXED)
 EVERY_HOST = "*"
+CHANGE_TIMEOUT_S = 10.0
 _USER = "User:"
+_CHANGE_CODES = {
+    0: Code.NONE,
+    BY_CODE["invalid-argument"].number: Code.INVALID_REQUEST,
+    BY_CODE["unknown-user"].number: Code.RESOURCE_NOT_FOUND,
+    BY_CODE["permission-denied"].number: Code.CLUSTER_AUTHORIZATION_FAILED,
+    BY_CODE["unsupported-version"].number: Code.POLICY_VIOLATION,
+    BY_CODE["last-administrator"].number: Code.POLICY_VIOLATION,
+    BY_CODE["directory-full"].number: Code.POLICY_VIOLATION,
+}
 
 
 class Entry(NamedTuple):
@@ -79,13 +90,25 @@ class Filter(NamedTuple):
         return entry.name == ANY_NAME if entry.pattern == LITERAL else self.name.startswith(entry.name)
 
 
-def entries(access: Access) -> Iterator[Entry]:
-    """Yield all rules. Superusers are not rules."""
-    for rule in access.rules:
-        yield _entry(rule)
+def record_from(entry: Entry) -> RuleRecord:
+    """Convert a rule to create. Raises CorgiError "invalid-argument" for what Corgi's rules cannot express."""
+    if not entry.principal.startswith(_USER):
+        raise CorgiError("invalid-argument", f"a principal must start with {_USER}")
+    if entry.host != EVERY_HOST:
+        raise CorgiError("invalid-argument", f"rules for single hosts are not supported: use the host {EVERY_HOST}")
+    if entry.pattern not in (LITERAL, PREFIXED) or entry.permission not in (DENY, ALLOW):
+        raise CorgiError("invalid-argument", "a rule must be literal or prefixed, and must allow or deny")
+    user, allow = entry.principal.removeprefix(_USER), entry.permission == ALLOW
+    return RuleRecord(user, allow, entry.operation, entry.resource, entry.name, entry.pattern == PREFIXED)
 
 
-def _entry(rule: Rule) -> Entry:
+def change_code(error: int) -> Code:
+    """Return Kafka's code for the result of a change of users or rules."""
+    return _CHANGE_CODES.get(error, Code.REQUEST_TIMED_OUT)
+
+
+def entry_of(rule: Rule) -> Entry:
+    """Convert a rule to Kafka's form."""
     name = CLUSTER_NAME if rule.kind == Kind.CLUSTER else rule.name
     pattern = PREFIXED if rule.prefix else LITERAL
     permission = ALLOW if rule.allow else DENY

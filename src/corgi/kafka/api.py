@@ -11,11 +11,12 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Generic, Protocol, TypeVar
 
-from corgi.auth.access import CLUSTER_NAME, EVERYTHING, OPERATIONS, Kind, Operation
+from corgi.auth.access import CLUSTER_NAME, OPERATIONS, Kind, Operation
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, InvariantError, error_from_number
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.steps import for_client
+from corgi.broker.users.authority import Caller
 from corgi.kafka.acls import REFUSALS
 from corgi.kafka.codec import Body, read_body, write_body
 from corgi.kafka.context import KafkaContext
@@ -36,13 +37,27 @@ _NOTHING = memoryview(b"")
 Then = Callable[[Message, Sequence[Buffer]], None]
 """Receives the node's reply, which is an ErrorReply if the whole request failed."""
 
+# The APIs whose changes are recorded in `__audit` when they are authorized.
+_AUDITED = frozenset(
+    {
+        "CreateTopics",
+        "DeleteTopics",
+        "CreatePartitions",
+        "DeleteRecords",
+        "AlterConfigs",
+        "IncrementalAlterConfigs",
+        "DeleteGroups",
+    }
+)
+_CHANGES = frozenset({Operation.CREATE, Operation.DELETE, Operation.ALTER, Operation.ALTER_CONFIGS})
+
 
 class Session(ClientSession, Protocol):
     """The connection of a call (``kafka.session.KafkaSession``), as handlers see it."""
 
     context: KafkaContext
     listener: str
-    user: str
+    caller: Caller
     login: Login | None
     refusal: CorgiError | None
     leaders_checked_at: float
@@ -136,21 +151,21 @@ class Call(Generic[R]):
         return self.version >= self.api.flexible
 
     def refusal(self, operation: Operation, kind: Kind, name: str) -> Code:
-        """Return NONE if the client may perform the operation, and otherwise the authorization error."""
-        access = self.context.access
-        if access is None or access.may(self.session.user, operation, kind, name):
-            return Code.NONE
-        return REFUSALS[kind]
+        """Return NONE if the client may perform the operation. Otherwise record a denial and return its error."""
+        caller = self.session.caller
+        if not (caller.unchecked or caller.permits(self.api.name, operation, kind, name)):
+            return REFUSALS[kind]
+        if self.api.name in _AUDITED and operation in _CHANGES and caller.mode != "off":
+            self.context.services.users.changes.audit(caller, (self.api.name, name, "authorized"))
+        return Code.NONE
 
     def may(self, operation: Operation, kind: Kind, name: str) -> bool:
-        """Return whether the client may perform the operation."""
-        return not self.refusal(operation, kind, name)
+        """Return whether the client may perform the operation. For filtering: a refusal is not recorded."""
+        return self.session.caller.may(operation, kind, name)
 
     def operations(self, kind: Kind, name: str) -> int:
         """Return the client's authorized operations on a resource, as a bit mask (KIP-430)."""
-        access = self.context.access
-        allowed = EVERYTHING if access is None else access.operations(self.session.user, kind, name)
-        return sum(1 << operation for operation in OPERATIONS[kind]) & allowed
+        return sum(1 << operation for operation in OPERATIONS[kind]) & self.session.caller.operations(kind, name)
 
     def cluster_operations(self) -> int:
         """Return the authorized operations on the cluster, or 0 if the client may not describe it."""

@@ -10,7 +10,6 @@ from dataclasses import dataclass, field
 from functools import cache
 from typing import TYPE_CHECKING, NamedTuple, Protocol
 
-from corgi.auth.security import OPEN, Security
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, LeaderEpoch, NodeId, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import BATCH_BYTES_MAX, MIB
@@ -42,13 +41,11 @@ class KafkaOptions:
     Attributes:
         advertised: The (host, port) of each node, by listener name.
         create_topics: Whether a metadata request creates a missing topic, with ``partitions`` partitions.
-        security: Authentication and authorization.
     """
 
     advertised: Mapping[str, Mapping[NodeId, Address]] = field(default_factory=dict)
     create_topics: bool = True
     partitions: int = 3
-    security: Security = OPEN
 
 
 class Lead(NamedTuple):
@@ -73,7 +70,7 @@ class KafkaContext:
         self.services = node.services
         self.options = options
         self.apis = apis
-        self.access = options.security.access
+        self.authority = node.services.users.authority
         # Keyed by (user, listener, version, request) and by (version, topic, topic version, operations).
         self.metadata: ResponseCache[tuple[str, str, int, bytes]] = ResponseCache()
         self.topics: ResponseCache[tuple[int, TopicId, int, int]] = ResponseCache()

@@ -11,9 +11,10 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Protocol
 
-from corgi.auth.sasl import Authenticated, Challenge, Credentials, Exchange, Outcome, Refused, SaslRuntime, begin
+from corgi.auth.sasl import Authenticated, Challenge, Exchange, Outcome, Refused, SaslRuntime, begin
 from corgi.base.errors import CorgiError
 from corgi.base.limits import KIB
+from corgi.broker.users.authority import Authority, Caller
 from corgi.kafka.errors import Code
 
 API_VERSIONS, HANDSHAKE, AUTHENTICATE = 18, 17, 36
@@ -29,6 +30,7 @@ class LoginSession(Protocol):
     """The connection (``kafka.session.KafkaSession``), as its login sees it."""
 
     closed: bool
+    caller: Caller
 
     def admit(self, user: str) -> None: ...
 
@@ -43,7 +45,7 @@ class Login:
     """The login of one connection. On success it calls ``session.admit``."""
 
     __slots__ = (
-        "_credentials",
+        "_authority",
         "_exchange",
         "_mechanism",
         "_requests",
@@ -55,12 +57,12 @@ class Login:
     )
 
     def __init__(
-        self, session: LoginSession, mechanisms: tuple[str, ...], credentials: Credentials, runtime: SaslRuntime
+        self, session: LoginSession, mechanisms: tuple[str, ...], authority: Authority, runtime: SaslRuntime
     ) -> None:
         self.mechanisms = mechanisms
         self.raw = False  # whether raw tokens are expected
         self._session = session
-        self._credentials = credentials
+        self._authority = authority
         self._runtime = runtime
         self._mechanism = ""
         self._exchange: Exchange | None = None
@@ -82,7 +84,7 @@ class Login:
         if mechanism not in self.mechanisms:
             return Code.UNSUPPORTED_SASL_MECHANISM
         self._mechanism = mechanism
-        self._exchange = begin(mechanism, self._credentials, self._runtime)
+        self._exchange = begin(mechanism, self._authority.policy.credential, self._runtime)
         self.raw = raw
         return Code.NONE
 
@@ -93,23 +95,29 @@ class Login:
 
         Raises CorgiError if no mechanism has been chosen.
         """
-        if self._exchange is None:
+        exchange, session = self._exchange, self._session
+        if exchange is None:
             raise CorgiError("authentication-failed", "a token arrived without a handshake")
         self._waiting = True
 
         def judged(outcome: Outcome) -> None:
-            session = self._session
             if session.closed:
                 return
             if isinstance(outcome, Refused):
+                self._authority.login_failed(session.caller, "SaslAuthenticate", outcome.user, outcome.why)
                 session.after(FAILURE_DELAY_S, lambda: self._refuse(outcome.why, refused))
                 return
-            self._waiting = False
+            self._authority.passed(session.caller)
             if isinstance(outcome, Authenticated):
-                session.admit(outcome.user)
+                try:
+                    session.admit(outcome.user)
+                except CorgiError as error:
+                    self._refuse(error.message, refused)
+                    return
+            self._waiting = False
             then(outcome)
 
-        self._exchange.take(token, judged)
+        self._authority.attempt(session.caller, lambda: exchange.take(token, judged))
 
     def take_raw(self, token: bytes) -> None:
         """Process a raw token. This form has no way to report an error."""

@@ -12,11 +12,11 @@ from collections import deque
 from collections.abc import Callable, Sequence
 from typing import TYPE_CHECKING, Protocol, cast
 
-from corgi.auth.access import ANONYMOUS
 from corgi.auth.sasl import SaslRuntime
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ports import Message
+from corgi.broker.users.authority import REQUEST_BYTES, Principal
 from corgi.kafka.api import AnyApi, AnyCall, Call, Then
 from corgi.kafka.login import ALLOWED, API_VERSIONS, Login
 from corgi.kafka.primitives import Reader
@@ -46,6 +46,10 @@ class Transport(SaslRuntime, Protocol):
 
     def release(self) -> None: ...
 
+    def throttle(self, held: bool) -> None:
+        """Stop reading while the user is over its quota, or continue."""
+        ...
+
     def admit(self) -> None:
         """Lift the request size limit of unauthenticated connections."""
         ...
@@ -60,7 +64,7 @@ class Transport(SaslRuntime, Protocol):
 
 
 class KafkaSession:
-    """One connection on ``listener``. ``login`` is set until the client has authenticated as ``user``."""
+    """One connection on ``listener``. ``login`` is set until the client has authenticated."""
 
     __slots__ = (
         "_asked",
@@ -70,13 +74,13 @@ class KafkaSession:
         "_pending",
         "_pending_bytes",
         "_transport",
+        "caller",
         "closed",
         "context",
         "leaders_checked_at",
         "listener",
         "login",
         "refusal",
-        "user",
     )
 
     def __init__(self, context: KafkaContext, transport: Transport, listener: str) -> None:
@@ -85,10 +89,10 @@ class KafkaSession:
         self.closed = False
         self.refusal: CorgiError | None = None  # set if the node has no capacity for this client
         self.leaders_checked_at = float("-inf")  # when the leaders were last confirmed alive for this client
-        self.user = ANONYMOUS
-        mechanisms = context.options.security.mechanisms.get(listener)
-        credentials = context.options.security.credential
-        self.login = None if mechanisms is None else Login(self, mechanisms, credentials, transport)
+        authority = context.authority
+        self.caller = authority.connect(self, authority.policy.kafka_mode(listener), transport.remote)
+        mechanisms = authority.policy.files.mechanisms.get(listener)
+        self.login = None if mechanisms is None else Login(self, mechanisms, authority, transport)
         self._transport = transport
         self._order: deque[AnyCall] = deque()  # calls whose responses are not sent yet
         self._asked: dict[int, Then] = {}
@@ -100,6 +104,10 @@ class KafkaSession:
     @property
     def remote(self) -> str:
         return self._transport.remote
+
+    @property
+    def user(self) -> str:
+        return self.caller.principal.user
 
     @property
     def busy(self) -> bool:
@@ -117,6 +125,8 @@ class KafkaSession:
             if self.login.raw:
                 self.login.take_raw(bytes(request))
                 return
+        if self.caller.bytes_per_s:
+            self.caller.charge(REQUEST_BYTES + len(request))
         call = self._read(request)
         self._pending += 1
         self._pending_bytes += call.size
@@ -129,17 +139,28 @@ class KafkaSession:
         if self.refusal is not None:
             self.fail(self.refusal)
 
+    def identify(self, remote: str, certificate: str) -> None:
+        """Complete the caller before the first request. Without SASL, a user's certificate is its login."""
+        authority = self.context.authority
+        self.caller.address = remote.rpartition(":")[0]
+        if self.login is None and certificate in authority.policy.users:
+            try:
+                authority.admit(self.caller, Principal(certificate, "certificate"))
+            except CorgiError as error:
+                self.refusal = error
+
     def lost(self) -> None:
         """Handle the end of the connection."""
         self.closed = True
+        self.context.authority.disconnect(self.caller)
         self._asked.clear()
         self._order.clear()
 
     # -- called by the login -------------------------------------------------------------------------------------------
 
     def admit(self, user: str) -> None:
-        """Finish the authentication."""
-        self.user = user
+        """Finish the authentication. Raises CorgiError if the user is over its quota of connections."""
+        self.context.authority.admit(self.caller, Principal(user, "password"))
         self.login = None
         self._transport.admit()
 
@@ -170,6 +191,8 @@ class KafkaSession:
             self._finish(first)
             if not self.closed:
                 self._transport.write(first.buffers)
+                if self.caller.bytes_per_s:
+                    self.caller.charge(sum(map(len, first.buffers)))
         if self._held and self._pending < PENDING_REQUESTS_MAX // 2 and self._pending_bytes <= PENDING_BYTES_MAX // 2:
             self._held = False
             self._transport.release()
@@ -190,6 +213,9 @@ class KafkaSession:
 
     def buffered(self) -> int:
         return self._transport.buffered()
+
+    def throttle(self, wait_s: float) -> None:
+        self._transport.throttle(wait_s > 0)
 
     def fail(self, error: CorgiError) -> None:
         if not self.closed:

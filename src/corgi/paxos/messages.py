@@ -189,6 +189,20 @@ class MetaUpdate(PeerMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 83
 
 
+class DirectorySync(PeerMessage, frozen=True, array_like=True, gc=False):
+    """The sender's ``version`` of the user directory. A payload is a ``broker.users.copy.Update`` that leads to it.
+
+    Attributes:
+        asks: The sender requests an update.
+        awaits: The sender wants to be notified once the receiver has this version.
+    """
+
+    TYPE: ClassVar[int] = 113
+    version: int
+    asks: bool = False
+    awaits: int = 0
+
+
 class Learn(PeerMessage, frozen=True, array_like=True, gc=False):
     """Requests the chosen values from ``first`` up to at most ``last``.
 
@@ -533,6 +547,7 @@ PEER_TYPES: dict[int, type[PeerMessage]] = {
         ReadSlots, SlotsRead, FeatureLevel, Question, Answer, Outcomes, Announce, AskMeta, MetaUpdate, WantLeader,
         CutRequest, CutReply,
         Heartbeat, PeerHello,
+        DirectorySync,
     )
 }  # fmt: skip
 # Versions 2 to 4 added message types; 5 adds feature level 3. A node closes the link when it receives an unknown type.

@@ -33,6 +33,7 @@ class Hold(IntEnum):
     PENDING = 2  # too many of its requests are unanswered
     OUTPUT = 4  # the other side is not reading its output
     ASKED = 8  # the broker requested a pause
+    QUOTA = 16  # its user is over the quota of bytes per second
 
 
 class Owner(Protocol):

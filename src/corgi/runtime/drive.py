@@ -11,11 +11,13 @@ import asyncio
 import logging
 import math
 import os
+import secrets
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import ParamSpec
 
+from corgi.auth.security import OPEN, Security
 from corgi.base.errors import BY_CODE, CorgiError, InvariantError
 from corgi.base.ids import NodeId
 from corgi.base.levels import Level
@@ -28,6 +30,7 @@ from corgi.paxos.messages import Heartbeat, PeerMessage
 from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.clock import MonotonicClock, system_random
 from corgi.runtime.derived_files import DerivedFolder
+from corgi.runtime.directory_file import DirectoryFile
 from corgi.runtime.disk import DiskLog, DiskOptions, DiskStatistics
 from corgi.runtime.fault import fault_of
 from corgi.runtime.folder import Folder
@@ -108,6 +111,7 @@ class Driver:
         port: 0 picks a free port. ``bind`` returns it before ``start``, so that nodes can exchange addresses.
         recovered: Called once when a replaced disk can be trusted again.
         notes: Records other state in the data folder.
+        security: The configured users and rules, and how each listener enforces them.
         kafka: The settings of the Kafka listeners.
         kafka_listen: The (host, port) of each Kafka listener, by name.
         tls: The certificates and the TLS mode of all ports. By default, TLS is off.
@@ -126,6 +130,7 @@ class Driver:
         clock: Clock | None = None,
         random: Random | None = None,
         make_node: Callable[..., Node] = Node,
+        security: Security = OPEN,
         kafka: KafkaOptions | None = None,
         kafka_listen: Mapping[str, tuple[str, int]] | None = None,
         tls: NodeTls | None = None,
@@ -145,6 +150,8 @@ class Driver:
         self._random = random or system_random()
         self._make_node = make_node
         self._kafka_options = kafka or KafkaOptions()
+        self._security = security
+        self._directory = DirectoryFile(data, options.cluster)
         self._kafka_listen = kafka_listen or {}
         self.kafka = KafkaFrontend(self._deliver)
         self.port = 0
@@ -387,9 +394,11 @@ class Driver:
             self.node.roster.note_founders = self._note_founders
         if self._notes is not None:
             self.node.identity.unsynced_votes.recovered = self._notes.memory_recovered
+        self._open_users()
         try:
             await self._recover()
             self.node.start()
+            self.node.services.users.check_administrator()
         except CorgiError as error:
             self._sync_failed = error.code == "disk-failed"
             raise
@@ -401,6 +410,16 @@ class Driver:
         await self.kafka.listen(self.node, self._kafka_options)
         self.peers.start(options.addresses if addresses is None else addresses)
         self._turn.wake()
+
+    def _open_users(self) -> None:
+        users = self.node.services.users
+        users.authority.random_bytes = secrets.token_bytes
+        users.authority.recovery_digest = self._directory.recovery_digest
+        users.authority.configure(self._security)
+        users.copy.restore(self._directory.read())
+        users.store = self._directory.store
+        assert self.listener is not None
+        self.listener.users = users
 
     async def _recover(self) -> None:
         """Restore the node from its snapshots and its log. Raises CorgiError."""
@@ -469,6 +488,7 @@ class Driver:
             self.snapshots.close()
             self._spool.close()
             self._derived.close()
+            await self._directory.close()
             rests = self.disk.failed is None
             await self.disk.close()
             if rests and self.failure is None and self._notes is not None and self.disk.at_rest:

@@ -125,6 +125,9 @@ class KafkaPort:
     def release(self) -> None:
         self._connection.release(Hold.PENDING)
 
+    def throttle(self, held: bool) -> None:
+        (self._connection.hold if held else self._connection.release)(Hold.QUOTA)
+
     def admit(self) -> None:
         self._receiver.bytes_min, self._receiver.bytes_max = HEADER_BYTES_MIN, REQUEST_BYTES_MAX
 
@@ -150,6 +153,7 @@ class KafkaPort:
     def frame_received(self, frame: Frame) -> None:
         if self._new:
             self._new = False
+            self.session.identify(self._connection.remote, self._connection.certificate)
             try:
                 self._listener.check_encryption(self._connection)
             except CorgiError as error:

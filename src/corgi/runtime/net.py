@@ -21,8 +21,12 @@ from corgi.base.limits import (
     CLIENT_OUTPUT_MAX,
     CLIENT_PENDING_BYTES,
     CLIENT_PENDING_REQUESTS,
+    FRAME_BYTES_MAX,
+    HELLO_BYTES_MAX,
 )
 from corgi.base.ports import ClientSession, Message
+from corgi.broker.users.guard import Guard
+from corgi.broker.users.service import Users
 from corgi.paxos.messages import PeerHello
 from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.connection import FrameConnection, Hold
@@ -30,10 +34,11 @@ from corgi.runtime.listening import STALL_S, Listening, StallTimer
 from corgi.runtime.turn import Turn
 from corgi.wire.frame import Frame
 from corgi.wire.messages import WireMessage
-from corgi.wire.receiver import Scratch
+from corgi.wire.receiver import Receiver, Scratch
 from corgi.wire.session import ServerSession, encode_error
+from corgi.wire.user_messages import Login
 
-HELLO_S = 10.0  # handshake timeout
+HELLO_S = 10.0  # time allowed for the handshake, and then for a required login
 CLOSING_S = 0.2  # time for clients to read the final error at shutdown
 
 logger = logging.getLogger("corgi.net")
@@ -76,10 +81,12 @@ class ClientPort:
     __slots__ = (
         "_connection",
         "_events",
+        "_guard",
         "_known",
         "_listener",
         "_pending",
         "_pending_bytes",
+        "_since",
         "_unread",
         "closed",
         "session",
@@ -95,6 +102,12 @@ class ClientPort:
         self._known = False  # the broker has received a request from it
         self.closed = False
         self._unread = StallTimer()
+        self._since: float | None = None  # when it was first found not to have logged in
+        self._guard: Guard | None = None  # if set, the broker sees it in place of this port
+        if listener.users is not None and listener.users.authority.policy.files.native != "off":
+            self._guard = listener.users.guard(self)
+            if self._guard.stranger:
+                self._limit_frames(HELLO_BYTES_MAX)
 
     # Called by the broker
 
@@ -136,6 +149,22 @@ class ClientPort:
         logger.warning("client %s: %s", self._connection.remote, error.message)
         self._end(error)
 
+    # Called by the guard
+
+    @property
+    def remote(self) -> str:
+        return self._connection.remote
+
+    def admit(self) -> None:
+        self._limit_frames(FRAME_BYTES_MAX)
+
+    def throttle(self, held: bool) -> None:
+        (self._connection.hold if held else self._connection.release)(Hold.QUOTA)
+
+    def _limit_frames(self, bytes_max: int) -> None:
+        assert isinstance(self._connection.receiver, Receiver)
+        self._connection.receiver.limit_frames(bytes_max)
+
     # Called by the connection
 
     def frame_received(self, frame: Frame) -> None:
@@ -159,8 +188,11 @@ class ClientPort:
             self._pending_bytes += size
             if self._pending_bytes > CLIENT_PENDING_BYTES or len(self._pending) >= CLIENT_PENDING_REQUESTS:
                 self._connection.hold(Hold.PENDING)
-        self._known = True
-        self._events.client_request(self, correlation, message, payload)
+        if not self._known:
+            self._known = True
+            if self._guard is None and type(message) is Login and self._listener.users is not None:
+                self._guard = self._listener.users.guard(self)
+        self._events.client_request(self._guard or self, correlation, message, payload)
 
     def protocol_failed(self, error: CorgiError) -> None:
         self._listener.count_refusal(self._connection, error)
@@ -169,7 +201,7 @@ class ClientPort:
     def output_drained(self) -> None:
         self._connection.release(Hold.OUTPUT)
         if self._known and not self.closed:
-            self._events.client_drained(self)
+            self._events.client_drained(self._guard or self)
 
     def output_overflowed(self) -> None:
         self._cut_off(f"has more than {CLIENT_OUTPUT_MAX} bytes of unread output")
@@ -181,7 +213,11 @@ class ClientPort:
     # Called by the listener
 
     def watch(self, now: float) -> None:
-        """Disconnect a client that has read nothing for STALL_S. Called once a second."""
+        """Disconnect a client that has read nothing for STALL_S, or is late to log in. Called once a second."""
+        if self._guard is not None and self._guard.stranger and not self.closed:
+            self._since = now if self._since is None else self._since
+            if now - self._since > HELLO_S and not self._pending:
+                self.protocol_failed(CorgiError("timeout", f"the client did not log in within {HELLO_S:.0f} s"))
         if self._unread.seconds(self._connection, now) > STALL_S:
             self._cut_off(f"has read nothing for {STALL_S:.0f} s")
 
@@ -199,8 +235,10 @@ class ClientPort:
     def _gone(self) -> None:
         if not self.closed:
             self.closed = True
+            if self._guard is not None:
+                self._guard.lost()
             if self._known:
-                self._events.client_closed(self)
+                self._events.client_closed(self._guard or self)
 
 
 class Unidentified:
@@ -266,6 +304,7 @@ class Listener(Listening):
         self.node = node
         self.software = software
         self.cut_off = 0
+        self.users: Users | None = None  # set before the port accepts connections
         self._scratch = scratch
         self._closing: asyncio.Future[None] | None = None
 

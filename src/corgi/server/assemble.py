@@ -140,8 +140,8 @@ def assemble(
             },
             config.kafka_create_topics,
             config.kafka_partitions,
-            config.security,
         ),
+        security=config.security,
         kafka_listen=config.kafka_listeners,
         tls=NodeTls(config.tls, certificate_name(config, folder.cluster)),
     )

@@ -16,6 +16,7 @@ from typing import Annotated, Any, Literal
 import msgspec
 from msgspec import Meta
 
+from corgi.auth.security import Mode as Enforcement
 from corgi.auth.security import Security
 from corgi.base.errors import CorgiError
 from corgi.base.limits import (
@@ -42,6 +43,7 @@ from corgi.server.users import (
     USERS_MAX,
     AccessEntry,
     UserEntry,
+    first_admin_of,
     parse_mechanisms,
     parse_security,
     security_of,
@@ -128,11 +130,20 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
         kafka_create_topics: Whether to create a missing topic when a Kafka client requests and allows that.
         kafka_partitions: The partition count of a topic that a Kafka client creates without giving one.
         kafka_security: plaintext or sasl_plaintext, or name=value,… per listener. Empty means sasl_plaintext if users
-            are configured.
+            are configured or authentication is required.
         kafka_mechanisms: The SASL mechanisms to offer: SCRAM-SHA-256, SCRAM-SHA-512, PLAIN. PLAIN sends passwords
             unencrypted.
-        users: The users of the Kafka listeners, the same on all nodes. Create entries with corgi user entry NAME.
-        acls: Access rules for Kafka clients, the same on all nodes. Without rules, every user may do everything.
+        authentication: off allows everything; audit does too, and records what would be denied; required enforces
+            logins and permissions. It applies to the native port, and by default to the Kafka and metrics ports.
+        kafka_authentication: The same for the Kafka listeners. If unset, those with SASL or acls are required.
+        metrics_authentication: The same for GET /metrics. The health probes never need a login.
+        first_admin: The name of a new cluster's administrator. It is copied into the cluster's user directory once,
+            and ignored afterwards. Without a password, it logs in by certificate.
+        first_admin_credentials: Its hashed password, as printed by corgi user entry NAME.
+        first_admin_password_file: A file that holds its password.
+        users: Users in addition to those of corgi user add, the same on all nodes. Create entries with corgi user
+            entry NAME. Ignored after corgi user import.
+        acls: Access rules for those users, the same on all nodes. Without rules, they may do everything.
         tls_cert: The PEM file with this node's certificate and any intermediate CAs. The three tls files are reloaded
             when they change. In a configuration file, their paths are relative to that file. {node} in a path
             stands for the node's id.
@@ -173,6 +184,12 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     kafka_partitions: Annotated[int, Meta(ge=1, le=PARTITIONS_MAX)] = 3
     kafka_security: str = ""
     kafka_mechanisms: str = "SCRAM-SHA-256,SCRAM-SHA-512"
+    authentication: Enforcement = "off"
+    kafka_authentication: Enforcement | None = None
+    metrics_authentication: Enforcement | None = None
+    first_admin: str = ""
+    first_admin_credentials: Annotated[tuple[str, ...], Meta(max_length=2)] = ()
+    first_admin_password_file: str = ""
     users: Annotated[tuple[UserEntry, ...], Meta(max_length=USERS_MAX)] = ()
     acls: Annotated[tuple[AccessEntry, ...], Meta(max_length=RULES_MAX)] = ()
     tls_cert: str = ""
@@ -211,12 +228,22 @@ class ServerConfig(msgspec.Struct, frozen=True, forbid_unknown_fields=True, kw_o
     @property
     def kafka_protocols(self) -> dict[str, str]:
         """The security protocol of each Kafka listener: plaintext or sasl_plaintext."""
-        return parse_security(self.kafka_security, tuple(self.kafka_listeners), users=bool(self.users))
+        logins = bool(self.users) or (self.kafka_authentication or self.authentication) == "required"
+        return parse_security(self.kafka_security, tuple(self.kafka_listeners), users=logins)
 
     @property
     def security(self) -> Security:
-        """The users and ACLs of the Kafka listeners."""
-        return security_of(self.users, self.acls, self.kafka_protocols, parse_mechanisms(self.kafka_mechanisms))
+        """The configured users and ACLs, and how each listener enforces them."""
+        return security_of(
+            self.users,
+            self.acls,
+            self.kafka_protocols,
+            parse_mechanisms(self.kafka_mechanisms),
+            native=self.authentication,
+            kafka=self.kafka_authentication,
+            metrics=self.metrics_authentication,
+            first_admin=first_admin_of(self.first_admin, self.first_admin_credentials, self.first_admin_password_file),
+        )
 
     @property
     def kafka_advertised(self) -> dict[str, dict[int, Address]]:
@@ -259,7 +286,7 @@ def warnings_of(config: ServerConfig) -> list[str]:
     """Return warnings about a valid but risky configuration."""
     warnings = _misplaced(config)
     asked = [name for name, word in config.kafka_protocols.items() if word == SASL_PLAINTEXT]
-    if asked:
+    if asked and config.authentication != "required":
         warnings.append(
             f"only Kafka clients are authenticated: anyone who can reach {config.listen} can read and write all data"
         )
@@ -385,14 +412,18 @@ def _check_listeners(config: ServerConfig) -> None:
         raise _refuse(f"listen_without_authentication must be empty or {UNSAFE_PHRASE!r}, not {phrase!r}")
     try:
         words = config.kafka_protocols
+        kafka_logins = config.tls_required and (config.kafka_authentication or config.authentication) == "required"
+        sasl = config.kafka_authentication in (None, "required")
         kafka = [
-            ("kafka_listen", str(address), words[name] == SASL_PLAINTEXT)
+            ("kafka_listen", str(address), kafka_logins or (sasl and words[name] == SASL_PLAINTEXT))
             for name, address in config.kafka_listeners.items()
         ]
     except CorgiError as error:
         raise _refuse(error.message) from None
+    native = config.tls_required and config.authentication == "required"
+    metrics = config.tls_required and (config.metrics_authentication or config.authentication) == "required"
     for key, text, asked in (
-        ("listen", config.listen, False), ("metrics_listen", config.metrics_listen, False), *kafka
+        ("listen", config.listen, native), ("metrics_listen", config.metrics_listen, metrics), *kafka
     ):  # fmt: skip
         if not text and key == "metrics_listen":
             continue
@@ -403,7 +434,7 @@ def _check_listeners(config: ServerConfig) -> None:
         if not is_loopback(address.host) and not phrase and not asked:
             raise CorgiError(
                 "unsafe-listener",
-                f"{key} = {text!r} is reachable from other machines and has no authentication",
+                f"{key} = {text!r} is reachable from other machines and does not require both TLS and authentication",
             )
 
 

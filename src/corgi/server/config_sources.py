@@ -39,7 +39,7 @@ CLIENT_VARIABLES = frozenset(
 )
 
 # Keys whose values must not appear in errors, logs or support bundles.
-SECRET_KEYS = frozenset({"users", "acls"})
+SECRET_KEYS = frozenset({"users", "acls", "first_admin_credentials"})
 
 # Keys for which releases 0.1.0 and 0.2.0 accepted an empty value, meaning "unset". No key may be added.
 MAY_BE_EMPTY = frozenset(

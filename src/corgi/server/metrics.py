@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import re
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import NamedTuple
 
@@ -25,9 +26,22 @@ from corgi.server.metric_catalog import METRICS
 REQUEST_BYTES_MAX = 8192
 REQUEST_S = 5.0
 CONNECTIONS_MAX = 16  # concurrent
-_REASONS = {200: "OK", 400: "Bad Request", 404: "Not Found", 405: "Method Not Allowed", 503: "Service Unavailable"}
+_REASONS = {
+    200: "OK",
+    400: "Bad Request",
+    401: "Unauthorized",
+    403: "Forbidden",
+    404: "Not Found",
+    405: "Method Not Allowed",
+    503: "Service Unavailable",
+}
 
 Probe = Callable[[], list[str]]  # returns the reasons why the check fails
+
+_BEARER = re.compile(rb"\r\nauthorization:[ \t]*bearer +(\S+)", re.IGNORECASE)
+
+# Takes a token, a certificate's name and an address. Returns None if the client must authenticate first.
+MayScrape = Callable[[bytes, str, str], bool | None]
 
 
 class Sample(NamedTuple):
@@ -79,8 +93,14 @@ class MetricsServer:
     """The HTTP listener for metrics. ``probes`` are further paths, which never need authentication or TLS."""
 
     def __init__(
-        self, samples: Callable[[], Iterable[Sample]], *, probes: Mapping[str, Probe] = {}, tls: NodeTls | None = None
+        self,
+        samples: Callable[[], Iterable[Sample]],
+        *,
+        probes: Mapping[str, Probe] = {},
+        tls: NodeTls | None = None,
+        may_scrape: MayScrape = lambda *_: True,
     ) -> None:
+        self._may_scrape = may_scrape
         self._tls = tls or NodeTls()
         self._probes = {path.encode(): probe for path, probe in probes.items()}
         self._registry = CollectorRegistry()
@@ -115,7 +135,7 @@ class MetricsServer:
             if self._open > CONNECTIONS_MAX:
                 return
             request = await asyncio.wait_for(reader.readuntil(b"\r\n\r\n"), REQUEST_S)
-            writer.write(self.answer(request, stream.certificate))
+            writer.write(self.answer(request, stream.certificate, (writer.get_extra_info("peername") or "?")[0]))
             await asyncio.wait_for(writer.drain(), REQUEST_S)
         except (asyncio.IncompleteReadError, asyncio.LimitOverrunError, TimeoutError, OSError):
             pass  # the client does not speak HTTP, or does not read
@@ -123,7 +143,7 @@ class MetricsServer:
             self._open -= 1
             writer.close()
 
-    def answer(self, request: bytes, certificate: str | None = None) -> bytes:
+    def answer(self, request: bytes, certificate: str | None = None, address: str = "") -> bytes:
         """Return the complete response for a request head. ``certificate`` is as in ``_Stream``."""
         method, _, rest = request.partition(b"\r\n")[0].partition(b" ")
         path, _, version = rest.partition(b" ")
@@ -140,13 +160,20 @@ class MetricsServer:
             return _response(400, b"this node accepts only TLS connections: use https\n")
         if path != b"/metrics":
             return _response(404, b"there is only " + b", ".join([b"/metrics", *self._probes]) + b"\n")
+        bearer = _BEARER.search(request)
+        allowed = self._may_scrape(bearer[1] if bearer else b"", certificate or "", address)
+        if allowed is None:
+            return _response(401, b"send a token as 'Authorization: Bearer TOKEN', or a client certificate\n")
+        if not allowed:
+            return _response(403, b"the user lacks the permission describe on the cluster\n")
         body = generate_latest(self._registry)
         return _response(200, body, CONTENT_TYPE_LATEST, head_only=method == b"HEAD")
 
 
 def _response(status: int, body: bytes, kind: str = "text/plain; charset=utf-8", *, head_only: bool = False) -> bytes:
+    challenge = "WWW-Authenticate: Bearer\r\n" if status == 401 else ""
     head = (
-        f"HTTP/1.1 {status} {_REASONS[status]}\r\nContent-Type: {kind}\r\n"
+        f"HTTP/1.1 {status} {_REASONS[status]}\r\nContent-Type: {kind}\r\n{challenge}"
         f"Content-Length: {len(body)}\r\nConnection: close\r\n\r\n"
     )
     return head.encode("ascii") + (b"" if head_only else body)

@@ -33,7 +33,15 @@ from corgi.server.notify import Notifier
 from corgi.server.reachability import alone, majority_listens, was_removed
 
 WARNING_EVENTS = frozenset(
-    {"unhandled-messages-deleted", "retry-table-full", "queue-state-rebuilt", "key-index-damaged"}
+    {
+        "unhandled-messages-deleted",
+        "retry-table-full",
+        "queue-state-rebuilt",
+        "key-index-damaged",
+        "denied",
+        "would-be-denied",
+        "login-failed",
+    }
 )
 EVENTS_S = 0.05  # interval for copying the node's events to the log
 ALONE_S = 0.7  # time without any reachable peer before a warning
@@ -281,7 +289,13 @@ async def _metrics(driver: Driver, config: ServerConfig) -> AsyncIterator[None]:
         return lambda: reasons(driver.node) if driver.running else ["the node is starting or has stopped"]
 
     probes = {"/livez": list, "/readyz": probe(unready_reasons), "/safe-to-stop": probe(unsafe_to_stop_reasons)}
-    server = MetricsServer(lambda: samples(driver) if driver.running else (), probes=probes, tls=driver.tls)
+
+    def may_scrape(token: bytes, certificate: str, address: str) -> bool | None:
+        return not driver.running or driver.node.services.users.may_scrape(token, certificate, address)
+
+    server = MetricsServer(
+        lambda: samples(driver) if driver.running else (), probes=probes, tls=driver.tls, may_scrape=may_scrape
+    )
     await server.listen(parse_address(config.metrics_listen, what="metrics_listen"))
     try:
         yield

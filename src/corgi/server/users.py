@@ -1,11 +1,13 @@
-"""Converts the configured users and ACLs of the Kafka listeners into the node's security settings.
+"""Converts the configured users, ACLs and authentication modes into the node's security settings.
 
 Error messages name the user and never include a credential.
 """
 
 from __future__ import annotations
 
+import secrets
 from collections.abc import Iterable, Mapping, Sequence
+from pathlib import Path
 from typing import Annotated, Literal
 
 import msgspec
@@ -22,9 +24,10 @@ from corgi.auth.access import (
     Operation,
     Rule,
 )
-from corgi.auth.credentials import MECHANISMS, PLAIN, Credential, parse_credential
+from corgi.auth.credentials import MECHANISMS, PLAIN, Credential, new_credentials, parse_credential
 from corgi.auth.sasl import NAME_BYTES_MAX
-from corgi.auth.security import Security, User, check_user_name
+from corgi.auth.security import Mode, Security, User, check_user_name
+from corgi.base.directory import UserRecord
 from corgi.base.errors import CorgiError
 
 USERS_MAX = 1_000
@@ -121,6 +124,11 @@ def security_of(
     rules: Sequence[AccessEntry],
     security: Mapping[str, str],
     mechanisms: tuple[str, ...],
+    *,
+    native: Mode = "off",
+    kafka: Mode | None = None,
+    metrics: Mode | None = None,
+    first_admin: UserRecord | None = None,
 ) -> Security:
     """Build the security settings. ``security`` is each listener's protocol. Raises "invalid-argument"."""
     found: dict[str, User] = {}
@@ -129,16 +137,44 @@ def security_of(
             raise CorgiError("invalid-argument", f"users: {entry.name!r} is listed twice")
         found[entry.name] = _user(entry)
     asking = {name: mechanisms for name, word in security.items() if word == SASL_PLAINTEXT}
-    if asking and not found:
-        raise CorgiError("invalid-argument", "kafka_security requires authentication, but there are no users")
-    for mechanism in mechanisms if asking else ():
+    if first_admin is not None and first_admin.name in found:
+        raise CorgiError("invalid-argument", f"first_admin: {first_admin.name!r} is also listed in users")
+    files_only = native == "off" and kafka is None and first_admin is None  # otherwise the directory has the users
+    if asking and files_only and not found:
+        hint = 'to use the users of corgi user add, set kafka_authentication = "required"'
+        raise CorgiError(
+            "invalid-argument", "kafka_security requires authentication, but there are no users", hint=hint
+        )
+    for mechanism in mechanisms if asking and files_only else ():
         if not any(user.credential(mechanism) for user in found.values()):
             raise CorgiError(
                 "invalid-argument",
                 f"kafka_mechanisms: no user has a credential for {mechanism}",
                 hint="remove the mechanism, or create a credential: corgi user entry NAME",
             )
-    return Security(found.values(), asking, _access(rules, found))
+    access, metrics = _access(rules, found), metrics or native
+    return Security(
+        found.values(), asking, access, native=native, kafka=kafka, metrics=metrics, first_admin=first_admin
+    )
+
+
+def first_admin_of(name: str, credentials: Sequence[str], password_file: str) -> UserRecord | None:
+    """Build the first administrator from its three settings. Raises CorgiError "invalid-argument"."""
+    if not name:
+        if credentials or password_file:
+            raise CorgiError("invalid-argument", "the first administrator has a password, but first_admin is not set")
+        return None
+    if credentials and password_file:
+        raise CorgiError("invalid-argument", "set first_admin_credentials or first_admin_password_file, not both")
+    if password_file:
+        try:
+            password = Path(password_file).read_bytes().rstrip(b"\r\n")
+        except OSError as error:
+            text = f"first_admin_password_file: {password_file!r} cannot be read: {error.strerror}"
+            raise CorgiError("invalid-argument", text) from None
+        credentials = [str(one) for one in new_credentials(password, secrets.token_bytes)]
+    user = _user(UserEntry(name=name, credentials=tuple(credentials)))
+    return UserRecord(name, tuple(map(str, user.credentials.values())), admin=True)
 
 
 def sends_passwords(mechanisms: Iterable[str]) -> bool:

@@ -13,6 +13,7 @@ from hashlib import blake2b
 
 import msgspec
 
+from corgi.base.directory import Directory
 from corgi.state.dedup import DedupIds
 from corgi.state.group_state import GroupState
 from corgi.state.nodes import View
@@ -42,6 +43,8 @@ def _plain(thing: object) -> object:
         case Settled(floor, pieces, tries, workers, controls):
             bits = [(number, piece.to_bytes(PIECE // 8, "little")) for number, piece in sorted(pieces.items())]
             return floor, bits, list(tries.entries()), sorted(workers.items()), controls
+        case Directory():
+            return [_plain(part) for part in msgspec.structs.astuple(thing)]
         case View():
             return [_plain(part) for part in thing.encodable()]
         case DedupIds():

@@ -11,6 +11,7 @@ from collections.abc import Callable
 from corgi.base import errors, levels
 from corgi.base.batch import ATTRIBUTE_TRANSACTIONAL, HEADER_BYTES, LENGTH_OVERHEAD, MAGIC, parse_header
 from corgi.base.command import Buffer
+from corgi.base.directory import EMPTY
 from corgi.base.errors import CorgiError
 from corgi.base.ids import (
     CHECKPOINTS,
@@ -93,6 +94,7 @@ class GroupState:
         self.held: dict[TopicId, list[int]] = {}  # the partitions of user topics that are open here
         self.topics = Topics(groups) if group == 0 else None
         self.nodes = Nodes()
+        self.directory = EMPTY  # users, rules and tokens; only in group 0
         self.cursors = Cursors()
         self.settled = SettledSets()
         self.timers = Timers()
@@ -265,6 +267,7 @@ class GroupState:
         self.closed_version = other.closed_version
         self.producers_expired_below = other.producers_expired_below
         self.windows = other.windows
+        self.directory = other.directory
         self.cursors = other.cursors
         other.settled.changed.reset.update(dict.fromkeys(key for key, _ in self.settled.items()))
         self.settled = other.settled
@@ -288,7 +291,7 @@ class GroupState:
             if key[0] == DELAY:
                 log.config = TIMERS_CONFIG
             self.moved(log)
-            if key[0] not in SYSTEM_TOPIC_NAMES:
+            if key[0] >= FIRST_USER_TOPIC:
                 self.held.setdefault(key[0], []).append(key[1])
                 self.opened(key[0])
         for key, ranges in aborted.items():

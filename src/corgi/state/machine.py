@@ -32,6 +32,7 @@ from corgi.base.tuples import new
 from corgi.state import rules
 from corgi.state.commands import FLAG_ATOMIC
 from corgi.state.compaction import apply_compacted
+from corgi.state.directory import apply_users
 from corgi.state.group_state import GroupState
 from corgi.state.index import Dropped, PartitionLog
 from corgi.state.outcomes import AppendResult, Outcome, admit
@@ -174,6 +175,8 @@ class Machine(GroupState):
             return apply_reclaim(self, value, at, end)
         if kind == CommandKind.MARKER:
             return apply_marker(self, value, at, end)
+        if kind == CommandKind.USERS:
+            return apply_users(self, value, at, end)
         return rules.apply_rule(self, kind, value[at:end])
 
     def _data(self, value: Buffer, at: int, end: int, flags: int, origin: Origin, counter: int) -> Outcome:

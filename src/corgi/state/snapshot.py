@@ -21,11 +21,13 @@ import msgspec
 
 from corgi.base import levels
 from corgi.base.command import Buffer
+from corgi.base.directory import Directory
 from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, LeaderEpoch, Offset, Origin, Slot, TopicId
 from corgi.base.levels import Level
 from corgi.base.queue_controls import NO_CONTROLS, Controls
 from corgi.base.replica_sets import ReplicaSet
+from corgi.state import directory
 from corgi.state.backups import NO_BACKUPS, BackupState
 from corgi.state.blocks import BLOCK_BATCHES, Block
 from corgi.state.consumer_groups import StoredGroup
@@ -75,6 +77,7 @@ class SectionKind(IntEnum):
     LOG_TIME = 11  # msgpack: log time before corrections, and when slots were decided; since levels.LOG_TIME
     DEDUP_IDS = 25  # msgpack: buckets of deduplication IDs; since levels.DATA_RECORDS
     SCHEDULES = 26  # msgpack: recurring schedules; since levels.DATA_RECORDS
+    DIRECTORY = 20  # msgpack: a piece of the user directory; since levels.USERS
     BLOCK = 6  # index columns of the preceding partition, little-endian
 
 
@@ -224,6 +227,7 @@ class Capture:
                 if log.transactions is not None
             ],
         )  # fmt: skip
+        self._directory = machine.directory
         self._left: dict[PartitionLog, None] = dict.fromkeys(machine.partitions.values())
         self._seen: list[FrozenLog] = []
         self._running = machine.before_change if isinstance(machine.before_change, _Captures) else _Captures()
@@ -261,6 +265,8 @@ class Capture:
         for named in self._scalars.consumer_groups:
             yield SectionKind.CONSUMER_GROUPS, [_encode([named])]
         yield from _record_sections(self._scalars)
+        for piece in directory.sections(self._directory):
+            yield SectionKind.DIRECTORY, [piece]
         yield from _name_sections(self._scalars.producer_names)
         yield from _transaction_sections(self._scalars)
         while self._seen or self._left:
@@ -450,6 +456,9 @@ class Restorer:
     def _take_backups(self, section: BackupState) -> None:
         self.state.backups = section
 
+    def _take_directory(self, piece: Directory) -> None:
+        self.state.directory = directory.merged(self.state.directory, piece)
+
     def _take_log_time(self, section: _LogTime) -> None:
         self.state.log_time_was_ms = section.was_ms
         self.state.timeline = Timeline(section.marks)
@@ -560,6 +569,7 @@ _TAKERS: dict[SectionKind, tuple[Any, Callable[[Restorer, Any], None]]] = {
     SectionKind.LOG_TIME: (_LogTime, Restorer._take_log_time),
     SectionKind.BACKUPS: (BackupState, Restorer._take_backups),
     SectionKind.CLUSTER: (tuple[ReplicaSet, View], Restorer._take_cluster),
+    SectionKind.DIRECTORY: (Directory, Restorer._take_directory),
     SectionKind.WINDOW: (_Window, Restorer._take_window),
     SectionKind.TOPICS: (list[Topic], Restorer._take_topics),
     SectionKind.CURSORS: (list[tuple[CursorKey, Cursor]], Restorer._take_cursors),

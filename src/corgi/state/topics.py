@@ -16,7 +16,7 @@ from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_CODEC, parse_header
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
-from corgi.base.ids import FIRST_USER_TOPIC, SYSTEM_TOPIC_NAMES, GroupId, Offset, TopicId
+from corgi.base.ids import AUDIT, AUDIT_NAME, FIRST_USER_TOPIC, SYSTEM_TOPIC_NAMES, GroupId, Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import GROUPS_MAX
 from corgi.base.records import decode_batch, encode_batch
@@ -124,6 +124,8 @@ class Topics:
         """Return the Paxos group of a user or system partition. Raises "unknown-topic" or "unknown-partition"."""
         found = self.by_id.get(topic)
         if found is None:
+            if topic == AUDIT and partition == 0:
+                return GroupId(0)
             if topic not in SYSTEM_TOPIC_NAMES:
                 raise CorgiError("unknown-topic", f"no topic has the id {topic}")
             if not 0 <= partition < self.groups:
@@ -198,6 +200,8 @@ def _changed(
     check_settings(record.config)
     check_level(record.config, level)
     if record.topic == 0:
+        if name == AUDIT_NAME and level >= levels.USERS:
+            raise CorgiError("invalid-topic-name", f"{name!r} is reserved for a system topic")
         return _created(name, present, record, offset)
     if present is None or present.topic != record.topic:
         raise CorgiError("unknown-topic", f"the topic {name!r} does not have the id {record.topic}")

@@ -12,6 +12,9 @@ from pathlib import Path
 from types import TracebackType
 from typing import Any, Self
 
+from corgi.auth.credentials import new_credentials
+from corgi.auth.security import OPEN, Security
+from corgi.base.directory import UserRecord
 from corgi.base.ids import NodeId
 from corgi.broker.options import NodeOptions
 from corgi.client.corgi import Connecting, Corgi, connect
@@ -35,13 +38,22 @@ class Broker:
             is removed when the broker stops.
         groups: The number of Paxos groups of a new data folder.
         kafka: Also serve Kafka clients, on a second free port.
+        admin_password: Require a login on both ports, and give the administrator "admin" this password.
 
     Attributes:
         servers: The address to pass to ``corgi.connect``.
         kafka_servers: The ``bootstrap.servers`` for Kafka clients.
     """
 
-    def __init__(self, folder: str | Path | None = None, *, groups: int = GROUPS, kafka: bool = False) -> None:
+    def __init__(
+        self,
+        folder: str | Path | None = None,
+        *,
+        groups: int = GROUPS,
+        kafka: bool = False,
+        admin_password: str | None = None,
+    ) -> None:
+        self._security = OPEN if admin_password is None else _security(admin_password)
         self.servers = ""
         self.kafka_servers = ""
         self._kafka = kafka
@@ -69,6 +81,7 @@ class Broker:
                 host=LOOPBACK,
                 recovered=self._folder.mark_recovered,
                 notes=FolderWriter.of(self._folder),
+                security=self._security,
                 kafka_listen={KAFKA: (LOOPBACK, 0)} if self._kafka else {},
             )
             port = await self._driver.start()
@@ -102,6 +115,13 @@ class Broker:
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
     ) -> None:
         await self.stop()
+
+
+def _security(password: str) -> Security:
+    credentials = new_credentials(password.encode(), secrets.token_bytes)
+    mechanisms = tuple([credential.mechanism for credential in credentials])
+    admin = UserRecord("admin", tuple(map(str, credentials)), admin=True)
+    return Security((), {KAFKA: mechanisms}, native="required", first_admin=admin)
 
 
 class Embedded:

@@ -10,6 +10,7 @@ from corgi.wire import node_messages as n
 from corgi.wire import queue_messages as q
 from corgi.wire import trace_messages as r
 from corgi.wire import transaction_messages as t
+from corgi.wire import user_messages as u
 from corgi.wire.dedup_messages import PublishOnce, PublishOnceReply
 from corgi.wire.lookup_messages import LookUpKey, LookUpKeyReply
 from corgi.wire.schedule_messages import ChangeSchedule, ChangeScheduleReply, ListSchedules, ListSchedulesReply
@@ -33,6 +34,7 @@ REQUESTS: dict[int, type[m.WireMessage]] = {
         r.FindTogether, r.FindMessages, r.TraceMessages, r.RecordTrace,
         n.ListNodes, n.InviteNode, n.JoinCluster, n.DrainNode, n.RemoveNode, n.SetReplicas, n.PauseMoves,
         DescribeTls,
+        u.Login, u.WhoAmI, u.ChangeUsers, u.ListUsers, u.ListTokens, u.ListDenials,
     )
 }  # fmt: skip
 REPLIES: dict[int, type[m.WireMessage]] = {
@@ -54,5 +56,7 @@ REPLIES: dict[int, type[m.WireMessage]] = {
         r.FindTogetherReply, r.FindMessagesReply, r.TraceMessagesReply, r.RecordTraceReply,
         n.ListNodesReply, n.JoinClusterReply, n.NodesReply,
         DescribeTlsReply,
+        u.LoginReply, u.WhoAmIReply, u.ChangeUsersReply, u.ListUsersReply, u.ListTokensReply, u.ListDenialsReply,
+        u.Throttled,
     )
 }  # fmt: skip

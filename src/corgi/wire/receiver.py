@@ -151,6 +151,13 @@ class Receiver(Receiving):
         self.header_bytes_max = header_bytes_max
         self._limit = HELLO_BYTES_MAX  # for the first frame; frame_bytes_max applies afterwards
 
+    def limit_frames(self, bytes_max: int) -> None:
+        """Change the size limit of the following frames, including one that has partly arrived."""
+        self._limit = self._frame_bytes_max = bytes_max
+        if self._buffer is not None and self._need > bytes_max:
+            self._buffer, self._view = None, memoryview(b"")
+            self._fail(self._need, 0)
+
     def _cut(self, end: int) -> list[Frame]:
         """Copy out the complete frames in the scratch's first ``end`` bytes, and save a partial last one."""
         frames: list[Frame] = []

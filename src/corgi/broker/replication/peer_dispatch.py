@@ -39,6 +39,7 @@ from corgi.paxos.messages import (
     Commit,
     CutReply,
     CutRequest,
+    DirectorySync,
     FeatureLevel,
     Forward,
     ForwardRefused,
@@ -98,6 +99,7 @@ class PeerDispatch:
         backups: Backups,
         answers: Answers,
         queries: Queries,
+        directory_sync: Callable[[NodeId, DirectorySync, memoryview], None],
     ) -> None:
         self._ctx = ctx
         self._detector = detector
@@ -145,6 +147,7 @@ class PeerDispatch:
             Outcomes: self._outcomes,
             Announce: lambda sender, m, _: self._migration.on_announce(sender, m),
             AskMeta: lambda sender, m, _: self._meta_sync.on_ask(sender, m),
+            DirectorySync: directory_sync,
             MetaUpdate: self._meta_update,
             FeatureLevel: lambda sender, m, _: self._levels.on_feature_level(sender, m),
             CutRequest: lambda sender, m, _: backups.received(sender, m),

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from corgi.base import errors, levels
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, CorgiError
-from corgi.base.ids import META, SYSTEM_TOPIC_NAMES, GroupId, TopicId
+from corgi.base.ids import AUDIT, AUDIT_NAME, META, SYSTEM_TOPIC_NAMES, GroupId, TopicId
 from corgi.base.levels import Level
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.host import PaxosGroup, ServiceHost
@@ -57,7 +57,7 @@ _MEMORY_GROUPS_STALLED = (
     "the memory groups do not respond, so a topic with durability=memory cannot be created; if a majority of the "
     "nodes lost power, start each of those once with --accept-loss memory"
 )
-_SYSTEM_TOPICS = {name: topic for topic, name in SYSTEM_TOPIC_NAMES.items()}
+_SYSTEM_TOPICS = {name: topic for topic, name in SYSTEM_TOPIC_NAMES.items()} | {AUDIT_NAME: AUDIT}
 
 
 class Opened(NamedTuple):
@@ -200,7 +200,7 @@ class Administration(Service):
         system = _SYSTEM_TOPICS.get(name)
         if system is None:
             return TopicInfo(name, TopicId(0), (), {}, errors.UNKNOWN_TOPIC, open=False)
-        groups = 1 if system == META else len(self._host.groups)
+        groups = 1 if system in (META, AUDIT) else len(self._host.groups)
         return TopicInfo(name, system, tuple(range(groups)), {})
 
     def topic_infos(self) -> list[TopicInfo]:

@@ -17,6 +17,7 @@ from itertools import islice
 
 import msgspec
 
+from corgi.auth.access import Kind, Operation
 from corgi.base.batch import check_batch
 from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_CODE, BY_NUMBER, OK, UNSETTLED, CorgiError
@@ -25,6 +26,7 @@ from corgi.base.ports import ClientSession, Message
 from corgi.base.records import encode_batch
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.permissions import permits
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.validation import check_writable
@@ -136,10 +138,15 @@ class Prepared:
             kept = None if stored is None else _decode(stored.body)
             if kept is None and not current:
                 read(current=True)
-            elif error:
-                answer(error)
-            elif stored is None or kept is None or (kept.topic, kept.partition) != (message.topic, message.partition):
-                answer(_UNKNOWN)
+            elif (
+                error
+                or stored is None
+                or kept is None
+                or (kept.topic, kept.partition) != (message.topic, message.partition)
+            ):
+                answer(error or _UNKNOWN)
+            elif not permits(client, "Settle", Operation.WRITE, Kind.TRANSACTIONAL_ID, kept.producer):
+                answer(BY_CODE["permission-denied"].number, "the user lacks the permission write on the producer name")
             elif kept.settled:
                 same = kept.settled == (COMMITTED if message.commit else ROLLED_BACK)
                 code = "transaction-aborted" if message.commit else "transaction-ended"

@@ -29,6 +29,7 @@ from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.blocking.receiver import Receiver
 from corgi.client.blocking.run import run_in_threads
 from corgi.client.blocking.schedules import Schedules
+from corgi.client.blocking.users import Tokens, Users
 from corgi.client.blocking.views import Groups, Nodes, Queues, Timer, Timers, Topics
 from corgi.client.codecs import Codec, Format
 from corgi.client.consume.delivered import BlockingDelivered
@@ -52,6 +53,7 @@ from corgi.client.timers import Timer as AsyncTimer
 from corgi.client.trace.events import EventKind, EventStart
 from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
 from corgi.client.typed import Topic as AsyncTopic
+from corgi.client.users import Identity
 from corgi.wire.messages import StatusReply
 
 T = TypeVar("T")
@@ -236,6 +238,8 @@ class Corgi:
         self.timers = Timers(thread, mq)
         self.schedules = Schedules(thread, mq)
         self.nodes = Nodes(thread, mq)
+        self.users = Users(thread, mq)
+        self.tokens = Tokens(thread, mq)
 
     @overload
     def publish(self, topic: str, value: Value, **options: Unpack[PublishOptions]) -> Receipt: ...
@@ -399,6 +403,9 @@ class Corgi:
     ) -> Iterator[tuple[TracePlace, TraceEvent]]:
         found = self._mq.events(topic, kinds=kinds, start=start, follow=follow)
         return replayed(self._thread, found, 1 if follow else 500)
+
+    def whoami(self) -> Identity:
+        return self._thread.call(self._mq.whoami)
 
     def lateness(self, group: str | GroupDescription) -> Lateness:
         return self._thread.call(lambda: self._mq.lateness(group))

@@ -21,6 +21,7 @@ from corgi.base.ids import META, SYSTEM_TOPIC_NAMES
 from corgi.client.core.batch import Identity
 from corgi.client.core.consumer import Consumer
 from corgi.client.core.links import Address, Answer, Chance, Clock, Dialer, Link
+from corgi.client.core.login import Credentials
 from corgi.client.core.membership import Memberships
 from corgi.client.core.names import name_error
 from corgi.client.core.options import ClientOptions
@@ -65,6 +66,7 @@ class Client:
         self.options = options
         self.name = name
         self.routing = Routing()
+        self.credentials = Credentials(options)
         self._refusal: CorgiError | None = None  # set once the client is closed or has failed
         self._broken = False
         self.clock = clock
@@ -201,10 +203,17 @@ class Client:
             self.queue_workers.link_lost(node)
             self.memberships.link_lost()
             self.producer.sender.unblock()
+            self._check_login(error)
 
     def dial_failed(self, address: Address, error: CorgiError) -> None:
         self._peers.dial_failed(address, error)
+        self._check_login(error)
         self._notify_ready()
+
+    def _check_login(self, error: CorgiError) -> None:
+        """Give up once most nodes refuse the login. A single node may only lag behind the user directory."""
+        if error.code == "authentication-failed" and self._peers.login_refused():
+            self.fail(error)
 
     def link_drained(self, link: Link) -> None:
         """Handle a socket's send buffer draining."""

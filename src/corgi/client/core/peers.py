@@ -170,6 +170,12 @@ class Peers:
             return None
         return next((error for error in errors if not error.retryable), None)
 
+    def login_refused(self) -> bool:
+        """Return whether no link is open, and most addresses have refused the credentials."""
+        errors = [peer.error for peer in self._peers.values()]
+        refusals = sum(error is not None and error.code == "authentication-failed" for error in errors)
+        return not self._links and 2 * refusals > len(errors)
+
     def all_unreachable(self) -> bool:
         """Return whether every address was tried and is unreachable."""
         errors = [peer.error for peer in self._peers.values()]

@@ -14,6 +14,7 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from typing import NamedTuple, TypeVar
 
+from corgi.auth.tokens import generated_name_prefix
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId, TopicId
 from corgi.base.records import restamped
@@ -97,9 +98,10 @@ class OwnProducers:
             if free := self._free.get((coordinator, group)):
                 return free.pop()
         touched = [group for group in touched if routing.preferred(group) == coordinator] or touched
-        token = self._shell.token()
-        names = (f"sdk-{token}-{number}" for number in range(NAMES_TRIED))
-        identity = Identity(next((name for name in names if home(name) in touched), f"sdk-{token}"))
+        user = self._shell.core.credentials.user
+        base = (generated_name_prefix(user) if user else "sdk-") + self._shell.token()
+        names = (f"{base}-{number}" for number in range(NAMES_TRIED))
+        identity = Identity(next((name for name in names if home(name) in touched), base))
         identity.coordinator = coordinator
         return identity
 

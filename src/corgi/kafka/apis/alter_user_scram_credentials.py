@@ -1,13 +1,24 @@
-"""AlterUserScramCredentials (51), version 0 (KIP-554): always refused, since users are in the nodes' configuration."""
+"""AlterUserScramCredentials (51), version 0 (KIP-554): sets and deletes credentials in the user directory.
+
+Setting a credential creates its user, and deleting the last one removes it. The changes of one user are atomic.
+"""
 
 from __future__ import annotations
 
-from corgi.auth.access import CLUSTER_NAME, Kind, Operation
+from functools import partial
+
+from corgi.auth.credentials import HASHES, credential_from, parse_credential
+from corgi.base.directory import Edit
+from corgi.base.errors import CorgiError
 from corgi.kafka.api import Api, Call, bodies
+from corgi.kafka.apis.create_acls import refusal_for_changes, submit
+from corgi.kafka.apis.describe_user_scram_credentials import MECHANISMS
 from corgi.kafka.codec import Body, Int8, Int16, Int32
 from corgi.kafka.errors import Code
+from corgi.kafka.results import too_many
 
-WHY = "to change users, edit the nodes' configuration files and restart the nodes"
+IN_FILE = "the user is in the configuration file; to manage it at run time, first run: corgi user import"
+_NAMES = {number: name for name, number in MECHANISMS.items() if name in HASHES}
 _FLEXIBLE = 0
 
 
@@ -41,10 +52,50 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    refused = call.refusal(Operation.ALTER, Kind.CLUSTER, CLUSTER_NAME)
-    code, why = (refused, None) if refused else (Code.POLICY_VIOLATION, WHY)
-    names = [one.name for one in call.request.deletions] + [one.name for one in call.request.upsertions]
-    call.answer(Response(0, tuple([Result(name, code, why) for name in dict.fromkeys(names)])))
+    wanted: dict[str, list[Deletion | Upsertion]] = {}
+    changes: tuple[Deletion | Upsertion, ...] = (*call.request.deletions, *call.request.upsertions)
+    for change in changes:
+        wanted.setdefault(change.name, []).append(change)
+    refusal, excess = refusal_for_changes(call), too_many(len(changes))
+    if refusal is None and excess is not None:
+        refusal = Code.POLICY_VIOLATION, excess.message
+    results: dict[str, Result] = {}
+
+    def done(name: str, code: Code, text: str | None) -> None:
+        results[name] = Result(name, code, text)
+        if len(results) == len(wanted):
+            call.answer(Response(0, tuple([results[one] for one in wanted])))
+
+    for name, own in wanted.items():
+        edit = refusal or _edit(call, name, own)
+        if isinstance(edit, Edit):
+            submit(call, [edit], partial(done, name))
+        else:
+            done(name, *edit)
+    if not wanted:
+        call.answer(Response(0, ()))
+
+
+def _edit(call: Call[Request], name: str, changes: list[Deletion | Upsertion]) -> Edit | tuple[Code, str]:
+    """Return the edit for one user, or why there is none."""
+    numbers = [change.mechanism for change in changes]
+    upsertions = [change for change in changes if isinstance(change, Upsertion)]
+    if name in call.context.authority.policy.file_users:
+        return Code.POLICY_VIOLATION, IN_FILE
+    if not _NAMES.keys() >= set(numbers):
+        return Code.UNSUPPORTED_SASL_MECHANISM, "the mechanisms are SCRAM-SHA-256 and SCRAM-SHA-512"
+    if len(set(numbers)) < len(numbers) or 0 < len(upsertions) < len(changes):
+        return Code.DUPLICATE_RESOURCE, "a request may either set or delete a user's credentials, each once"
+    if not upsertions:
+        return Edit("drop-credential", name, tuple([_NAMES[number] for number in numbers]))
+    made = [
+        credential_from(_NAMES[one.mechanism], bytes(one.salt), one.iterations, one.salted_password)
+        for one in upsertions
+    ]
+    try:
+        return Edit("put-credential", name, tuple([str(parse_credential(str(one))) for one in made]))
+    except CorgiError as error:
+        return Code.UNACCEPTABLE_CREDENTIAL, error.message
 
 
 API = Api(51, "AlterUserScramCredentials", (0, 0), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

@@ -1,11 +1,17 @@
-"""DeleteAcls (31), versions 1 to 3: always refused, since access rules are in the nodes' configuration."""
+"""DeleteAcls (31), versions 1 to 3: deletes the matching access rules from the user directory."""
 
 from __future__ import annotations
 
+from corgi.auth.policy import record_of
+from corgi.base.directory import Edit
+from corgi.kafka import acls
 from corgi.kafka.api import Api, Call, bodies
-from corgi.kafka.apis.create_acls import refusal_for_changes
+from corgi.kafka.apis.create_acls import refusal_for_changes, submit
 from corgi.kafka.codec import Body, Int8, Int16, Int32
+from corgi.kafka.errors import Code
 
+FILTERS_MAX = 100  # each is compared with every rule
+IN_FILE = "the rule is in the configuration file; to manage it at run time, first run: corgi user import"
 _FLEXIBLE = 2
 
 
@@ -47,7 +53,37 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    call.answer(Response(0, (Result(*refusal_for_changes(call)),) * len(call.request.filters)))
+    refusal, policy = refusal_for_changes(call), call.context.authority.policy
+    if refusal is None and len(call.request.filters) > FILTERS_MAX:
+        refusal = Code.POLICY_VIOLATION, f"a request may have at most {FILTERS_MAX} filters"
+    if refusal is not None:
+        call.answer(Response(0, (Result(*refusal),) * len(call.request.filters)))
+        return
+    filters = [
+        acls.Filter(one.resource, one.name, one.pattern, one.principal, one.host, one.operation, one.permission)
+        for one in call.request.filters
+    ]
+    entries = {rule: acls.entry_of(rule) for rule in policy.access.rules}
+    matched = [[rule for rule, entry in entries.items() if one.sound and one.takes(entry)] for one in filters]
+
+    def answer(code: Code, text: str | None) -> None:
+        results = []
+        for one, rules in zip(filters, matched, strict=True):
+            verdicts = [
+                (Code.POLICY_VIOLATION, IN_FILE) if rule in policy.file_rules else (code, text) for rule in rules
+            ]
+            matches = tuple(
+                [Match(error, why, *entries[rule]) for (error, why), rule in zip(verdicts, rules, strict=True)]
+            )
+            unsound = Result(Code.INVALID_REQUEST, "the filter has an unknown type or operation")
+            results.append(Result(Code.NONE, None, matches) if one.sound else unsound)
+        call.answer(Response(0, tuple(results)))
+
+    gone = {record_of(rule): None for rules in matched for rule in rules if rule not in policy.file_rules}
+    if gone:
+        submit(call, [Edit("revoke", rules=tuple(gone))], answer)
+    else:
+        answer(Code.NONE, None)
 
 
 API = Api(31, "DeleteAcls", (1, 3), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)

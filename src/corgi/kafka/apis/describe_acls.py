@@ -1,17 +1,17 @@
-"""DescribeAcls (29), versions 1 to 3: lists the access rules in this node's configuration.
+"""DescribeAcls (29), versions 1 to 3: lists the access rules of the directory and of this node's configuration.
 
-Without any rules the response is SECURITY_DISABLED, which consoles tolerate.
+If the cluster has neither, the response is SECURITY_DISABLED, which consoles tolerate.
 """
 
 from __future__ import annotations
 
 from corgi.auth.access import CLUSTER_NAME, Kind, Operation
-from corgi.kafka.acls import Entry, Filter, entries
+from corgi.kafka.acls import Entry, Filter, entry_of
 from corgi.kafka.api import Api, Call, bodies
 from corgi.kafka.codec import Body, Int8, Int16, Int32
 from corgi.kafka.errors import Code
 
-NO_RULES = "there are no access rules in the configuration of this node"
+NO_RULES = "the cluster has no users or access rules"
 _FLEXIBLE = 2
 
 
@@ -47,8 +47,8 @@ class Response(Body, frozen=True):
 
 
 def handle(call: Call[Request]) -> None:
-    request, access = call.request, call.context.access
-    if access is None:
+    request, policy = call.request, call.context.authority.policy
+    if not policy.has_rules and call.session.caller.unfiltered:
         call.answer(Response(0, Code.SECURITY_DISABLED, NO_RULES))
         return
     refused = call.refusal(Operation.DESCRIBE, Kind.CLUSTER, CLUSTER_NAME)
@@ -63,7 +63,7 @@ def handle(call: Call[Request]) -> None:
         call.answer(Response(0, Code.INVALID_REQUEST, "the filter has an unknown type or operation"))
         return
     found: dict[tuple[int, str, int], list[Entry]] = {}
-    for entry in entries(access):
+    for entry in map(entry_of, policy.access.rules):
         if wanted.takes(entry):
             found.setdefault((entry.resource, entry.name, entry.pattern), []).append(entry)
     resources = [

@@ -1,7 +1,4 @@
-"""DescribeUserScramCredentials (50), version 0 (KIP-554): each user's mechanisms and iteration counts.
-
-Users are defined in the nodes' configuration, and a node reports its own.
-"""
+"""DescribeUserScramCredentials (50), version 0 (KIP-554): each user's mechanisms and iteration counts."""
 
 from __future__ import annotations
 
@@ -55,15 +52,17 @@ def handle(call: Call[Request]) -> None:
         call.answer(Response(0, Code.POLICY_VIOLATION, excess.message))
         return
     twice = repeated(names)
-    results = dict.fromkeys(names) or dict.fromkeys(call.context.options.security.users)
+    results = dict.fromkeys(names) or {
+        name: None for name, user in call.context.authority.policy.users.items() if user.credentials
+    }
     call.answer(Response(0, Code.NONE, None, tuple([_describe(call, name, name in twice) for name in results])))
 
 
 def _describe(call: Call[Request], name: str, twice: bool) -> Result:
-    user = call.context.options.security.users.get(name)
+    user = call.context.authority.policy.users.get(name)
     if twice:
         return Result(name, Code.DUPLICATE_RESOURCE, "the request names this user twice")
-    if user is None:
+    if user is None or not user.credentials:
         return Result(name, Code.RESOURCE_NOT_FOUND, "there is no such user")
     infos = [Info(MECHANISMS[mechanism], one.iterations) for mechanism, one in sorted(user.credentials.items())]
     return Result(name, Code.NONE, None, tuple(infos))

@@ -61,8 +61,7 @@ def _refusal(call: Call[Request], name: str | None) -> Code:
     """Check permissions. Write access to any topic permits an idempotent producer (KIP-679)."""
     if name is not None:
         return call.refusal(Operation.WRITE, Kind.TRANSACTIONAL_ID, name)
-    access = call.context.access
-    if access is None or access.may_somewhere(call.session.user, Operation.WRITE, Kind.TOPIC):
+    if call.session.caller.has_somewhere(Operation.WRITE, Kind.TOPIC):
         return Code.NONE
     return call.refusal(Operation.IDEMPOTENT_WRITE, Kind.CLUSTER, CLUSTER_NAME)
 

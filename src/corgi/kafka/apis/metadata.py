@@ -82,8 +82,9 @@ def _respond(call: Call[memoryview]) -> None:
 
 
 def _key(call: Call[memoryview]) -> tuple[str, str, int, bytes]:
-    """Return the cache key. Without access rules, all users share the cached responses."""
-    user = "" if call.context.access is None else call.session.user
+    """Return the cache key. Users who may see everything share the cached responses."""
+    caller = call.session.caller
+    user = "" if caller.unfiltered else f"{caller.generation} {caller.principal.user}"
     return user, call.session.listener, call.version, bytes(call.request)
 
 

@@ -29,7 +29,7 @@ def handle(call: Call[Request]) -> None:
     """Respond at once. During a login, a refusal also closes the connection."""
     login = call.session.login
     if login is None:
-        offered = call.context.options.security.mechanisms.get(call.session.listener, ())
+        offered = call.context.authority.policy.files.mechanisms.get(call.session.listener, ())
         call.answer(Response(Code.ILLEGAL_SASL_STATE, offered))
         return
     mechanism = call.request.mechanism

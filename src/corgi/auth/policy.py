@@ -1,0 +1,86 @@
+"""The users and rules in force on a node: its configuration file combined with the replicated directory.
+
+File users and rules apply until they are imported. The first administrator applies until the directory's first change,
+which copies it. A policy never changes; the node builds a new one when the directory's users or rules change.
+"""
+
+from __future__ import annotations
+
+from functools import lru_cache
+
+from corgi.auth.access import ANYBODY, Access, Kind, Operation, Rule
+from corgi.auth.credentials import Credential, parse_credential
+from corgi.auth.security import Decoys, Mode, Security, User
+from corgi.base.directory import USERS_MAX, Directory, RuleRecord, UserRecord
+
+
+class Policy:
+    """Answers who exists, how they log in, and what they may do.
+
+    Attributes:
+        users: All users by name.
+        file_users: The names of those that come from the configuration file.
+        file_rules: The rules that come from the configuration file.
+        has_rules: False while only a configuration file without rules applies, which allows everything.
+    """
+
+    def __init__(self, files: Security, directory: Directory) -> None:
+        self.files = files
+        self.directory = directory
+        from_files = {} if directory.imported else files.users
+        file_access = None if directory.imported else files.access
+        records = directory.users
+        if not directory.version and files.first_admin is not None:
+            records = {files.first_admin.name: files.first_admin}
+        self.users = {**from_files, **{name: _user(record) for name, record in records.items()}}
+        self.file_users = frozenset(from_files.keys() - records.keys())
+        self.file_rules = frozenset(() if file_access is None else file_access.rules)
+        self.restricts_anonymous = file_access is not None or directory.restricts_anonymous
+        self.has_rules = file_access is not None or bool(directory.version or records)
+        admins = [
+            name
+            for name, user in self.users.items()
+            if user.superuser or (name in self.file_users and (file_access is None or name in file_access.superusers))
+        ]
+        rules = (*(file_access.rules if file_access else ()), *map(rule_of, directory.rules))
+        self.access = Access(rules, admins, derived_for=frozenset(records))
+        self._decoys = Decoys(self.users.values(), directory.secret)
+
+    def credential(self, mechanism: str, name: str) -> Credential:
+        """Return the user's credential or a decoy. Both take the same time."""
+        decoy = self._decoys.of(mechanism, name)
+        user = self.users.get(name)
+        found = None if user is None else user.credential(mechanism)
+        return decoy if found is None else found
+
+    def kafka_mode(self, listener: str) -> Mode:
+        """Return how a Kafka listener enforces the rules."""
+        if self.files.kafka is not None:
+            return self.files.kafka
+        return "required" if listener in self.files.mechanisms or self.restricts_anonymous else self.files.native
+
+    def takes_from(self, before: Policy, user: str) -> bool:
+        """Return whether the user may have lost a permission since ``before``."""
+        if user in self.access.superusers:
+            return False
+        if user in before.access.superusers:
+            return True
+        old, new = ({*one.access.rules_of(user), *one.access.rules_of(ANYBODY)} for one in (before, self))
+        return any(rule.allow for rule in old - new) or any(not rule.allow for rule in new - old)
+
+
+@lru_cache(maxsize=2 * USERS_MAX)
+def _user(record: UserRecord) -> User:
+    credentials = {one.mechanism: one for one in map(parse_credential, record.credentials)}
+    return User(record.name, credentials, record.admin, record.connections, record.bytes_per_s)
+
+
+@lru_cache(maxsize=4 * USERS_MAX)
+def rule_of(record: RuleRecord) -> Rule:
+    """Convert a stored rule. Raises ValueError for an unknown operation or resource type."""
+    return Rule(record.user, record.allow, Operation(record.operation), Kind(record.kind), record.name, record.prefix)
+
+
+def record_of(rule: Rule) -> RuleRecord:
+    """Convert a rule to its stored form."""
+    return RuleRecord(rule.user, rule.allow, int(rule.operation), int(rule.kind), rule.name, rule.prefix)

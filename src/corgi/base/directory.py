@@ -1,0 +1,126 @@
+"""The records of the user directory: users, access rules and tokens, and the edits that change them.
+
+The same structs are stored in the log and in snapshots, exchanged between nodes and sent by clients. Fields are only
+ever added at the end. No record holds a password or a token, only values derived from them.
+"""
+
+from __future__ import annotations
+
+from typing import Literal
+
+import msgspec
+
+USERS_MAX = 10_000
+RULES_MAX = 20_000
+TOKENS_MAX = 20_000  # unexpired tokens
+USER_TOKENS_MAX = 15_000  # so that one user cannot keep the others from creating tokens
+TOKEN_ID_BYTES = 8
+UNCHANGED = -1
+
+Action = Literal[
+    "add-user", "update-user", "remove-user", "put-credential", "drop-credential", "grant", "revoke", "create-token",
+    "revoke-token",
+]  # fmt: skip
+
+
+class UserRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A user. ``credentials`` are in the text form of RFC 5803, one per mechanism. A quota of 0 means no limit."""
+
+    name: str
+    credentials: tuple[str, ...] = ()
+    admin: bool = False
+    connections: int = 0
+    bytes_per_s: int = 0
+
+    def __repr__(self) -> str:
+        return f"<user {self.name!r}>"  # keep the credentials out of logs
+
+
+class RuleRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """An access rule. ``operation`` and ``kind`` have Kafka's numbers; see ``auth.access.Rule``."""
+
+    user: str
+    allow: bool
+    operation: int
+    kind: int
+    name: str
+    prefix: bool = False
+
+
+class TokenRecord(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """A token.
+
+    Attributes:
+        digest: The SHA-256 of the token. Its first TOKEN_ID_BYTES are the token's public id.
+        topic: With ``key``, the only queue that the token may consume. Empty if it has all of its owner's rights.
+        group: The only consumer group in which it may consume that queue, or empty for any of the owner's.
+        parent: The id of the token that created this one. Revoking the parent revokes this one too.
+    """
+
+    digest: bytes
+    user: str
+    expires_ms: int
+    topic: str = ""
+    key: bytes = b""
+    group: str = ""
+    description: str = ""
+    parent: bytes = b""
+
+    @property
+    def id(self) -> bytes:
+        return self.digest[:TOKEN_ID_BYTES]
+
+
+class Edit(msgspec.Struct, frozen=True, array_like=True, gc=False):
+    """One change of the directory. Each action reads only the fields that concern it.
+
+    Attributes:
+        credentials: The user's new credentials; empty keeps them. For "drop-credential", the names of mechanisms.
+        admin: Whether the user is an administrator; None keeps the setting.
+        connections: Like ``bytes_per_s``, a quota per node; UNCHANGED keeps it, and 0 removes it.
+        token: The token to create. For "revoke-token", only the id in ``digest`` is read.
+    """
+
+    action: Action
+    user: str = ""
+    credentials: tuple[str, ...] = ()
+    admin: bool | None = None
+    connections: int = UNCHANGED
+    bytes_per_s: int = UNCHANGED
+    rules: tuple[RuleRecord, ...] = ()
+    token: TokenRecord | None = None
+
+    def __repr__(self) -> str:
+        return f"<{self.action} {self.user!r}>"  # keep the credentials out of logs
+
+
+class Directory(msgspec.Struct, frozen=True, array_like=True):
+    """All users, rules and tokens. A change creates a new object, which shares the unchanged tables.
+
+    Attributes:
+        version: 0 before the first change. Afterwards at least the log time of the last change, so that it still grows
+            after a cluster has lost the end of its log.
+        secret: Random bytes, from which the decoy credentials of unknown users are derived.
+        imported: The users and rules of the configuration files were imported, and no longer apply.
+        restricts_anonymous: The imported files had rules, so Kafka listeners without a login keep enforcing rules.
+        tokens: By id.
+    """
+
+    version: int = 0
+    secret: bytes = b""
+    imported: bool = False
+    restricts_anonymous: bool = False
+    users: dict[str, UserRecord] = {}
+    rules: tuple[RuleRecord, ...] = ()
+    tokens: dict[bytes, TokenRecord] = {}
+
+    def __repr__(self) -> str:
+        return f"<directory, version {self.version}>"
+
+
+EMPTY = Directory()
+
+
+def mechanism_of(credential: str) -> str:
+    """Return the SCRAM mechanism of a credential in text form."""
+    return credential.partition("$")[0]

@@ -1,0 +1,12 @@
+"""Permission checks for handlers that learn a name only from stored state. All others are in ``users.table``."""
+
+from __future__ import annotations
+
+from corgi.auth.access import Kind, Operation
+from corgi.base.ports import ClientSession
+
+
+def permits(client: ClientSession, request: str, operation: Operation, kind: Kind, name: str) -> bool:
+    """Return whether the client may perform the operation. A client without a caller is not restricted."""
+    caller = getattr(client, "caller", None)
+    return caller is None or bool(caller.permits(request, operation, kind, name))

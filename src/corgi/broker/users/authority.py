@@ -1,0 +1,325 @@
+"""The node's view of who is connected and what they may do, shared by all protocols.
+
+Each connection has a ``Caller``. When the directory changes or a token expires, the callers that have lost their login
+or any permission are disconnected. That ends their subscriptions, workers and long polls, whatever service holds them.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Callable
+from heapq import heappop, heappush
+from typing import Literal, NamedTuple, Protocol
+
+from corgi.auth.access import ANONYMOUS, EVERYTHING, Kind, Operation
+from corgi.auth.policy import Policy
+from corgi.auth.security import OPEN, RECOVERY, Mode, Security
+from corgi.auth.tokens import RECOVERY_PREFIX, digest_of
+from corgi.base.directory import EMPTY, TOKEN_ID_BYTES, Directory, TokenRecord
+from corgi.base.errors import CorgiError
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.users.attempts import Attempts
+from corgi.broker.users.denials import LOGIN, Denial, Denials, RateLimitedLog
+
+BURST_S = 1.0  # a user may save up this many seconds of its byte quota
+REQUEST_BYTES = 64  # what each request counts beside its payload
+THROTTLE_STEP_S = 0.5  # how often a throttled client hears from the node
+ATTEMPT_WAIT_S = 3.0  # how long a login step waits for its address's budget; clients give up after 5 s
+_OF_QUEUE_TOKEN = 1 << Operation.READ | 1 << Operation.DESCRIBE
+_NEVER = 2**63
+
+Method = Literal["none", "password", "token", "certificate", "recovery"]
+
+
+class Principal(NamedTuple):
+    """Who a connection acts as, and how that was established."""
+
+    user: str = ANONYMOUS
+    method: Method = "none"
+    token: TokenRecord | None = None
+
+
+class Connection(Protocol):
+    """A client connection of any protocol, as its caller controls it."""
+
+    def fail(self, error: CorgiError) -> None: ...
+
+    def throttle(self, wait_s: float) -> None:
+        """Stop reading requests, or continue if ``wait_s`` is 0."""
+        ...
+
+
+class Caller:
+    """The principal and permissions of one connection.
+
+    Attributes:
+        queue: The token, if it is restricted to one queue. That restriction applies in every mode.
+        unchecked: No request needs a check: the listener is off, or the user is an administrator.
+        unfiltered: No reply needs a filter. Unlike ``unchecked``, that is also so while the listener audits.
+        bytes_per_s: The user's quota, or 0.
+        generation: Changes whenever verdicts may have changed.
+    """
+
+    __slots__ = (
+        "_authority", "_throttled_to", "address", "admin", "bytes_per_s", "connection", "generation", "mode",
+        "principal", "queue", "unchecked", "unfiltered",
+    )  # fmt: skip
+
+    def __init__(self, authority: Authority, connection: Connection, mode: Mode, address: str) -> None:
+        self._authority = authority
+        self._throttled_to = 0.0
+        self.connection = connection
+        self.mode = mode
+        self.address = address
+        self.principal = Principal()
+        self.queue: TokenRecord | None = None
+        self.admin = self.unchecked = self.unfiltered = False
+        self.bytes_per_s = self.generation = 0
+        self.refresh()
+
+    def refresh(self) -> None:
+        """Derive the attributes from the principal and the current policy."""
+        policy, (name, method, token) = self._authority.policy, self.principal
+        user = policy.users.get(name)
+        self.queue = token if token is not None and token.topic else None
+        self.admin = self.queue is None and (method == "recovery" or name in policy.access.superusers)
+        self.unchecked = self.admin or (self.queue is None and self.mode == "off")
+        self.unfiltered = self.admin or (self.queue is None and self.mode != "required")
+        self.bytes_per_s = 0 if user is None else user.bytes_per_s
+        self.generation = self._authority.generation
+
+    def operations(self, kind: Kind, name: str) -> int:
+        """Return a bit mask of the operations that would succeed on a resource."""
+        if self.unfiltered:
+            return EVERYTHING
+        granted = self._granted(kind, name) if self.mode == "required" else EVERYTHING
+        return granted & self._scope(kind, name)
+
+    def may(self, operation: Operation, kind: Kind, name: str) -> bool:
+        """Return whether the operation would succeed. For filtering: a refusal is not recorded."""
+        return self.unfiltered or bool(self.operations(kind, name) >> operation & 1)
+
+    def has(self, operation: Operation, kind: Kind, name: str) -> bool:
+        """Return whether the rules permit the operation, even if the listener only audits them."""
+        if self.unchecked:
+            return True
+        granted = EVERYTHING if self.mode == "off" else self._granted(kind, name)
+        return bool((granted & self._scope(kind, name)) >> operation & 1)
+
+    def has_somewhere(self, operation: Operation, kind: Kind) -> bool:
+        """Like ``has``, for any resource of this type."""
+        access = self._authority.policy.access
+        return self.unchecked or (self.queue is None and access.may_somewhere(self.principal.user, operation, kind))
+
+    def permits(self, request: str, operation: Operation, kind: Kind, name: str) -> bool:
+        """Return whether a request may go ahead, and record it if the rules deny it."""
+        if self.has(operation, kind, name):
+            return True
+        allowed = self.may(operation, kind, name)
+        self.record(request, operation.name.lower(), kind.name.lower(), name, enforced=not allowed)
+        return allowed
+
+    def record(self, request: str, operation: str, resource: str, name: str, *, enforced: bool = True) -> None:
+        """Record a denial."""
+        denial = Denial(self.principal.user, self.address, request, operation, resource, name, enforced)
+        self._authority.denials.record(denial)
+
+    def charge(self, size: int) -> None:
+        """Count bytes in either direction against the quota, and throttle the connection if the user is over it."""
+        now, paid_at = self._authority.charge(self.principal.user, size / self.bytes_per_s)
+        if paid_at > now:
+            running, self._throttled_to = self._throttled_to > 0, paid_at
+            if not running:
+                self._authority.count("connections_throttled")
+                self._throttle()
+
+    def _throttle(self) -> None:
+        wait_s = max(self._throttled_to - self._authority.now(), 0.0) if self.bytes_per_s else 0.0
+        if self not in self._authority.callers:
+            return
+        if wait_s:
+            self._authority.after(min(wait_s, THROTTLE_STEP_S), self._throttle)
+        else:
+            self._throttled_to = 0.0
+        self.connection.throttle(wait_s)
+
+    def _granted(self, kind: Kind, name: str) -> int:
+        return self._authority.policy.access.operations(self.principal.user, kind, name)
+
+    def _scope(self, kind: Kind, name: str) -> int:
+        queue = self.queue
+        if queue is None:
+            return EVERYTHING
+        inside = name == queue.topic if kind == Kind.TOPIC else kind == Kind.GROUP and queue.group in ("", name)
+        return _OF_QUEUE_TOKEN if inside else 0
+
+
+class Authority:
+    """The policy in force, and the connected callers.
+
+    Attributes:
+        random_bytes: The source of nonces and secrets. The runtime replaces it with a cryptographic one.
+        recovery_digest: Returns the digest of the recovery token in the data folder, or empty bytes.
+    """
+
+    def __init__(self, host: ServiceHost) -> None:
+        self._host = host
+        self.now = host.clock.now
+        self.count = host.count
+        self.directory = EMPTY
+        self.policy = Policy(OPEN, EMPTY)
+        self.generation = 1
+        self.denials = Denials(host)
+        self.callers: dict[Caller, None] = {}
+        self.random_bytes: Callable[[int], bytes] = lambda size: host.random.getrandbits(8 * size).to_bytes(size)
+        self.recovery_digest: Callable[[], bytes] = bytes
+        self.timers: list[tuple[float, int, Callable[[], None]]] = []
+        self.expires_ms = _NEVER  # of the connected token that expires first
+        self._timers_set = 0
+        self._logins = RateLimitedLog(host)
+        self._attempts = Attempts()
+        self._connections: dict[str, int] = {}  # by user
+        self._paid_at: dict[str, float] = {}  # when each user's past traffic will be within its quota
+
+    def configure(self, files: Security) -> None:
+        """Apply the node's configuration. Call this before any client connects."""
+        self.policy = Policy(files, self.directory)
+        self.generation += 1
+
+    def directory_changed(self, directory: Directory) -> None:
+        """Adopt a new directory, and disconnect the callers that it no longer covers."""
+        before, old = self.policy, self.directory
+        self.directory = directory
+        if (directory.users, directory.rules, directory.imported) != (old.users, old.rules, old.imported):
+            self.policy = Policy(before.files, directory)
+        elif directory.version and not old.version:
+            self.policy = Policy(before.files, directory)  # the first change brings the secret
+        if self.policy is not before:
+            self.generation += 1
+            self._paid_at = {name: at for name, at in self._paid_at.items() if name in self.policy.users}
+        self._review(before)
+
+    # -- connections ---------------------------------------------------------------------------------------------------
+
+    def connect(self, connection: Connection, mode: Mode, remote: str) -> Caller:
+        """Return the caller of a new connection from ``remote`` (host:port). Call ``disconnect`` when it ends."""
+        caller = Caller(self, connection, mode, remote.rpartition(":")[0] or remote)
+        self.callers[caller] = None
+        return caller
+
+    def disconnect(self, caller: Caller) -> None:
+        if caller not in self.callers:
+            return
+        del self.callers[caller]
+        user = caller.principal.user
+        if caller.principal.method != "none":
+            self._connections[user] -= 1
+            if not self._connections[user]:
+                del self._connections[user]
+
+    def admit(self, caller: Caller, principal: Principal) -> None:
+        """Complete a login. Raises CorgiError "quota-exceeded", or "authentication-failed" if the user just left."""
+        ended = self._ended(principal, caller.mode)
+        if ended:
+            raise CorgiError("authentication-failed", ended)
+        user, connections = self.policy.users.get(principal.user), self._connections.get(principal.user, 0)
+        if user is not None and 0 < user.connections <= connections:
+            self.count("connections_over_quota")
+            raise CorgiError(
+                "quota-exceeded", f"the user {user.name!r} may have {user.connections} connections per node"
+            )
+        self._connections[principal.user] = connections + 1
+        caller.principal = principal
+        caller.refresh()
+        if principal.token is not None:
+            self.expires_ms = min(self.expires_ms, principal.token.expires_ms)
+        self.count("logins")
+        self._logins.write("login", f"user {principal.user!r} at {caller.address}, by {principal.method}")
+
+    # -- logins --------------------------------------------------------------------------------------------------------
+
+    def principal_of(self, token: bytes, mode: Mode) -> Principal | None:
+        """Return the principal of a valid token."""
+        digest = digest_of(token)
+        if token.startswith(RECOVERY_PREFIX.encode()):
+            return Principal(RECOVERY, "recovery") if hmac.compare_digest(digest, self.recovery_digest()) else None
+        record = self.directory.tokens.get(digest[:TOKEN_ID_BYTES])
+        if record is None or not hmac.compare_digest(record.digest, digest):
+            return None
+        principal = Principal(record.user, "token", record)
+        return None if self._ended(principal, mode) else principal
+
+    def attempt(self, caller: Caller, judge: Callable[[], None], until: float | None = None) -> None:
+        """Call ``judge`` once the caller's address may try a password. Follow it with ``passed``, unless it fails."""
+        if caller not in self.callers:
+            return
+        now = self.now()
+        wait_s = self._attempts.take(caller.address, now)
+        if not wait_s:
+            judge()
+        elif until is not None and now >= until:
+            caller.connection.fail(CorgiError("overloaded", "too many logins from this address have failed"))
+        else:
+            self.after(wait_s, lambda: self.attempt(caller, judge, now + ATTEMPT_WAIT_S if until is None else until))
+
+    def passed(self, caller: Caller) -> None:
+        """Record that an attempt was no wrong guess."""
+        self._attempts.refund(caller.address)
+
+    def login_failed(self, caller: Caller, request: str, user: str, why: str) -> None:
+        """Record a failed login. An unknown name is left out, since it may be a password in the wrong field."""
+        known = user if user in self.policy.users else ""
+        self.denials.record(Denial(known, caller.address, request, LOGIN, "", why))
+
+    # -- time ----------------------------------------------------------------------------------------------------------
+
+    def after(self, delay_s: float, call: Callable[[], None]) -> None:
+        """Run ``call`` at the first ``advance`` after the delay."""
+        self._timers_set += 1
+        heappush(self.timers, (self.now() + delay_s, self._timers_set, call))
+
+    def advance(self, now: float) -> None:
+        """Run the timers that are due, and disconnect the callers whose tokens have expired."""
+        while self.timers and self.timers[0][0] <= now:
+            heappop(self.timers)[2]()
+        if self.expires_ms != _NEVER and self.expires_ms <= self._host.wall_ms():
+            self._review(self.policy)
+
+    def charge(self, user: str, seconds: float) -> tuple[float, float]:
+        """Spend this much of a user's quota. Return the current time, and when the user is within its quota again."""
+        now = self.now()
+        paid_at = self._paid_at[user] = max(self._paid_at.get(user, float("-inf")), now - BURST_S) + seconds
+        return now, paid_at
+
+    def _review(self, before: Policy) -> None:
+        reduced: dict[str, bool] = {}
+        self.expires_ms = _NEVER
+        for caller in list(self.callers):
+            user, method, token = caller.principal
+            error = None
+            if ended := self._ended(caller.principal, caller.mode):
+                error = CorgiError("authentication-failed", ended)
+            elif self.policy is not before:
+                if user not in reduced:
+                    reduced[user] = self.policy.takes_from(before, user)
+                if reduced[user] and caller.mode == "required" and method != "recovery":
+                    error = CorgiError("unsettled", f"the permissions of {user!r} were reduced; connect again")
+                caller.refresh()
+            if error is not None:
+                self.count("connections_revoked")
+                self.disconnect(caller)
+                caller.connection.fail(error)
+            elif token is not None:
+                self.expires_ms = min(self.expires_ms, token.expires_ms)
+
+    def _ended(self, principal: Principal, mode: Mode) -> str:
+        """Return why a login is no longer valid, or an empty string."""
+        user, method, token = principal
+        if token is not None:
+            if token.expires_ms <= self._host.wall_ms():
+                return "the token has expired"
+            if token.id not in self.directory.tokens:
+                return "the token was revoked"
+        if method in ("none", "recovery") or user in self.policy.users or (user == ANONYMOUS and mode != "required"):
+            return ""
+        return f"the user {user!r} was removed"

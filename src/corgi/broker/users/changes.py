@@ -1,0 +1,234 @@
+"""Changes of the user directory, for all protocols: authorization, validation, and the USERS command.
+
+A change is reported once every connected node enforces it, so a new token works on any node at once. A node that does
+not confirm within SPREAD_S is not waited for.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from corgi.auth.access import ANONYMOUS, ANYBODY, CLUSTER_NAME, Kind, Operation
+from corgi.auth.credentials import HASHES, parse_credential
+from corgi.auth.policy import record_of, rule_of
+from corgi.auth.roles import NAME_CHARACTERS_MAX
+from corgi.auth.security import check_user_name
+from corgi.auth.tokens import SECRET_BYTES
+from corgi.base import levels
+from corgi.base.command import CommandKind
+from corgi.base.directory import UNCHANGED, Edit, RuleRecord, TokenRecord, mechanism_of
+from corgi.base.errors import BY_NUMBER, OK, CorgiError
+from corgi.base.ids import GroupId
+from corgi.broker.service.bounds import check_range
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.users.audit import Entry, audit_batch, entry_of
+from corgi.broker.users.authority import Authority, Caller
+from corgi.broker.users.copy import DirectoryCopy
+from corgi.state.directory import Change, encode_change
+from corgi.state.outcomes import Outcome
+from corgi.state.settings import check_topic_name
+
+META_GROUP = GroupId(0)
+SPREAD_S = 1.0
+SUBMIT_S = 10.0
+EDITS_MAX = 1_000
+LIFETIME_MS_MAX = 10 * 366 * 86_400_000
+TEXT_BYTES_MAX = 255  # of a token's key, consumer group and description
+BYTES_PER_S_MIN = 1_024
+_QUOTA_MAX = 2**40
+
+Done = Callable[[int, str], None]  # error number and message
+
+
+class Changes:
+    """Submits changes on behalf of callers."""
+
+    def __init__(self, host: ServiceHost, authority: Authority, copy: DirectoryCopy) -> None:
+        self._host = host
+        self._authority = authority
+        self._copy = copy
+        self._seeding = False
+
+    def submit(self, caller: Caller, request: str, edits: Sequence[Edit], timeout_s: float, done: Done) -> list[Edit]:
+        """Apply edits atomically, and return them as submitted. If this raises CorgiError, nothing was changed."""
+        check_range("number of edits", len(edits), 1, EDITS_MAX)
+        if not all(self._is_own_token(caller, edit) for edit in edits):
+            self.authorize(caller, request)
+        edits = [self._completed(caller, edit) for edit in edits]
+        for edit in edits:
+            self.validate(edit)
+        # An inbox creates tokens all day. They grant nothing new, and would push real changes out of the audit log.
+        audited = [edit for edit in edits if not (edit.token and edit.token.topic and self._is_own_token(caller, edit))]
+        users = self._authority.directory.users
+        owners = [Edit("update-user", edit.token.user) for edit in edits if edit.token and edit.token.user in users]
+        change = Change((*owners, *edits), keep_admin=self._needs_admin())  # ``owners`` fail if one was just removed
+        self._submit(caller, change, list(map(entry_of, audited)), timeout_s, done)
+        return edits
+
+    def import_files(self, caller: Caller, request: str, timeout_s: float, done: Done) -> None:
+        """Copy this node's configured users and rules into the directory. Raises CorgiError."""
+        self.authorize(caller, request)
+        policy = self._authority.policy
+        if policy.directory.imported:
+            raise CorgiError("user-exists", "the users of the configuration files were already imported")
+        if not policy.file_users and not policy.file_rules:
+            raise CorgiError("invalid-argument", f"the configuration of node {self._host.options.node} has no users")
+        users = [policy.users[name] for name in sorted(policy.file_users)]
+        edits = [
+            Edit(
+                "add-user", user.name, tuple(map(str, user.credentials.values())), user.name in policy.access.superusers
+            )
+            for user in users
+        ]
+        rules = tuple([record_of(rule) for rule in policy.access.rules if rule in policy.file_rules])
+        change = Change(
+            (*edits, Edit("grant", rules=rules)),
+            keep_admin=self._authority.policy.files.native == "required",
+            imports=True,
+            restricts_anonymous=policy.restricts_anonymous,
+        )
+        entry = ("import", "", f"{len(rules)} rules and the users {', '.join([user.name for user in users])}")
+        self._submit(caller, change, [entry], timeout_s, done)
+
+    def audit(self, caller: Caller, entry: Entry) -> None:
+        """Record a change that is not one of the directory, if the cluster has users."""
+        if self._authority.directory.version:
+            body = encode_change(Change(), audit_batch(caller, [entry], self._host.wall_ms()))
+            self._host.submit(META_GROUP, CommandKind.USERS, body, self._audited, timeout_s=SUBMIT_S, frees_space=True)
+
+    def seed(self) -> None:
+        """Copy the first administrator into an empty directory, so that nodes that join later know it."""
+        admin, meta = self._authority.policy.files.first_admin, self._host.groups[META_GROUP]
+        if admin is None or self._seeding or not meta.replica.leading or meta.level < levels.USERS:
+            return
+        self._seeding = True
+
+        def done(_error: int, _message: str) -> None:
+            self._seeding = False
+
+        self._submit(None, Change(), [("add-user", admin.name, "the first administrator")], SUBMIT_S, done)
+
+    def authorize(self, caller: Caller, request: str) -> None:
+        """Raise CorgiError "permission-denied" unless the caller may manage users."""
+        if not caller.permits(request, Operation.ALTER, Kind.CLUSTER, CLUSTER_NAME):
+            user = caller.principal.user
+            raise CorgiError("permission-denied", f"the user {user!r} lacks the permission alter on the cluster")
+
+    def validate(self, edit: Edit) -> None:
+        """Raise CorgiError if an edit is malformed, or concerns a user of the configuration file."""
+        if edit.action in ("create-token", "revoke-token"):
+            self._validate_token(edit)
+            return
+        if edit.token is not None:
+            raise CorgiError("invalid-argument", f"the action {edit.action} takes no token")
+        for rule in edit.rules:
+            _validate_rule(rule)
+        if edit.action in ("grant", "revoke"):
+            return
+        check_user_name(edit.user)
+        if edit.user in self._authority.policy.file_users:
+            raise CorgiError(
+                "user-exists" if edit.action == "add-user" else "invalid-argument",
+                f"the user {edit.user!r} is defined in the configuration file; to manage it at run time, first run: "
+                "corgi user import",
+            )
+        _validate_settings(edit)
+
+    def _validate_token(self, edit: Edit) -> None:
+        token = edit.token
+        if token is None or edit.rules or edit.credentials:
+            raise CorgiError("invalid-argument", f"the action {edit.action} takes only a token")
+        if edit.action == "revoke-token":
+            return
+        if len(token.digest) != SECRET_BYTES:
+            raise CorgiError("invalid-argument", f"a token's digest must have {SECRET_BYTES} bytes")
+        if token.user == ANONYMOUS and not token.topic:
+            raise CorgiError("invalid-argument", "this connection has not logged in: name the user of the token")
+        if token.user != ANONYMOUS and token.user not in self._authority.policy.users:
+            raise CorgiError("unknown-user", f"there is no user {token.user[:TEXT_BYTES_MAX]!r}")
+        if token.topic:
+            check_topic_name(token.topic)
+        if bool(token.topic) != bool(token.key) or (token.group and not token.topic):
+            raise CorgiError("invalid-argument", "a token for one queue needs both a topic and a key")
+        for name, size in (("key", len(token.key)), ("group", len(token.group.encode()))):
+            check_range(f"length of the token's {name}", size, 0, TEXT_BYTES_MAX)
+        if len(token.description.encode()) > TEXT_BYTES_MAX or not token.description.isprintable():
+            raise CorgiError("invalid-argument", f"a description is one line of at most {TEXT_BYTES_MAX} bytes")
+
+    def _is_own_token(self, caller: Caller, edit: Edit) -> bool:
+        token, user = edit.token, caller.principal.user
+        if token is None or caller.queue is not None:
+            return False
+        if edit.action == "revoke-token":
+            stored = self._authority.directory.tokens.get(token.id)
+            return stored is not None and stored.user == user
+        return edit.action == "create-token" and token.user in ("", user)
+
+    def _completed(self, caller: Caller, edit: Edit) -> Edit:
+        """Give a new token its owner and expiry. One made with another token does not outlive it."""
+        token = edit.token
+        if token is None or edit.action != "create-token":
+            return edit if token is None else replace(edit, token=TokenRecord(token.digest, "", 0))
+        check_range("token's lifetime in ms", token.expires_ms, 1, LIFETIME_MS_MAX)
+        expires_ms, parent = self._host.wall_ms() + token.expires_ms, caller.principal.token
+        token = replace(token, user=token.user or caller.principal.user, expires_ms=expires_ms, parent=b"")
+        if parent is not None and not caller.has(Operation.ALTER, Kind.CLUSTER, CLUSTER_NAME):
+            token = replace(token, expires_ms=min(expires_ms, parent.expires_ms), parent=parent.id)
+        return replace(edit, token=token)
+
+    def _needs_admin(self) -> bool:
+        """Return whether the cluster depends on the administrators of the directory."""
+        policy = self._authority.policy
+        enforced = policy.files.native == "required" or bool(policy.files.mechanisms) or policy.directory.imported
+        return enforced and policy.access.superusers.isdisjoint(policy.file_users)
+
+    def _submit(
+        self, caller: Caller | None, change: Change, entries: list[Entry], timeout_s: float, done: Done
+    ) -> None:
+        host, authority = self._host, self._authority
+        host.require_level(host.groups[META_GROUP].level, levels.USERS, "users")
+        if not authority.directory.version:
+            secret, admin = authority.random_bytes(SECRET_BYTES), authority.policy.files.first_admin
+            change = replace(change, secret=secret, first_admin=admin)
+
+        def applied(outcome: Outcome) -> None:
+            if outcome.error:
+                done(outcome.error, outcome.detail or BY_NUMBER[outcome.error].meaning)
+            else:
+                self._copy.spread(int(outcome.detail), SPREAD_S, lambda: done(OK, ""))
+
+        body = encode_change(change, audit_batch(caller, entries, host.wall_ms()))
+        host.submit(META_GROUP, CommandKind.USERS, body, applied, timeout_s=timeout_s, frees_space=True)
+
+    def _audited(self, outcome: Outcome) -> None:
+        if outcome.error:
+            self._host.count("audit_records_failed")
+
+
+def _validate_settings(edit: Edit) -> None:
+    if edit.action == "drop-credential":
+        mechanisms = list(edit.credentials)
+    else:
+        mechanisms = [mechanism_of(str(parse_credential(text))) for text in edit.credentials]
+    if len(set(mechanisms)) != len(mechanisms) or not HASHES.keys() >= set(mechanisms):
+        raise CorgiError("invalid-argument", "a user has at most one credential per SCRAM mechanism")
+    if edit.action in ("put-credential", "drop-credential") and not mechanisms:
+        raise CorgiError("invalid-argument", f"the action {edit.action} needs a credential")
+    check_range("connection quota", edit.connections, UNCHANGED, _QUOTA_MAX)
+    if edit.bytes_per_s not in (UNCHANGED, 0):
+        check_range("quota in bytes per second", edit.bytes_per_s, BYTES_PER_S_MIN, _QUOTA_MAX)
+
+
+def _validate_rule(record: RuleRecord) -> None:
+    if record.user not in (ANYBODY, ANONYMOUS):
+        check_user_name(record.user)
+    if not record.name or not record.name.isprintable() or len(record.name) > NAME_CHARACTERS_MAX:
+        raise CorgiError("invalid-argument", f"a rule's name must be one line of 1 to {NAME_CHARACTERS_MAX} characters")
+    try:
+        rule = rule_of(record)
+    except ValueError:
+        raise CorgiError("invalid-argument", "a rule has an unknown operation or resource type") from None
+    if rule.kind == Kind.CLUSTER and (rule.prefix or rule.name != CLUSTER_NAME):
+        raise CorgiError("invalid-argument", f"the name of the cluster in a rule is {CLUSTER_NAME}")

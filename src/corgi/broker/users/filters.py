@@ -1,0 +1,132 @@
+"""Filters for replies and pushes, which remove what the caller may not describe.
+
+A filter returns the message to send. For a push it may return None, and then nothing is sent.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from corgi.auth.access import Kind, Operation
+from corgi.base.command import Buffer
+from corgi.base.errors import CorgiError
+from corgi.base.ids import CHECKPOINTS, META, SYSTEM_TOPIC_NAMES, TopicId
+from corgi.broker.users.check import Check, Filtered
+from corgi.state.cursors import read_checkpoint
+from corgi.wire import group_messages as g
+from corgi.wire import messages as m
+from corgi.wire import trace_messages as r
+from corgi.wire import transaction_messages as t
+
+_NODES_CHANGED = SYSTEM_TOPIC_NAMES[META]
+_OWN_EVENTS = frozenset({"made"})  # it belongs to the message, although it names the group whose handler published it
+
+
+def own_events(check: Check, lengths: Sequence[int], payload: memoryview) -> list[memoryview]:
+    """Return the batches of `__checkpoints` whose topic the caller may read, and whose group it may describe."""
+    kept, at = [], 0
+    for length in lengths:
+        batch = payload[at : at + length]
+        at += length
+        try:
+            key, _ = read_checkpoint(batch)
+        except CorgiError:
+            continue
+        if check.sees(TopicId(key.topic), Operation.READ) and check.sees_group(key.group):
+            kept.append(batch)
+    return kept
+
+
+def fetched_events(check: Check, request: m.Fetch, reply: m.FetchReply, buffers: Sequence[Buffer]) -> Filtered:
+    """Filter the partitions of `__checkpoints` in the reply to a Fetch."""
+    payload, at = memoryview(b"".join(buffers)), 0
+    partitions, kept = [], []
+    for wanted, (error, end, start, lengths) in zip(request.partitions, reply.partitions, strict=True):
+        part = payload[at : at + sum(lengths)]
+        at += len(part)
+        if wanted[0] == CHECKPOINTS:
+            batches = own_events(check, lengths, part)
+            partitions.append((error, end, start, tuple(map(len, batches))))
+            kept += batches
+        else:
+            partitions.append((error, end, start, lengths))
+            kept.append(part)
+    return replace(reply, partitions=tuple(partitions)), kept
+
+
+def _names(check: Check, names: Sequence[str]) -> tuple[str, ...]:
+    return tuple(filter(check.sees_topic, names))
+
+
+def _by_topic(check: Check, items: Sequence[Any]) -> tuple[Any, ...]:
+    return tuple([item for item in items if check.sees(item.topic)])
+
+
+def _metadata(check: Check, reply: m.MetadataReply) -> m.MetadataReply:
+    return replace(reply, topics=tuple([info for info in reply.topics if check.sees_topic(info.name)]))
+
+
+def _topics_changed(check: Check, push: m.TopicsChanged) -> m.TopicsChanged | None:
+    names = tuple([name for name in push.names if name == _NODES_CHANGED or check.sees_topic(name)])
+    return m.TopicsChanged(names) if names else None
+
+
+def _groups(check: Check, reply: g.ListGroupsReply) -> g.ListGroupsReply:
+    seen = [replace(one, topics=_names(check, one.topics)) for one in reply.groups if check.sees_group(one.name)]
+    return replace(reply, groups=tuple(seen))
+
+
+def _group(check: Check, reply: g.DescribeGroupReply) -> g.DescribeGroupReply:
+    members = tuple([replace(one, topics=_names(check, one.topics)) for one in reply.members])
+    cursors, settled = _by_topic(check, reply.cursors), _by_topic(check, reply.settled)
+    return replace(reply, members=members, cursors=cursors, settled=settled)
+
+
+def _sessions(check: Check, reply: g.SessionsReply) -> g.SessionsReply:
+    seen = [one for one in _by_topic(check, reply.sessions) if not one.group or check.sees_group(one.group)]
+    return replace(reply, sessions=tuple(seen))
+
+
+def _transactions(check: Check, reply: t.ListTransactionsReply) -> t.ListTransactionsReply:
+    seen = [
+        replace(one, partitions=tuple([place for place in one.partitions if check.sees(place[0])]))
+        for one in reply.transactions
+        if check.generated(one.name) or check.caller.may(Operation.DESCRIBE, Kind.TRANSACTIONAL_ID, one.name)
+    ]
+    return replace(reply, transactions=tuple(seen))
+
+
+def _together(check: Check, reply: r.FindTogetherReply) -> r.FindTogetherReply:
+    return replace(reply, places=tuple([place for place in reply.places if check.sees(place[0])]))
+
+
+def _traces(check: Check, traces: Sequence[r.TraceInfo]) -> tuple[r.TraceInfo, ...]:
+    def events(trace: r.TraceInfo) -> tuple[r.EventInfo, ...]:
+        seen = []
+        for event in trace.events:
+            places = tuple([place for place in event.places if check.sees_topic(place[0])])
+            if not event.group or check.sees_group(event.group):
+                seen.append(replace(event, places=places))
+            elif event.kind in _OWN_EVENTS:
+                seen.append(replace(event, group="", by="", text="", places=places))
+        return tuple(seen)
+
+    return tuple([replace(trace, events=events(trace)) for trace in traces])
+
+
+FILTERS: dict[type, Callable[[Check, Any], Any]] = {
+    m.MetadataReply: _metadata,
+    m.TopicsChanged: _topics_changed,
+    g.CursorsReply: lambda check, reply: replace(reply, cursors=_by_topic(check, reply.cursors)),
+    g.ListGroupsReply: _groups,
+    g.DescribeGroupReply: _group,
+    g.SessionsReply: _sessions,
+    t.ListTransactionsReply: _transactions,
+    t.CheckBack: lambda check, push: push if check.sees(push.topic, Operation.WRITE) else None,
+    r.FindTogetherReply: _together,
+    r.FindMessagesReply: lambda check, reply: replace(reply, timers=_traces(check, reply.timers)),
+    r.TraceMessagesReply: lambda check, reply: replace(reply, traces=_traces(check, reply.traces)),
+}

@@ -1,0 +1,250 @@
+"""The guard of a native connection: it authorizes each request, and filters what is sent back.
+
+Services see the guard as their client. A connection has one if its listener audits or requires authentication, or if
+it logs in. Other connections reach the services directly, and pay nothing for any of this.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
+
+from msgspec.structs import replace
+
+from corgi.base.command import Buffer
+from corgi.base.errors import CorgiError
+from corgi.base.ids import CHECKPOINTS, Offset
+from corgi.base.ports import ClientSession, Message
+from corgi.broker.service.host import ServiceHost
+from corgi.broker.users import queue_tokens
+from corgi.broker.users.authority import REQUEST_BYTES, Authority, Caller
+from corgi.broker.users.check import Check, Filtered
+from corgi.broker.users.filters import FILTERS, own_events
+from corgi.broker.users.login import NativeLogin
+from corgi.broker.users.table import AUDITED, BEFORE_LOGIN, TABLE, Row
+from corgi.wire import messages as m
+from corgi.wire.queue_messages import SettleMessages
+from corgi.wire.user_messages import Login, LoginReply, Throttled
+
+STRANGER_REQUESTS_MAX = 20  # before a required login
+EVENT_STREAMS_MAX = 10_000  # subscriptions to `__checkpoints` in the life of a connection
+_NOTHING = memoryview(b"")
+
+Dispatch = Callable[[ClientSession, int, Message, memoryview], None]
+Audit = Callable[[Caller, Message, str], None]
+
+
+class Port(ClientSession, Protocol):
+    """The connection under a guard."""
+
+    @property
+    def remote(self) -> str: ...
+
+    @property
+    def certificate(self) -> str:
+        """The name in the client's verified certificate, or an empty string."""
+        ...
+
+    def protocol_failed(self, error: CorgiError) -> None:
+        """Like ``fail``, but with rate-limited logging."""
+        ...
+
+    def admit(self) -> None:
+        """Lift the limits of a connection that has not logged in."""
+        ...
+
+    def throttle(self, held: bool) -> None: ...
+
+    def pause(self) -> None: ...
+
+    def resume(self) -> None: ...
+
+
+class Guard:
+    """A ``ClientSession`` that enforces its caller's permissions. ``stranger`` is set until a required login."""
+
+    __slots__ = (
+        "_audit", "_check", "_cleared", "_dispatch", "_event_streams", "_host", "_login", "_port", "_requests",
+        "_restore", "caller", "closed", "stranger",
+    )  # fmt: skip
+
+    def __init__(self, host: ServiceHost, authority: Authority, port: Port, dispatch: Dispatch, audit: Audit) -> None:
+        self._host = host
+        self._port = port
+        self._dispatch = dispatch
+        self._audit = audit
+        self.closed = False
+        self.caller = authority.connect(self, authority.policy.files.native, port.remote)
+        self.stranger = self.caller.mode == "required"
+        self._check = Check(host, authority, self.caller)
+        self._login: NativeLogin | None = NativeLogin(authority, self.caller, port.certificate)
+        self._requests = 0
+        self._restore: dict[int, Callable[[Any, Sequence[Buffer]], Filtered]] = {}  # by correlation id
+        self._cleared: Message | None = None  # a request that has been checked, and is dispatched again
+        # The filtered subscriptions. A number is never removed: the guard cannot tell which use of it has ended.
+        self._event_streams: set[int] = set()
+
+    # -- requests ------------------------------------------------------------------------------------------------------
+
+    def authorize(self, correlation: int, message: Message, payload: memoryview) -> tuple[Message, memoryview] | None:
+        """Return the request to handle, or None if it is dealt with here. Raises CorgiError to deny it."""
+        kind, caller = type(message), self.caller
+        if self._login is not None and not self._before_login(self._login, correlation, message):
+            return None
+        if message is self._cleared:
+            return message, payload
+        if caller.bytes_per_s:
+            caller.charge(REQUEST_BYTES + len(payload))
+        row = TABLE.get(kind)
+        if row is None:
+            raise CorgiError("permission-denied", f"no permission covers the request {kind.__name__}")
+        if kind in AUDITED:
+            self._restore_later(correlation, message)
+        if caller.unchecked:
+            return message, payload
+        return self._apply(row, correlation, message, payload)
+
+    def _apply(
+        self, row: Row, correlation: int, message: Message, payload: memoryview
+    ) -> tuple[Message, memoryview] | None:
+        caller, check = self.caller, self._check
+        kind = check.request = type(message)
+        try:
+            if caller.queue is not None:
+                message = queue_tokens.narrow(check, caller.queue, message)
+            narrowed = row(check, message, payload)
+        except CorgiError as error:
+            if correlation:
+                raise
+            self.fail(error)
+            return None
+        if narrowed is not None:
+            if narrowed.restore is not None and correlation:
+                self._restore[correlation] = narrowed.restore
+            if narrowed.message is None:
+                self.reply(correlation, None)
+                return None
+            return narrowed.message, payload if narrowed.payload is None else narrowed.payload
+        if kind is m.Subscribe or kind is SettleMessages:
+            return (message, payload) if self._may_proceed(correlation, message) else None
+        return message, payload
+
+    def _before_login(self, login: NativeLogin, correlation: int, message: Message) -> bool:
+        """Handle a request of a connection that may still log in. Return whether it goes on to its check."""
+        self._requests += 1
+        if login.busy or (self.stranger and self._requests > STRANGER_REQUESTS_MAX):
+            self.fail(CorgiError("authentication-failed", "too many requests arrived before the login was complete"))
+        elif isinstance(message, Login):
+            login.step(message, lambda reply: self._answer_login(correlation, reply))
+        elif type(message) in BEFORE_LOGIN:
+            return True
+        elif self.stranger:
+            name = self._port.certificate
+            why = f"the certificate's name {name!r} is not a user" if name else "this cluster requires a login"
+            self._check.authority.login_failed(self.caller, type(message).__name__, "", why)
+            self.fail(CorgiError("authentication-failed", f"{why}: give a user and password, a token or a certificate"))
+        else:
+            self._login = None  # the connection stays anonymous
+            return True
+        return False
+
+    def _answer_login(self, correlation: int, reply: LoginReply) -> None:
+        if self.caller.principal.method != "none":
+            self._login, self.stranger = None, False
+            self._port.admit()
+        self._port.reply(correlation, reply)
+
+    def _restore_later(self, correlation: int, request: Message) -> None:
+        """Write an audit record if the request succeeds."""
+
+        def audited(reply: Any, payload: Sequence[Buffer]) -> Filtered:
+            if not getattr(reply, "error", 0):
+                self._audit(self.caller, request, AUDITED[type(request)])
+            return reply, payload
+
+        self._restore[correlation] = audited
+
+    def _may_proceed(self, correlation: int, message: Message) -> bool:
+        """Prepare the two requests whose check does not end with their row."""
+        if isinstance(message, m.Subscribe) and message.topic == CHECKPOINTS and not self.caller.unfiltered:
+            if len(self._event_streams) >= EVENT_STREAMS_MAX:
+                self.fail(CorgiError("overloaded", "this connection has followed events too often; connect again"))
+                return False
+            self._event_streams.add(message.subscription)
+        elif isinstance(message, SettleMessages) and self.caller.queue is not None:
+            own = queue_tokens.OwnMessages(self.caller.queue, message, lambda one: self._settle(correlation, one))
+            self._dispatch(own, correlation, own.lookup, _NOTHING)
+            return False
+        return True
+
+    def _settle(self, correlation: int, message: Message) -> None:
+        if not isinstance(message, SettleMessages):
+            self.reply(correlation, message)
+        elif not self.closed:
+            self._host.later(lambda: self._dispatch_cleared(correlation, message))
+
+    def _dispatch_cleared(self, correlation: int, message: Message) -> None:
+        if not self.closed:
+            self._cleared = message
+            self._dispatch(self, correlation, message, _NOTHING)
+
+    # -- the ClientSession port ----------------------------------------------------------------------------------------
+
+    def reply(self, correlation: int, response: Any, payload: Sequence[Buffer] = ()) -> None:
+        caller = self.caller
+        if not caller.unfiltered and (keep := FILTERS.get(type(response))) is not None:
+            response = keep(self._check, response)
+        if self._restore and (restore := self._restore.pop(correlation, None)) and type(response) is not m.ErrorReply:
+            response, payload = restore(response, payload)
+        if payload and caller.bytes_per_s:
+            caller.charge(sum(map(len, payload)))
+        self._port.reply(correlation, response, payload)
+
+    def push(self, message: Any, payload: Sequence[Buffer]) -> None:
+        caller = self.caller
+        if self._event_streams and type(message) is m.Deliver and message.subscription in self._event_streams:
+            message, payload = self._own_events(message, payload)
+        elif not caller.unfiltered and (keep := FILTERS.get(type(message))) is not None:
+            message = keep(self._check, message)
+        if message is not None:
+            if payload and caller.bytes_per_s:
+                caller.charge(sum(map(len, payload)))
+            self._port.push(message, payload)
+
+    def _own_events(self, push: m.Deliver, payload: Sequence[Buffer]) -> Filtered:
+        """Filter pushed batches of `__checkpoints`, and return the credit of the others to the subscription."""
+        kept = own_events(self._check, push.lengths, memoryview(b"".join(payload)))
+        lengths = tuple(map(len, kept))
+        if dropped := sum(push.lengths) - sum(lengths):
+            credit = m.Credit(((push.subscription, dropped),))
+            self._host.later(lambda: self._dispatch_cleared(0, credit))
+        return (replace(push, lengths=lengths, start=Offset(0)) if kept else None), kept
+
+    def buffered(self) -> int:
+        return self._port.buffered()
+
+    def fail(self, error: CorgiError) -> None:
+        if not self.closed:
+            self._port.protocol_failed(error)
+
+    def pause(self) -> None:
+        self._port.pause()
+
+    def resume(self) -> None:
+        self._port.resume()
+
+    @property
+    def certificate(self) -> str:
+        return self._port.certificate
+
+    # -- called by the caller and the port -----------------------------------------------------------------------------
+
+    def throttle(self, wait_s: float) -> None:
+        self._port.throttle(wait_s > 0)
+        if wait_s:
+            self._port.push(Throttled(round(wait_s * 1000)), ())
+
+    def lost(self) -> None:
+        """Handle the end of the connection."""
+        self.closed = True
+        self._check.authority.disconnect(self.caller)

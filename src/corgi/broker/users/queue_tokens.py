@@ -1,0 +1,65 @@
+"""The extra checks for a token that is restricted to one queue. They apply in addition to the authorization table.
+
+Such a token may attach a reader to its queue, and settle that queue's messages. An acknowledgement may arrive on any
+connection, so its offsets are checked against the key index, not against the connection's leases.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+
+from msgspec.structs import replace
+
+from corgi.base.command import Buffer
+from corgi.base.directory import TokenRecord
+from corgi.base.errors import CorgiError
+from corgi.base.ids import Offset
+from corgi.base.ports import Message
+from corgi.broker.service.tasks import NoClient
+from corgi.broker.users.check import Check
+from corgi.wire import messages as m
+from corgi.wire import queue_messages as q
+from corgi.wire.queue_bounds import FOUND_MAX
+from corgi.wire.user_messages import WhoAmI
+
+_WITHOUT_KEY: frozenset[type] = frozenset({m.Ping, m.InitProducer, m.Metadata, q.StopWork, q.StillWorking, WhoAmI})
+
+
+def narrow(check: Check, token: TokenRecord, message: Message) -> Message:
+    """Return the request as the token may make it. Raises CorgiError "permission-denied"."""
+    if type(message) in _WITHOUT_KEY:
+        return message
+    if isinstance(message, q.Work) and message.queue == token.key:
+        # It may neither choose where the whole group starts, nor claim messages, nor join another client's session.
+        return replace(message, room=min(message.room, FOUND_MAX), held=(), start=Offset(-1), session="")
+    if isinstance(message, q.FindQueues) and message.queue == token.key:
+        return message
+    if isinstance(message, q.SettleMessages) and not message.results and not message.reopened:
+        return message
+    check.caller.record(type(message).__name__, "use", "token", token.id.hex())
+    raise CorgiError("permission-denied", f"this token may only consume one queue of the topic {token.topic!r}")
+
+
+class OwnMessages(NoClient):
+    """The client of the lookup that precedes a settlement. ``then`` receives what to settle, or the reply."""
+
+    def __init__(self, token: TokenRecord, settle: q.SettleMessages, then: Callable[[Message], None]) -> None:
+        self.lookup = q.FindQueues(
+            settle.topic, settle.partition, settle.group, FOUND_MAX, token.key, settle.timeout_ms
+        )
+        self._settle = settle
+        self._then = then
+
+    def reply(self, correlation: int, response: Message, payload: Sequence[Buffer] = ()) -> None:
+        """Drop the offsets that are not unsettled messages of the queue. They are foreign, or a repetition."""
+        assert isinstance(response, q.FindQueuesReply | m.ErrorReply)
+        if isinstance(response, m.ErrorReply) or response.error:
+            self._then(q.SettleMessagesReply(response.error, response.message))
+            return
+        own, settle = {offset for queue in response.found for offset in queue.offsets}, self._settle
+        done = tuple([offset for offset in settle.done if offset in own])
+        again = tuple([one for one in settle.again if one[0] in own])
+        reasons = tuple([one for one in settle.reasons if one[0] in own])
+        self._then(
+            replace(settle, done=done, again=again, reasons=reasons) if done or again else q.SettleMessagesReply(0)
+        )

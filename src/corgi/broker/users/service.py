@@ -1,0 +1,180 @@
+"""The users service: it holds the parts of this subpackage, and handles the native requests about users."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+
+from msgspec.structs import replace
+
+from corgi.auth.access import ANYBODY, CLUSTER_NAME, Kind, Operation
+from corgi.auth.policy import record_of
+from corgi.base.directory import Directory, TokenRecord
+from corgi.base.errors import CorgiError
+from corgi.base.ports import ClientSession, Message
+from corgi.broker.service.bounds import timeout_s
+from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.service import Handler, Service, plain
+from corgi.broker.users.audit import entry_of_request
+from corgi.broker.users.authority import Authority, Caller, Principal
+from corgi.broker.users.changes import META_GROUP, Changes
+from corgi.broker.users.copy import DirectoryCopy, Send
+from corgi.broker.users.guard import Dispatch, Guard, Port
+from corgi.wire import user_messages as u
+
+
+class Users(Service):
+    """The entry point for listeners, peers and the runtime.
+
+    Attributes:
+        dispatch: The node's entry for client requests, which guards use for requests of their own.
+        store: Writes the directory to the data folder, in the background.
+    """
+
+    def __init__(self, host: ServiceHost, send: Send) -> None:
+        self._host = host
+        self.authority = Authority(host)
+        self.copy = DirectoryCopy(host, send, self._changed)
+        self.changes = Changes(host, self.authority, self.copy)
+        self.dispatch: Dispatch
+        self.store: Callable[[Directory], None] = lambda _: None
+
+    def guard(self, port: Port) -> Guard:
+        """Return the guard of a native connection. The port passes it to the node in place of itself."""
+        return Guard(self._host, self.authority, port, self.dispatch, self._audit)
+
+    def check_administrator(self) -> None:
+        """Raise CorgiError "invalid-configuration" if this node would lock everybody out.
+
+        A node that has yet to get the directory from its peers cannot tell, and is not refused.
+        """
+        policy, options = self.authority.policy, self._host.options
+        knows = self.copy.directory.version or (options.node in options.first_replicas and not options.recovering)
+        if policy.files.native == "required" and knows and not policy.access.superusers:
+            raise CorgiError(
+                "invalid-configuration",
+                'authentication = "required", but the cluster has no administrator',
+                hint='for a new cluster, set first_admin; otherwise start with authentication = "audit", and run: '
+                "corgi user add NAME --admin",
+            )
+
+    def may_scrape(self, token: bytes, certificate: str, remote: str) -> bool | None:
+        """Return whether an HTTP client may read the metrics, or None if it must authenticate first."""
+        authority, mode = self.authority, self.authority.policy.files.metrics
+        if mode == "off":
+            return True
+        caller = Caller(authority, _Unguarded(), mode, remote)
+        if token:
+            caller.principal = authority.principal_of(token, mode) or Principal()
+        elif certificate in authority.policy.users:
+            caller.principal = Principal(certificate, "certificate")
+        if caller.principal.method == "none" and mode == "required":
+            authority.login_failed(caller, "/metrics", "", "no valid token or certificate")
+            return None
+        caller.refresh()
+        return caller.permits("/metrics", Operation.DESCRIBE, Kind.CLUSTER, CLUSTER_NAME)
+
+    def handlers(self) -> Mapping[type, Handler]:
+        return {
+            u.Login: plain(self._late_login),
+            u.WhoAmI: plain(self._who_am_i),
+            u.ChangeUsers: plain(self._change),
+            u.ListUsers: plain(self._list_users),
+            u.ListTokens: plain(self._list_tokens),
+            u.ListDenials: plain(self._list_denials),
+        }
+
+    def applied(self, group: PaxosGroup) -> None:
+        if group.id == META_GROUP and (group.machine.directory is not self.copy.directory):
+            self.copy.follow(group)
+        if group.id == META_GROUP and self.authority.policy.files.first_admin and not self.copy.directory.version:
+            self.changes.seed()
+
+    def tick(self, now: float) -> None:
+        """Run the timers. The node calls this with each heartbeat, so they need no deadline of their own."""
+        if self.authority.callers or self.authority.timers:
+            self.authority.advance(now)
+        if self.copy.awaited:
+            self.copy.advance(now)
+
+    def _changed(self) -> None:
+        self.authority.directory_changed(self.copy.directory)
+        self.store(self.copy.directory)
+
+    def _audit(self, caller: Caller, request: Message, subject: str) -> None:
+        self.changes.audit(caller, entry_of_request(request, subject))
+
+    def _caller(self, client: ClientSession) -> Caller:
+        """Return the client's caller. A client without a guard is an anonymous one of an open listener."""
+        return client.caller if isinstance(client, Guard) else Caller(self.authority, _Unguarded(), "off", "")
+
+    # -- requests ------------------------------------------------------------------------------------------------------
+
+    def _late_login(self, _client: ClientSession, _correlation: int, _message: u.Login) -> None:
+        raise CorgiError("invalid-argument", "a connection can log in only once, before its other requests")
+
+    def _who_am_i(self, client: ClientSession, correlation: int, _: u.WhoAmI) -> None:
+        caller, access = self._caller(client), self.authority.policy.access
+        user, method, token = caller.principal
+        rules = () if caller.queue else tuple(map(record_of, (*access.rules_of(user), *access.rules_of(ANYBODY))))
+        reply = u.WhoAmIReply(user, method, caller.admin, caller.mode == "required", rules, token and _public(token))
+        client.reply(correlation, reply)
+
+    def _change(self, client: ClientSession, correlation: int, message: u.ChangeUsers) -> None:
+        caller, wait_s = self._caller(client), timeout_s(message.timeout_ms)
+        tokens: list[TokenRecord] = []
+
+        def done(error: int, text: str) -> None:
+            if not client.closed:
+                client.reply(correlation, u.ChangeUsersReply(error, text, () if error else tuple(tokens)))
+
+        if message.import_files and message.edits:
+            raise CorgiError("invalid-argument", "an import takes no edits")
+        if message.import_files:
+            self.changes.import_files(caller, "ChangeUsers", wait_s, done)
+            return
+        edits = self.changes.submit(caller, "ChangeUsers", message.edits, wait_s, done)
+        tokens += [_public(edit.token) for edit in edits if edit.token is not None and edit.action == "create-token"]
+
+    def _list_users(self, client: ClientSession, correlation: int, message: u.ListUsers) -> None:
+        policy = self.authority.policy
+        users = [
+            u.UserSummary(
+                name,
+                name in policy.access.superusers,
+                tuple(sorted(user.credentials)),
+                "file" if name in policy.file_users else "directory",
+                user.connections,
+                user.bytes_per_s,
+            )
+            for name, user in sorted(policy.users.items())
+            if message.user in ("", name)
+        ]
+        rules = policy.access.rules_of(message.user) if message.user else policy.access.rules
+        reply = u.ListUsersReply(self.copy.directory.version, tuple(users), tuple(map(record_of, rules)))
+        client.reply(correlation, reply)
+
+    def _list_tokens(self, client: ClientSession, correlation: int, message: u.ListTokens) -> None:
+        caller, user, now_ms = self._caller(client), message.user, self._host.wall_ms()
+        if user not in ("", caller.principal.user):
+            self.changes.authorize(caller, "ListTokens")
+        elif not caller.may(Operation.ALTER, Kind.CLUSTER, CLUSTER_NAME):
+            user = caller.principal.user
+        tokens = [
+            one for one in self.copy.directory.tokens.values() if one.expires_ms > now_ms and user in ("", one.user)
+        ]
+        client.reply(correlation, u.ListTokensReply(tuple(map(_public, tokens))))
+
+    def _list_denials(self, client: ClientSession, correlation: int, _: u.ListDenials) -> None:
+        client.reply(correlation, u.ListDenialsReply(self._host.options.node, self.authority.denials.recent()))
+
+
+class _Unguarded:
+    """The connection of a caller that is not registered, and so is never disconnected or throttled."""
+
+    def fail(self, error: CorgiError) -> None: ...
+
+    def throttle(self, wait_s: float) -> None: ...
+
+
+def _public(token: TokenRecord) -> TokenRecord:
+    return replace(token, digest=token.id)

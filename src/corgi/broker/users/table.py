@@ -1,0 +1,366 @@
+"""The authorization table: the permissions that each native request needs. A type without a row is denied.
+
+A row raises CorgiError to deny its request, returns None to allow it, or returns the part that is allowed. Replies
+that list topics, consumer groups or transactions also need an entry in ``filters``. Only the node that receives a
+request checks it. Forwarded commands, queries, accepted timers and spooled batches are trusted.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any
+
+from msgspec.structs import replace
+
+from corgi.auth.access import CLUSTER_NAME, Kind, Operation
+from corgi.base.command import Buffer
+from corgi.base.errors import BY_CODE, CorgiError
+from corgi.base.ids import CHECKPOINTS, Offset, TopicId
+from corgi.broker.users import filters
+from corgi.broker.users.check import Check, Filtered, Narrowed
+from corgi.wire import backup_messages as b
+from corgi.wire import delay_messages as d
+from corgi.wire import group_messages as g
+from corgi.wire import messages as m
+from corgi.wire import node_messages as n
+from corgi.wire import queue_messages as q
+from corgi.wire import trace_messages as r
+from corgi.wire import transaction_messages as t
+from corgi.wire import user_messages as u
+from corgi.wire.dedup_messages import PublishOnce
+from corgi.wire.lookup_messages import LookUpKey
+from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules
+from corgi.wire.spool_messages import Spool, SpoolReply
+from corgi.wire.tls_messages import DescribeTls
+
+Row = Callable[[Check, Any, memoryview], Narrowed | None]
+
+READ, WRITE, DESCRIBE = Operation.READ, Operation.WRITE, Operation.DESCRIBE
+DENIED = BY_CODE["permission-denied"].number
+_LETTER_SETTINGS = frozenset({"max_batch_bytes"})  # what the SDK changes on a dead-letter or retry topic
+
+
+# -- rows that many requests share ------------------------------------------------------------------------------------
+
+
+def logged_in(_check: Check, _message: object, _payload: memoryview) -> None:
+    """Allow a request that concerns only its own connection, or whose handler or filter decides."""
+
+
+def on_cluster(operation: Operation) -> Row:
+    return lambda check, _message, _payload: check.cluster(operation)
+
+
+def on_topic(operation: Operation) -> Row:
+    """Return the row of a request whose field ``topic`` is a topic id."""
+    return lambda check, message, _payload: check.topic_id(operation, message.topic)
+
+
+def on_group(operation: Operation) -> Row:
+    """Return the row of a request with the field ``group``."""
+    return lambda check, message, _payload: check.group(operation, message.group)
+
+
+def consumes(check: Check, message: Any, _payload: memoryview) -> None:
+    """Require Read on the fields ``group`` and ``topic``."""
+    check.topic_id(READ, message.topic)
+    check.group(READ, message.group)
+
+
+def admin_only(check: Check, message: object, _payload: memoryview) -> None:
+    check.admin(type(message).__name__)
+
+
+# -- messages ---------------------------------------------------------------------------------------------------------
+
+
+def _produce(check: Check, message: m.Produce | Spool, payload: memoryview) -> Narrowed | None:
+    """Deny batches one by one, because a client puts several topics in one request."""
+    refused: dict[int, CorgiError] = {}
+    for at, batch in enumerate(message.batches):
+        try:
+            check.topic_id(WRITE, batch[0])
+        except CorgiError as error:
+            refused[at] = error
+    if not refused:
+        return None
+    if isinstance(message, m.Produce) and not message.acks:
+        for refusal in refused.values():
+            if refusal.code == "permission-denied":
+                raise refusal  # there is no reply to carry it, so the connection is closed
+    return _without_batches(message, payload, refused)
+
+
+def _without_batches(message: m.Produce | Spool, payload: memoryview, refused: dict[int, CorgiError]) -> Narrowed:
+    kept, pieces, start = [], [], 0
+    for at, batch in enumerate(message.batches):
+        if at not in refused:
+            kept.append(batch)
+            pieces.append(payload[start : start + batch[2]])
+        start += batch[2]
+
+    def restore(reply: m.ProduceReply | SpoolReply | None, _: Sequence[Buffer]) -> Filtered:
+        reply = reply or (SpoolReply(()) if isinstance(message, Spool) else m.ProduceReply(()))
+        stored = iter(reply.results)
+        results = [
+            (refused[at].kind.number, Offset(-1), -1) if at in refused else next(stored)
+            for at in range(len(message.batches))
+        ]
+        return replace(reply, results=tuple(results), message=reply.message or next(iter(refused.values())).message), ()
+
+    return Narrowed(replace(message, batches=tuple(kept)) if kept else None, memoryview(b"".join(pieces)), restore)
+
+
+def _readable(check: Check, operation: Operation, topic: TopicId) -> None:
+    if topic != CHECKPOINTS or not check.reads_events():
+        check.topic_id(operation, topic)
+
+
+def _fetch(check: Check, message: m.Fetch, _: memoryview) -> Narrowed | None:
+    for entry in message.partitions:
+        _readable(check, READ, entry[0])
+    if check.caller.unfiltered or all(entry[0] != CHECKPOINTS for entry in message.partitions):
+        return None
+    return Narrowed(message, None, lambda reply, payload: filters.fetched_events(check, message, reply, payload))
+
+
+def _subscribe(check: Check, message: m.Subscribe, _: memoryview) -> None:
+    """The guard filters the pushes of a subscription to `__checkpoints`."""
+    _readable(check, READ, message.topic)
+    if message.group:
+        check.group(READ, message.group)
+
+
+def _list_offsets(check: Check, message: m.ListOffsets, _: memoryview) -> None:
+    for entry in message.partitions:
+        _readable(check, DESCRIBE, entry[0])
+
+
+def _list_pending(check: Check, message: d.ListTimers | ListSchedules, _: memoryview) -> Narrowed | None:
+    """Restrict the request, because a total or a limited list could not be filtered afterwards."""
+    if message.topics is not None:
+        for topic in message.topics:
+            check.topic_id(READ, topic)
+    if message.topics is not None or check.caller.unfiltered:
+        return None
+    return Narrowed(replace(message, topics=tuple([one for one in check.topics.by_id if check.sees(one, READ)])))
+
+
+# -- topics -----------------------------------------------------------------------------------------------------------
+
+
+def _metadata(check: Check, message: m.Metadata, _: memoryview) -> Narrowed | None:
+    """Answer for a forbidden name without looking it up, so that neither content nor timing shows if it exists."""
+    names, hidden = message.topics or (), set()
+    for name in names:
+        try:
+            if not (check.is_system(name) and check.sees_topic(name)):
+                check.topic(DESCRIBE, name)
+        except CorgiError:
+            hidden.add(name)
+    if not hidden:
+        return None
+
+    def restore(reply: m.MetadataReply, _: Sequence[Buffer]) -> Filtered:
+        found = {info.name: info for info in reply.topics}
+        infos = [found.get(name) or m.TopicInfo(name, TopicId(0), (), {}, DENIED, open=False) for name in names]
+        return replace(reply, topics=tuple(infos)), ()
+
+    return Narrowed(replace(message, topics=tuple([name for name in names if name not in hidden])), None, restore)
+
+
+def _create_topic(check: Check, message: m.CreateTopic, _: memoryview) -> None:
+    """Let a program that creates its topics with ``exist_ok`` run without Create, once they exist."""
+    caller, name = check.caller, message.name
+    if not caller.has(Operation.CREATE, Kind.CLUSTER, CLUSTER_NAME):
+        exists = name in check.topics.by_name and caller.has(DESCRIBE, Kind.TOPIC, name)
+        if exists and not caller.has(Operation.CREATE, Kind.TOPIC, name):
+            raise CorgiError("topic-exists", f"the topic {name!r} already exists")
+        check.topic(Operation.CREATE, name)
+    if message.colocate_with:
+        check.topic(DESCRIBE, message.colocate_with)
+
+
+def _alter_topic(check: Check, message: m.AlterTopic, _: memoryview) -> None:
+    name, access = message.name, check.authority.policy.access
+    grows = message.config.keys() <= _LETTER_SETTINGS and access.owns_letters(check.caller.principal.user, name)
+    if grows and check.caller.has(WRITE, Kind.TOPIC, name):
+        return
+    if message.partitions or not message.config:
+        check.topic(Operation.ALTER, name)
+    if message.config:
+        check.topic(Operation.ALTER_CONFIGS, name)
+
+
+# -- consumer groups --------------------------------------------------------------------------------------------------
+
+
+def _heartbeat(check: Check, message: g.GroupHeartbeat, _: memoryview) -> None:
+    check.group(READ, message.group)
+    for name in message.topics:
+        check.topic(READ, name)
+
+
+def _commit(check: Check, message: g.Commit, _: memoryview) -> None:
+    check.group(READ, message.group)
+    for entry in message.entries:
+        check.topic_id(READ, entry.topic)
+    check.topic_ids(WRITE, message.results)
+
+
+def _cursors(check: Check, message: g.Cursors, _: memoryview) -> None:
+    check.group(DESCRIBE, message.group)
+    check.topic_ids(DESCRIBE, message.units or ())
+
+
+def _reset_group(check: Check, message: g.ResetGroup, _: memoryview) -> None:
+    check.group(READ, message.group)
+    check.topic_ids(READ, message.offsets)
+
+
+def _settle_messages(check: Check, message: q.SettleMessages, payload: memoryview) -> None:
+    consumes(check, message, payload)
+    check.topic_ids(WRITE, message.results)
+
+
+def _count_queues(check: Check, message: q.CountQueues, _: memoryview) -> None:
+    check.topic_id(READ if message.paused_keys else DESCRIBE, message.topic)
+    check.group(DESCRIBE, message.group)
+
+
+def _purge_queues(check: Check, message: q.PurgeQueues, payload: memoryview) -> None:
+    consumes(check, message, payload)
+    if message.timers:  # they belong to all consumer groups
+        check.topic_id(WRITE, message.topic)
+
+
+# -- transactions -----------------------------------------------------------------------------------------------------
+
+
+def _named(check: Check, message: t.InitTransactions | t.EndTransaction, _: memoryview) -> None:
+    check.transactional(message.name)
+
+
+def _transacts(check: Check, message: t.OpenTransaction | t.Transact | t.Atomic, _: memoryview) -> None:
+    if not isinstance(message, t.Atomic):
+        check.transactional(message.name)
+    check.topic_ids(WRITE, message.partitions if isinstance(message, t.OpenTransaction) else message.batches)
+    for checkpoint in message.checkpoints:
+        check.group(READ, checkpoint.group)
+        check.topic_id(READ, checkpoint.topic)
+
+
+def _prepare(check: Check, message: t.Prepare, _: memoryview) -> None:
+    check.topic_id(WRITE, message.topic)
+    check.transactional(message.producer)
+
+
+def _watch(check: Check, message: t.Watch, _: memoryview) -> None:
+    for name in message.producers:
+        check.transactional(name)
+
+
+TABLE: dict[type, Row] = {
+    m.Ping: logged_in,
+    m.InitProducer: logged_in,
+    m.Credit: logged_in,
+    m.Unsubscribe: logged_in,
+    q.StopWork: logged_in,
+    q.StillWorking: logged_in,
+    # Messages
+    m.Produce: _produce,
+    Spool: _produce,
+    d.PublishLater: on_topic(WRITE),
+    d.CancelTimer: on_topic(WRITE),
+    d.ListTimers: _list_pending,
+    PublishOnce: on_topic(WRITE),
+    ChangeSchedule: on_topic(WRITE),
+    ListSchedules: _list_pending,
+    m.Fetch: _fetch,
+    m.Subscribe: _subscribe,
+    LookUpKey: on_topic(READ),
+    m.ListOffsets: _list_offsets,
+    # Topics
+    m.Metadata: _metadata,
+    m.CreateTopic: _create_topic,
+    m.AlterTopic: _alter_topic,
+    m.DeleteTopic: lambda check, message, _: check.topic(Operation.DELETE, message.name),
+    m.DeleteRecords: lambda check, message, _: check.topic_ids(Operation.DELETE, message.partitions),
+    # Consumer groups
+    g.GroupHeartbeat: _heartbeat,
+    g.Commit: _commit,
+    g.Cursors: _cursors,
+    g.ResetGroup: _reset_group,
+    g.DescribeGroup: on_group(DESCRIBE),
+    g.DeleteGroup: on_group(Operation.DELETE),
+    g.ListGroups: logged_in,
+    g.Sessions: logged_in,
+    # Queues
+    q.Work: consumes,
+    q.SettleMessages: _settle_messages,
+    q.FindQueues: consumes,
+    q.CountQueues: _count_queues,
+    q.PurgeQueues: _purge_queues,
+    q.ControlQueues: consumes,
+    q.FindHotQueues: on_topic(READ),
+    # Transactions
+    t.InitTransactions: _named,
+    t.EndTransaction: _named,
+    t.OpenTransaction: _transacts,
+    t.Transact: _transacts,
+    t.Atomic: _transacts,
+    t.Prepare: _prepare,
+    t.Settle: on_topic(WRITE),  # the handler checks the stored producer name
+    t.Watch: _watch,
+    t.ListTransactions: logged_in,
+    # Traces
+    r.FindTogether: on_topic(READ),
+    r.FindMessages: on_topic(READ),
+    r.TraceMessages: on_topic(READ),
+    r.RecordTrace: consumes,
+    # The cluster
+    m.Status: on_cluster(DESCRIBE),
+    DescribeTls: on_cluster(DESCRIBE),
+    n.ListNodes: on_cluster(DESCRIBE),
+    m.RaiseLevel: on_cluster(Operation.ALTER),
+    n.InviteNode: on_cluster(Operation.ALTER),
+    n.DrainNode: on_cluster(Operation.ALTER),
+    n.RemoveNode: on_cluster(Operation.ALTER),
+    n.SetReplicas: on_cluster(Operation.ALTER),
+    n.PauseMoves: on_cluster(Operation.ALTER),
+    n.JoinCluster: logged_in,
+    # A backup contains all messages and credentials.
+    b.TakeCut: admin_only,
+    b.ReadCut: admin_only,
+    b.ResumeRestored: admin_only,
+    # Users. Everybody may manage their own tokens, so the handlers of those requests decide.
+    u.Login: logged_in,
+    u.WhoAmI: logged_in,
+    u.ChangeUsers: logged_in,
+    u.ListTokens: logged_in,
+    u.ListUsers: on_cluster(DESCRIBE),
+    u.ListDenials: on_cluster(Operation.ALTER),  # denials name topics and consumer groups of all users
+}
+
+# The requests that need no login. JoinCluster is authenticated by its join token.
+BEFORE_LOGIN: frozenset[type] = frozenset({u.Login, m.Ping, n.JoinCluster})
+
+# The requests that are recorded in `__audit` when they succeed, with the field that names their subject.
+AUDITED: dict[type, str] = {
+    m.CreateTopic: "name",
+    m.AlterTopic: "name",
+    m.DeleteTopic: "name",
+    m.DeleteRecords: "",
+    g.DeleteGroup: "group",
+    g.ResetGroup: "group",
+    q.PurgeQueues: "group",
+    q.ControlQueues: "group",
+    b.TakeCut: "",
+    b.ResumeRestored: "",
+    m.RaiseLevel: "",
+    n.InviteNode: "",
+    n.DrainNode: "node",
+    n.RemoveNode: "node",
+    n.SetReplicas: "",
+    n.PauseMoves: "",
+}

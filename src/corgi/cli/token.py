@@ -1,0 +1,114 @@
+"""``corgi token``: create, list and revoke login tokens."""
+
+from __future__ import annotations
+
+from cyclopts import App
+
+from corgi.cli.connection import ClusterOption
+from corgi.cli.exit_codes import Exit
+from corgi.cli.output import OutputOption, print_json, print_table
+from corgi.cli.terminal import say
+from corgi.cli.user import call, local_time, print_records
+
+app = App(
+    name="token",
+    help="Create, list and revoke login tokens.",
+    help_epilogue="""Examples:
+
+corgi token create prometheus --expires 365d
+
+corgi token list""",
+    help_format="plaintext",
+)
+
+
+@app.command(help_epilogue="")
+def create(
+    owner: str | None = None,
+    /,
+    *,
+    expires: str = "30d",
+    topic: str | None = None,
+    key: str | None = None,
+    group: str | None = None,
+    description: str = "",
+    cluster: ClusterOption = None,
+    output: OutputOption = "table",
+) -> int:
+    """Create a token, and print it once.
+
+    Example: corgi token create billing --expires 90d
+
+    JSON: {"id", "user", "expires_ms", "topic", "key", "group", "description",
+    "secret"}; the key is in base64
+
+    Parameters
+    ----------
+    owner
+        The user that the token logs in as. Default: you.
+    expires
+        The lifetime, such as 15m or 90d.
+    topic
+        With --key, allow only consuming that one queue.
+    key
+        The queue's key.
+    group
+        Allow only this consumer group on that queue.
+    description
+        A note for corgi token list.
+    """
+    token = call(
+        cluster,
+        lambda mq: mq.tokens.create(owner, expires=expires, topic=topic, key=key, group=group, description=description),
+    )
+    if output == "json":
+        print_records(token)
+    else:
+        say(f"created the token {token.id} of {token.user}, valid until {local_time(token.expires_ms)}:")
+        print(token.secret)
+    return Exit.OK
+
+
+@app.command(name="list", alias="ls", help_epilogue="")
+def list_(owner: str | None = None, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """List the unexpired tokens.
+
+    Example: corgi token list billing
+
+    JSON: a list as for corgi token create, without "secret"
+
+    Parameters
+    ----------
+    owner
+        List only this user's tokens.
+    """
+    tokens = call(cluster, lambda mq: mq.tokens.list(owner))
+    if output == "json":
+        print_records(tokens)
+    elif tokens:
+        rows = [(one.id, one.user, local_time(one.expires_ms), one.topic or "", one.description) for one in tokens]
+        print_table(("id", "user", "expires", "one queue of", "description"), rows)
+    else:
+        say("there are no tokens")
+    return Exit.OK
+
+
+@app.command(help_epilogue="")
+def revoke(token_id: str, /, *, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
+    """Revoke a token, and close its connections.
+
+    Example: corgi token revoke 1c9f30ab62d84e75
+
+    JSON: {"revoked"}
+
+    Parameters
+    ----------
+    token_id
+        The id, as shown by corgi token list.
+    """
+    call(cluster, lambda mq: mq.tokens.revoke(token_id))
+    if output == "json":
+        print_json({"revoked": token_id})
+    else:
+        say(f"revoked the token {token_id}")
+    return Exit.OK

@@ -1,0 +1,250 @@
+"""The USERS command, which changes the user directory in Paxos group 0 and appends to `__audit`.
+
+The body is a 32-bit length, a ``Change`` of that length, and the audit batch, which may be empty. The directory is not
+a topic, so no client can read it. `__audit` has one partition, created by the first command.
+
+Invariant: a change and its audit record are applied together or not at all.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Callable, Iterator
+from itertools import islice
+
+import msgspec
+from msgspec.structs import replace
+
+from corgi.base import directory as limits
+from corgi.base import errors, levels
+from corgi.base.command import Buffer
+from corgi.base.directory import TOKEN_ID_BYTES, UNCHANGED, Directory, Edit, TokenRecord, UserRecord, mechanism_of
+from corgi.base.errors import CorgiError
+from corgi.base.ids import AUDIT
+from corgi.base.limits import BATCH_BYTES_MAX
+from corgi.state.group_state import GroupState
+from corgi.state.index import PartitionLog
+
+PURGE_EVERY = 256  # expired tokens are removed whenever the table has grown by this many
+SECTION_RECORDS = 512
+_LENGTH = struct.Struct(">I")
+
+
+class Change(msgspec.Struct, frozen=True, array_like=True):
+    """Edits that are applied atomically.
+
+    Attributes:
+        secret: Becomes the directory's secret if it has none.
+        first_admin: Is added first, if the directory has never been changed.
+        keep_admin: Refuse the change if it leaves no administrator.
+        imports: The edits are the contents of the configuration files. Refused the second time.
+    """
+
+    edits: tuple[Edit, ...] = ()
+    secret: bytes = b""
+    first_admin: UserRecord | None = None
+    keep_admin: bool = False
+    imports: bool = False
+    restricts_anonymous: bool = False
+
+
+_encode = msgspec.msgpack.Encoder().encode
+_decode = msgspec.msgpack.Decoder(Change).decode
+
+
+def encode_change(change: Change, audit_batch: bytes = b"") -> bytes:
+    """Return the body of a USERS command."""
+    body = _encode(change)
+    return _LENGTH.pack(len(body)) + body + audit_batch
+
+
+def apply_users(state: GroupState, value: Buffer, at: int, end: int) -> tuple[int, str]:
+    """Apply the command with the body ``value[at:end]``. On success, the detail is the directory's version."""
+    if state.level < levels.USERS or state.group != 0:
+        return errors.BY_CODE["unsupported-version"].number, "users need feature level 3 in Paxos group 0"
+    batch_at = at + _LENGTH.size
+    if batch_at <= end:
+        batch_at += _LENGTH.unpack_from(value, at)[0]
+    if batch_at > end:
+        return errors.INVALID_ARGUMENT, "a change of users is truncated"
+    try:
+        after = changed(state.directory, _decode(value[at + _LENGTH.size : batch_at]), state.log_time_ms)
+    except (msgspec.DecodeError, UnicodeDecodeError):
+        return errors.INVALID_ARGUMENT, "a change of users does not decode"
+    except CorgiError as error:
+        return error.kind.number, error.message
+    created = (AUDIT, 0) not in state.partitions
+    if created:
+        log = state.partitions[AUDIT, 0] = PartitionLog(AUDIT, 0)
+        log.batch_bytes_max = BATCH_BYTES_MAX
+    if batch_at < end and (refused := state.append(value, AUDIT, 0, batch_at, end - batch_at).error):
+        if created:
+            del state.partitions[AUDIT, 0]
+        return refused, "the audit record is malformed"
+    state.directory = after
+    return errors.OK, str(after.version)
+
+
+def changed(before: Directory, change: Change, now_ms: int) -> Directory:
+    """Return the directory after a change. Raises CorgiError, the same on every replica."""
+    after = before
+    if not before.version and change.first_admin is not None:
+        after = replace(after, users={change.first_admin.name: change.first_admin})
+    if change.imports:
+        if before.imported:
+            raise CorgiError("user-exists", "the users of the configuration files were already imported")
+        after = replace(after, imported=True, restricts_anonymous=change.restricts_anonymous)
+    had_admin = change.keep_admin and (change.imports or _has_admin(after))
+    for edit in change.edits:
+        after = _EDITS[edit.action](after, edit, now_ms)
+    if had_admin and not _has_admin(after):
+        raise CorgiError("last-administrator", "this change would leave the cluster without an administrator")
+    if after is before:
+        return before
+    return replace(after, version=max(before.version + 1, now_ms), secret=before.secret or change.secret)
+
+
+def sections(directory: Directory) -> Iterator[bytes]:
+    """Yield the directory in pieces for a snapshot. ``merged`` puts them together again."""
+    if not directory.version:
+        return
+    bare = replace(directory, users={}, rules=(), tokens={})
+    yield _encode(bare)
+    users, tokens = iter(directory.users.items()), iter(directory.tokens.items())
+    while some_users := dict(islice(users, SECTION_RECORDS)):
+        yield _encode(replace(bare, users=some_users))
+    for first in range(0, len(directory.rules), SECTION_RECORDS):
+        yield _encode(replace(bare, rules=directory.rules[first : first + SECTION_RECORDS]))
+    while some_tokens := dict(islice(tokens, SECTION_RECORDS)):
+        yield _encode(replace(bare, tokens=some_tokens))
+
+
+def merged(directory: Directory, piece: Directory) -> Directory:
+    """Add the next piece from a snapshot."""
+    users, tokens = {**directory.users, **piece.users}, {**directory.tokens, **piece.tokens}
+    return replace(piece, users=users, rules=directory.rules + piece.rules, tokens=tokens)
+
+
+def _has_admin(directory: Directory) -> bool:
+    return any(user.admin for user in directory.users.values())
+
+
+def _user(directory: Directory, name: str) -> UserRecord:
+    user = directory.users.get(name)
+    if user is None:
+        raise CorgiError("unknown-user", f"there is no user {name!r}")
+    return user
+
+
+def _with_user(directory: Directory, user: UserRecord) -> Directory:
+    return replace(directory, users={**directory.users, user.name: user})
+
+
+def _without_user(directory: Directory, name: str) -> Directory:
+    users = {key: user for key, user in directory.users.items() if key != name}
+    tokens = {key: token for key, token in directory.tokens.items() if token.user != name}
+    return replace(directory, users=users, tokens=tokens)
+
+
+def _add_user(directory: Directory, edit: Edit, now_ms: int) -> Directory:
+    if edit.user in directory.users:
+        raise CorgiError("user-exists", f"the user {edit.user!r} already exists")
+    if len(directory.users) >= limits.USERS_MAX:
+        raise CorgiError("directory-full", f"the cluster has {limits.USERS_MAX} users, which is the limit")
+    return _update_user(_with_user(directory, UserRecord(edit.user)), edit, now_ms)
+
+
+def _update_user(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
+    user = _user(directory, edit.user)
+    updated = UserRecord(
+        user.name,
+        edit.credentials or user.credentials,
+        user.admin if edit.admin is None else edit.admin,
+        user.connections if edit.connections == UNCHANGED else edit.connections,
+        user.bytes_per_s if edit.bytes_per_s == UNCHANGED else edit.bytes_per_s,
+    )
+    return directory if updated == user else _with_user(directory, updated)
+
+
+def _remove_user(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
+    name = _user(directory, edit.user).name
+    return replace(_without_user(directory, name), rules=tuple([rule for rule in directory.rules if rule.user != name]))
+
+
+def _put_credential(directory: Directory, edit: Edit, now_ms: int) -> Directory:
+    """Set the credentials of some mechanisms, and create the user if necessary, as Kafka does."""
+    user = directory.users.get(edit.user)
+    if user is None:
+        return _add_user(directory, edit, now_ms)
+    by_mechanism = {mechanism_of(one): one for one in (*user.credentials, *edit.credentials)}
+    return _with_user(directory, replace(user, credentials=tuple(by_mechanism.values())))
+
+
+def _drop_credential(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
+    """Delete credentials. As in Kafka, the user goes with the last one, and its rules stay."""
+    user = _user(directory, edit.user)
+    kept = tuple([one for one in user.credentials if mechanism_of(one) not in edit.credentials])
+    if len(kept) + len(edit.credentials) != len(user.credentials):
+        raise CorgiError("unknown-user", f"the user {user.name!r} has no such credential")
+    return _with_user(directory, replace(user, credentials=kept)) if kept else _without_user(directory, user.name)
+
+
+def _grant(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
+    rules = tuple(dict.fromkeys((*directory.rules, *edit.rules)))
+    if len(rules) > limits.RULES_MAX:
+        raise CorgiError("directory-full", f"the cluster may have at most {limits.RULES_MAX} access rules")
+    return replace(directory, rules=rules)
+
+
+def _revoke(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
+    gone = set(edit.rules)
+    return replace(directory, rules=tuple([rule for rule in directory.rules if rule not in gone]))
+
+
+def _token(edit: Edit) -> TokenRecord:
+    if edit.token is None or len(edit.token.digest) < TOKEN_ID_BYTES:
+        raise CorgiError("invalid-argument", "the edit names no token")
+    return edit.token
+
+
+def _create_token(directory: Directory, edit: Edit, now_ms: int) -> Directory:
+    token, tokens = _token(edit), directory.tokens
+    if token.id in tokens:
+        if tokens[token.id].digest != token.digest:
+            raise CorgiError("invalid-argument", "another token has the same id")
+        return directory  # a repeated request
+    if token.parent and token.parent not in tokens:
+        raise CorgiError("unknown-token", "the token of this connection was revoked")
+    crowded = len(tokens) >= limits.USER_TOKENS_MAX
+    if crowded or len(tokens) % PURGE_EVERY == 0:
+        tokens = {key: one for key, one in tokens.items() if one.expires_ms > now_ms}
+    if len(tokens) >= limits.TOKENS_MAX:
+        raise CorgiError("directory-full", f"the cluster has {limits.TOKENS_MAX} unexpired tokens, which is the limit")
+    if crowded and sum(one.user == token.user for one in tokens.values()) >= limits.USER_TOKENS_MAX:
+        raise CorgiError("directory-full", f"a user may have at most {limits.USER_TOKENS_MAX} unexpired tokens")
+    return replace(directory, tokens={**tokens, token.id: token})
+
+
+def _revoke_token(directory: Directory, edit: Edit, _now_ms: int) -> Directory:
+    """Revoke a token and its descendants. A token is stored after its parent, so one pass finds them all."""
+    wanted = _token(edit).id
+    if wanted not in directory.tokens:
+        raise CorgiError("unknown-token", f"there is no token {wanted.hex()}")
+    gone = {wanted}
+    for key, token in directory.tokens.items():
+        if token.parent in gone:
+            gone.add(key)
+    return replace(directory, tokens={key: token for key, token in directory.tokens.items() if key not in gone})
+
+
+_EDITS: dict[str, Callable[[Directory, Edit, int], Directory]] = {
+    "add-user": _add_user,
+    "update-user": _update_user,
+    "remove-user": _remove_user,
+    "put-credential": _put_credential,
+    "drop-credential": _drop_credential,
+    "grant": _grant,
+    "revoke": _revoke,
+    "create-token": _create_token,
+    "revoke-token": _revoke_token,
+}

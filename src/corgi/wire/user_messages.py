@@ -1,0 +1,143 @@
+"""Requests and replies for logging in and for managing users, rules and tokens. See the protocol reference."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from corgi.base.directory import Edit, RuleRecord, TokenRecord
+from corgi.wire.messages import WireMessage
+
+SCRAM, TOKEN, CERTIFICATE = "SCRAM", "TOKEN", "EXTERNAL"  # login mechanisms
+
+
+class Login(WireMessage, frozen=True, array_like=True, gc=False):
+    """One step of a login. It must precede all other requests of the connection."""
+
+    TYPE: ClassVar[int] = 44
+    mechanism: str
+    data: bytes = b""
+
+    def __repr__(self) -> str:
+        return "Login(...)"  # keep the token out of logs
+
+
+class LoginReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``user`` is empty while the exchange continues. ``mechanism`` names the hash function of a SCRAM challenge."""
+
+    TYPE: ClassVar[int] = 172
+    user: str = ""
+    mechanism: str = ""
+    data: bytes = b""
+
+
+class WhoAmI(WireMessage, frozen=True, array_like=True, gc=False):
+    """Requests the identity and permissions of this connection."""
+
+    TYPE: ClassVar[int] = 101
+
+
+class WhoAmIReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``enforced`` is False if the listener allows everything regardless of ``rules``."""
+
+    TYPE: ClassVar[int] = 229
+    user: str
+    method: str
+    admin: bool
+    enforced: bool
+    rules: tuple[RuleRecord, ...]
+    token: TokenRecord | None = None
+
+
+class ChangeUsers(WireMessage, frozen=True, array_like=True, gc=False):
+    """Applies edits atomically or, with ``import_files``, imports the node's configured users and rules.
+
+    The expiry of a new token is given in ``expires_ms`` as a duration.
+    """
+
+    TYPE: ClassVar[int] = 102
+    edits: tuple[Edit, ...]
+    import_files: bool = False
+    timeout_ms: int = 10_000
+
+
+class ChangeUsersReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``tokens`` are the created tokens, as stored."""
+
+    TYPE: ClassVar[int] = 230
+    error: int
+    message: str = ""
+    tokens: tuple[TokenRecord, ...] = ()
+
+
+class ListUsers(WireMessage, frozen=True, array_like=True, gc=False):
+    """Lists the users and rules that apply on this node, or only those of ``user``."""
+
+    TYPE: ClassVar[int] = 103
+    user: str = ""
+
+
+class UserSummary(WireMessage, frozen=True, array_like=True, gc=False):
+    """A user without its credentials. ``source`` is "directory" or "file"."""
+
+    name: str
+    admin: bool
+    mechanisms: tuple[str, ...]
+    source: str
+    connections: int = 0
+    bytes_per_s: int = 0
+
+
+class ListUsersReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``version`` is that of the directory, and 0 if it has never been changed."""
+
+    TYPE: ClassVar[int] = 231
+    version: int
+    users: tuple[UserSummary, ...]
+    rules: tuple[RuleRecord, ...]
+
+
+class ListTokens(WireMessage, frozen=True, array_like=True, gc=False):
+    """Lists the unexpired tokens of ``user``, or all that the caller may see."""
+
+    TYPE: ClassVar[int] = 104
+    user: str = ""
+
+
+class ListTokensReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """The ``digest`` of each token is cut to its id."""
+
+    TYPE: ClassVar[int] = 232
+    tokens: tuple[TokenRecord, ...]
+
+
+class ListDenials(WireMessage, frozen=True, array_like=True, gc=False):
+    """Lists this node's recent denials and failed logins."""
+
+    TYPE: ClassVar[int] = 105
+
+
+class DenialInfo(WireMessage, frozen=True, array_like=True, gc=False):
+    """``count`` equal denials, the last at ``time_ms``. ``enforced`` is False if the request was allowed anyway."""
+
+    time_ms: int
+    user: str
+    address: str
+    request: str
+    operation: str
+    resource: str
+    name: str
+    count: int
+    enforced: bool
+
+
+class ListDenialsReply(WireMessage, frozen=True, array_like=True, gc=False):
+    TYPE: ClassVar[int] = 233
+    node: int
+    denials: tuple[DenialInfo, ...]
+
+
+class Throttled(WireMessage, frozen=True, array_like=True, gc=False):
+    """The user is over its quota, and the node reads nothing for ``wait_ms``. Repeated to keep the connection alive."""
+
+    TYPE: ClassVar[int] = 252
+    wait_ms: int

@@ -1,0 +1,227 @@
+"""The directory and the guard in a cluster in memory: replication, failover, file users, and the table."""
+
+import random
+from collections.abc import Sequence
+from typing import Any
+
+import pytest
+
+from corgi.auth.access import Access, Kind, Operation, Rule
+from corgi.auth.policy import Policy, record_of
+from corgi.auth.roles import expand
+from corgi.auth.security import Security, User
+from corgi.auth.tokens import digest_of
+from corgi.base import directory as limits
+from corgi.base import levels
+from corgi.base.dead_letters import dead_topic
+from corgi.base.directory import EMPTY, Directory, Edit, TokenRecord, UserRecord
+from corgi.base.errors import BY_NUMBER, CorgiError
+from corgi.base.ids import NodeId, Offset, TopicId
+from corgi.broker.users.attempts import FAILURE_S, FAILURES_FREE, Attempts
+from corgi.broker.users.table import TABLE
+from corgi.server.config import check
+from corgi.state.directory import Change, changed
+from corgi.state.fingerprint import fingerprint
+from corgi.state.machine import Machine
+from corgi.state.snapshot import Capture, Restorer
+from corgi.wire import messages as m
+from corgi.wire import user_messages as u
+from corgi.wire.catalog import REQUESTS
+from memory_cluster import Cluster
+
+ADMIN = UserRecord("admin", admin=True)
+REQUIRED = Security(native="required", first_admin=ADMIN)
+
+
+class Client:
+    """A connection whose certificate names ``user``."""
+
+    remote = "192.0.2.1:1"
+
+    def __init__(self, cluster: Cluster, node: int, user: str = "") -> None:
+        self.cluster, self.node, self.certificate = cluster, cluster.nodes[NodeId(node)], user
+        self.closed = self.admitted = False
+        self.error: CorgiError | None = None
+        self.replies: list[Any] = []
+        self.guard = self.node.services.users.guard(self)
+        if user:
+            self.ask(u.Login(u.CERTIFICATE))
+
+    def ask(self, message: Any) -> Any:
+        self.replies.clear()
+        self.node.client_request(self.guard, 1, message, memoryview(b""))
+        self.cluster.settle()
+        for _ in range(100):
+            if self.replies or self.closed:
+                break
+            self.cluster.run(0.05, 0.025)
+        return self.replies[0] if self.replies else None
+
+    def change(self, *edits: Edit, import_files: bool = False) -> str:
+        error = self.ask(u.ChangeUsers(edits, import_files)).error
+        return BY_NUMBER[error].code if error else ""
+
+    def reply(self, _correlation: int, response: Any, _payload: Sequence[Any] = ()) -> None:
+        self.replies.append(response)
+
+    def admit(self) -> None:
+        self.admitted = True
+
+    def protocol_failed(self, error: CorgiError) -> None:
+        self.closed, self.error = True, error
+        self.guard.lost()
+
+
+def started(nodes: int = 3, founders: int = 0, security: Security = REQUIRED) -> Cluster:
+    cluster = Cluster(nodes, groups=1, founders=founders, rise_after_s=0.0)
+    for node in cluster.nodes.values():
+        node.services.users.authority.configure(security)
+    for _ in range(40):
+        cluster.run(0.25, 0.05)
+        if all(node.groups[0].level >= levels.USERS for node in cluster.nodes.values()):
+            break
+    return cluster
+
+
+def copies(cluster: Cluster) -> list[Directory]:
+    return [node.services.users.copy.directory for node in cluster.nodes.values()]
+
+
+def token(secret: bytes, user: str = "app") -> Edit:
+    return Edit("create-token", token=TokenRecord(digest_of(secret), user, 3_600_000))
+
+
+def test_every_request_type_has_a_row_and_one_without_is_denied(monkeypatch: pytest.MonkeyPatch) -> None:
+    assert set(TABLE) == set(REQUESTS.values()) - {m.Hello}
+    monkeypatch.delitem(TABLE, m.Status)
+    assert BY_NUMBER[Client(started(1), 1, "admin").ask(m.Status()).error].code == "permission-denied"
+
+
+def test_a_node_without_group_0_enforces_a_change_as_soon_as_it_is_reported() -> None:
+    cluster = started(4, founders=3)
+    assert not cluster.nodes[NodeId(4)].groups[0].held
+    admin = Client(cluster, 1, "admin")
+    assert (admin.change(Edit("add-user", "app")), admin.change(token(b"one"))) == ("", "")
+    app = Client(cluster, 4)
+    assert app.ask(u.Login(u.TOKEN, b"one")).user == "app"
+    assert Client(cluster, 4, "admin").change(Edit("remove-user", "app")) == ""
+    assert app.error is not None
+    assert app.error.code == "authentication-failed"
+
+
+def test_the_directory_survives_failover_isolation_and_a_snapshot() -> None:
+    cluster = started(4, founders=3)
+    leader = cluster.leader()
+    other = next(node for node in (1, 2, 3) if node != leader)
+    admin = Client(cluster, other, "admin")
+    assert (admin.change(Edit("add-user", "app")), admin.change(token(b"one"))) == ("", "")
+    for node in (1, 2, 3):
+        cluster.partition(NodeId(4), NodeId(node))
+    cluster.kill(leader)
+    cluster.run(1.0, 0.05)
+    assert Client(cluster, 4).ask(u.Login(u.TOKEN, b"one")).user == "app"  # without any other node
+    rules = tuple(map(record_of, expand("app", consume=[f"t{number}" for number in range(600)])))
+    assert Client(cluster, other, "admin").change(Edit("grant", rules=rules)) == ""
+    assert Client(cluster, other, "admin").change(token(b"two")) == ""
+    cluster.heal(NodeId(4), NodeId(other))
+    cluster.start(leader)
+    cluster.run(1.0, 0.05)
+    assert all(copy == copies(cluster)[0] and len(copy.tokens) == 2 for copy in copies(cluster))
+    machine = cluster.nodes[NodeId(other)].groups[0].machine
+    capture = Capture(machine)
+    restorer, restored = Restorer(machine.group, 1), Machine(machine.group, 1)
+    for kind, pieces in capture.sections():
+        restorer.take(kind, b"".join(pieces))
+    restorer.finish()
+    restorer.adopt_into(restored)
+    capture.end()
+    assert restored.directory == machine.directory
+    assert fingerprint(restored) == fingerprint(machine)
+
+
+def test_file_users_apply_until_the_import_and_do_not_return() -> None:
+    files = Security([User("old", {}), User("other", {})], native="required")
+    cluster = started(1, security=files)
+    admin = Client(cluster, 1, "old")
+    assert admin.ask(u.WhoAmI()).admin  # a file without rules allows everything
+    assert admin.change(Edit("remove-user", "other")) == "invalid-argument"
+    assert admin.change(import_files=True) == ""
+    assert admin.change(Edit("remove-user", "other")) == ""
+    cluster.kill(NodeId(1))
+    cluster.start(NodeId(1)).services.users.authority.configure(files)
+    cluster.run(1.0, 0.05)
+    assert not Client(cluster, 1, "other").admitted
+    assert Client(cluster, 1, "old").ask(u.WhoAmI()).admin
+
+
+def test_audit_records_what_it_would_deny_and_metrics_need_describe() -> None:
+    cluster = started(1, security=Security(native="audit", metrics="required", first_admin=ADMIN))
+    users, anonymous = cluster.nodes[NodeId(1)].services.users, Client(cluster, 1)
+    assert isinstance(anonymous.ask(m.Status()), m.StatusReply)
+    anonymous.ask(m.Metadata(("a\nforged line",)))
+    found = [(one.request, one.name, one.enforced) for one in users.authority.denials.recent()]
+    assert found == [("Metadata", "a?forged line", False), ("Status", "kafka-cluster", False)]
+    assert anonymous.change(Edit("add-user", "app"), Edit("add-user", "other")) == ""
+    assert anonymous.change(token(b"one"), token(b"two", "other")) == ""
+    assert anonymous.change(Edit("grant", rules=tuple(map(record_of, expand("app", monitor=True))))) == ""
+    assert [users.may_scrape(secret, "", "") for secret in (b"", b"bad", b"two", b"one")] == [None, None, False, True]
+
+
+def test_a_topic_id_that_the_node_cannot_name_yet_is_retryable() -> None:
+    cluster = started(1)
+    assert Client(cluster, 1, "admin").change(Edit("add-user", "app")) == ""
+    reply = Client(cluster, 1, "app").ask(m.Fetch(0, 1, 1, ((TopicId(5_000), 0, Offset(0), 1),)))
+    assert BY_NUMBER[reply.error].retryable
+
+
+def test_shuffled_and_damaged_login_messages_grant_nothing() -> None:
+    cluster, chance = started(1), random.Random(1)
+    steps = [b"n,,n=admin,r=abc", b"c=biws,r=abc,p=" + b"A" * 43 + b"=", b"corgi_x", b"corgi-recovery_", b"", b"\xff"]
+    for _ in range(40):
+        client = Client(cluster, 1)
+        for _ in range(3):
+            data = bytes(chance.getrandbits(8) if chance.random() < 0.03 else one for one in chance.choice(steps))
+            if not client.closed:
+                client.ask(u.Login(chance.choice([u.SCRAM, u.SCRAM, u.TOKEN, u.CERTIFICATE, "PLAIN"]), data))
+        assert client.closed or client.ask(m.Metadata()) is None
+        assert not client.admitted
+
+
+def test_failed_logins_are_slowed_by_address() -> None:
+    attempts = Attempts()
+    assert [bool(attempts.take("a", 100.0)) for _ in range(FAILURES_FREE + 1)] == [False] * FAILURES_FREE + [True]
+    assert not attempts.take("a", 100.0 + FAILURE_S)
+    for _ in range(100):  # another address, whose logins succeed
+        assert not attempts.take("b", 100.0)
+        attempts.refund("b")
+
+
+def test_consuming_covers_only_the_own_retry_and_dead_letter_topics() -> None:
+    rules = [
+        *expand("app", consume=["orders"], groups=["g", "a b"]),
+        Rule("app", False, Operation.ALL, Kind.TOPIC, "orders.retry.g"),
+    ]
+    access = Access(rules, derived_for=frozenset({"app"}))
+    names = ["orders.dead.g", dead_topic("orders", "a b"), "orders.retry.g", "orders.dead.h", "other.dead.g", "orders"]
+    assert [access.may("app", Operation.WRITE, Kind.TOPIC, name) for name in names] == [True, True] + [False] * 4
+    assert access.may("app", Operation.READ, Kind.GROUP, "g.replay")
+
+
+def test_a_full_table_of_tokens_refuses_until_some_expire(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(limits, "USER_TOKENS_MAX", 2)
+    full = changed(EMPTY, Change((token(b"1"), token(b"2"))), 1)
+    with pytest.raises(CorgiError, match="directory-full"):
+        changed(full, Change((token(b"3"),)), 2)
+    assert len(changed(full, Change((token(b"3", "other"),)), 2).tokens) == 3
+    assert len(changed(full, Change((token(b"3"),)), 3_600_000).tokens) == 1
+
+
+def test_settings_do_not_fail_open() -> None:
+    least = {"node": 1, "data": "data", "kafka_listen": "127.0.0.1:9092"}
+    for wrong in ({"authentication": "requird"}, {"authentication": ""}, {"first_admin_password_file": "x"}):
+        with pytest.raises(CorgiError, match="invalid-configuration"):
+            check(least | wrong)
+    security = check(least | {"authentication": "required", "kafka_security": "plaintext"}).security
+    assert (Policy(security, EMPTY).kafka_mode("default"), security.metrics) == ("required", "required")
+    with pytest.raises(CorgiError, match="no administrator"):
+        started(1, security=security).nodes[NodeId(1)].services.users.check_administrator()

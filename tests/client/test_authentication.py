@@ -1,0 +1,288 @@
+"""Logins and permissions through the SDK and Kafka's clients, on a real node that requires authentication."""
+
+import asyncio
+import json
+import secrets
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import AsyncExitStack, aclosing
+from pathlib import Path
+from typing import Any
+
+import pytest
+from confluent_kafka import admin as kafka
+
+import corgi
+from corgi.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX, digest_of, token_text
+from corgi.base.errors import CorgiError
+from corgi.base.ids import DELAY, TRANSACTIONS, Offset
+from corgi.base.trace_records import FailedAttempt
+from corgi.cli.user import _recover
+from corgi.client.topics import ask_for
+from corgi.runtime import listening, net
+from corgi.testing.embedded import Broker
+from corgi.wire import messages as m
+from corgi.wire import queue_messages as q
+from corgi.wire.frame import FRAME, encode_frame
+from corgi.wire.trace_messages import RecordTrace, RecordTraceReply
+
+CANARY = "canary"
+Login = Callable[..., Awaitable[Any]]
+
+
+@pytest.fixture
+async def broker(tmp_path: Path) -> AsyncIterator[Broker]:
+    async with asyncio.timeout(60), Broker(tmp_path / "data", groups=2, kafka=True, admin_password="secret") as running:
+        yield running
+
+
+@pytest.fixture
+async def admin(broker: Broker) -> AsyncIterator[corgi.Corgi]:
+    async with corgi.connect(broker.servers, user="admin", password="secret") as mq:
+        yield mq
+
+
+@pytest.fixture
+async def login(broker: Broker, admin: corgi.Corgi) -> AsyncIterator[Login]:
+    """Adds a user with these roles, and connects as it."""
+    async with AsyncExitStack() as stack:
+
+        async def add(name: str, **roles: Any) -> corgi.Corgi:
+            await admin.users.add(name, password="pw", **roles)
+            return await stack.enter_async_context(corgi.connect(broker.servers, user=name, password="pw"))
+
+        yield add
+
+
+async def refusal(call: Awaitable[Any]) -> CorgiError:
+    with pytest.raises(CorgiError) as raised:
+        await call
+    return raised.value
+
+
+def kafka_admin(broker: Broker, user: str, password: str) -> kafka.AdminClient:
+    login = {"sasl.mechanism": "SCRAM-SHA-512", "sasl.username": user, "sasl.password": password}
+    return kafka.AdminClient(
+        {"bootstrap.servers": broker.kafka_servers, "security.protocol": "sasl_plaintext", **login}
+    )
+
+
+async def test_only_valid_credentials_log_in(broker: Broker, admin: corgi.Corgi) -> None:
+    me = await admin.whoami()
+    assert (me.user, me.method, me.admin, me.enforced) == ("admin", "password", True, True)
+    attempts: list[dict[str, Any]] = [
+        {"user": "admin", "password": "wrong"}, {"user": "nobody", "password": "wrong"}, {"token": "corgi_x"}, {},
+    ]  # fmt: skip
+    errors = [await refusal(corgi.connect(broker.servers, **one)) for one in attempts]
+    assert {error.code for error in errors} == {"authentication-failed"}
+    assert errors[0].message == errors[1].message
+    assert {one.user for one in await admin.users.denials()} == {"admin", ""}
+
+
+async def test_minimal_roles_cover_retries_dead_letters_and_transactions(admin: corgi.Corgi, login: Login) -> None:
+    mq = await login("billing", publish=["orders.*", "invoices"], consume="orders.*")
+    await mq.topics.create("orders.eu", partitions=2)
+    await mq.topics.create("invoices", partitions=2)
+    async with mq.atomic() as tx:
+        for partition in (0, 1):
+            tx.publish("invoices", b"i", partition=partition)
+    await admin.topics.create("plain", partitions=1)
+    await admin.publish("plain", b"poison")
+    reader = await login("reader", consume="plain")
+    await reader.topics.create("plain", partitions=1, exist_ok=True)
+
+    async def fail(_: object) -> None:
+        raise ValueError("no")
+
+    running = asyncio.ensure_future(
+        reader.run(fail, "plain", group="reader", start="earliest", attempts=2, backoff="1ms")
+    )
+    async with aclosing(reader.events(kinds=("dead",), start="earliest")) as events:
+        first = asyncio.ensure_future(anext(events))
+        await asyncio.wait((running, first), timeout=10, return_when=asyncio.FIRST_COMPLETED)
+        first.cancel()
+        await asyncio.wait((first,))
+    assert await admin.users.denials() == []
+    assert not running.done(), running.exception()
+    place, event = first.result()
+    assert (place.topic, event.group) == ("plain", "reader")
+    running.cancel()
+    await asyncio.gather(running, return_exceptions=True)
+    assert [one.value async for one in reader.replay("plain.dead.reader")] == [b"poison"]
+    assert await admin.users.denials() == []
+
+
+async def test_a_user_without_permission_learns_no_canary(broker: Broker, admin: corgi.Corgi, login: Login) -> None:
+    await admin.topics.create(CANARY, partitions=1)
+    await admin.topics.create("own", partitions=1)
+    await admin.publish(CANARY, CANARY.encode(), key=CANARY)
+    await admin.publish(CANARY, CANARY.encode(), delay="1h")
+    await admin.prepare(CANARY, CANARY.encode(), producer=CANARY)
+    await admin.publish("own", b"mine")
+    for name in (CANARY, "own"):
+        failure = FailedAttempt(0, 1, CANARY)
+        note = RecordTrace(name, CANARY, CANARY, (await admin.topics.describe(name)).id, 0, (failure,))
+        await ask_for(admin._shell, note, RecordTraceReply)
+    mq, hidden = await login("eve", consume="own"), (await admin.topics.describe(CANARY)).id
+    seen: list[object] = [
+        await mq.topics.list(), await mq.groups.list(), await mq.timers.list(), await mq.transactions(),
+        await mq.trace("own"), await mq.tokens.list(), await mq.whoami(),
+        [one async for one in mq.replay("__checkpoints")],
+    ]  # fmt: skip
+    for topic in (hidden, DELAY, TRANSACTIONS):
+        error = await refusal(ask_for(mq._shell, m.Fetch(0, 1, 999, ((topic, 0, Offset(0), 999),)), m.FetchReply))
+        assert error.code == "permission-denied"
+        seen.append(error)
+    calls = (mq.users.list(), mq.users.denials(), mq.users.audit(), mq.nodes.list(), mq.tokens.list("admin"))
+    seen += [await refusal(call) for call in calls]
+    real, absent = await refusal(mq.topics.describe(CANARY)), await refusal(mq.topics.describe("absent"))
+    assert str(real).replace(CANARY, "absent") == str(absent)
+    client = kafka_admin(broker, "eve", "pw")
+    seen.append((await asyncio.to_thread(client.list_topics, timeout=10)).topics)
+    assert "own" in repr(seen[-1])
+    assert CANARY not in repr(seen)
+    assert CANARY in repr(await admin.trace("own"))
+
+
+async def test_a_denied_batch_does_not_fail_its_neighbours_and_acks_none_disconnects(
+    admin: corgi.Corgi, login: Login
+) -> None:
+    for name in ("mine", "theirs"):
+        await admin.topics.create(name, partitions=1, colocate_with="mine" if name == "theirs" else "")
+    mq = await login("app", publish="mine", consume="theirs")
+    await mq.topics.list()
+    results = await asyncio.gather(*[mq.publish(name, b"x") for name in ("theirs", "mine")], return_exceptions=True)
+    assert (results[0].code, results[1].offset) == ("permission-denied", 0)
+    [link] = mq._shell.core.routing.links.values()
+    await mq.publish("theirs", b"x", acks="none")
+    lost: asyncio.Future[Any] = asyncio.get_running_loop().create_future()
+    link.request(m.Ping(), (), lambda answer, _: lost.set_result(answer))
+    mq._shell.wake()
+    assert (await lost).code == "outcome-unknown"
+    assert await admin.topics.offsets("theirs") == {0: 0}
+
+
+@pytest.mark.parametrize("how", ["revoke", "remove", "token", "expiry"])
+async def test_losing_a_right_ends_an_open_subscription(broker: Broker, admin: corgi.Corgi, how: str) -> None:
+    await admin.topics.create("news", partitions=1)
+    await admin.users.add("app", consume="news")
+    token = await admin.tokens.create("app", expires="1500ms" if how == "expiry" else "1h")
+    async with corgi.connect(broker.servers, token=token.secret) as mq, mq.subscribe("news") as messages:
+        if how == "revoke":
+            await admin.users.revoke("app", consume="news")
+        elif how != "expiry":
+            await (admin.users.remove("app") if how == "remove" else admin.tokens.revoke(token.id))
+        if how != "expiry":
+            await admin.publish("news", b"too late")
+        error = await refusal(anext(aiter(messages)))
+    assert error.code == ("permission-denied" if how == "revoke" else "authentication-failed")
+
+
+async def test_a_queue_token_reads_and_settles_only_its_queue(broker: Broker, admin: corgi.Corgi) -> None:
+    inbox = await admin.topics.create("inbox", partitions=1, queues=True)
+    for key in ("bob", "ann"):
+        await admin.publish("inbox", key.encode(), key=key)
+    token = await admin.tokens.create(topic="inbox", key="ann", group="web")
+    async with corgi.connect(broker.servers, token=token.secret) as mq:
+        async with mq.queue("inbox", "ann", group="web") as queue:
+            message = await anext(aiter(queue))
+            assert message.value == b"ann"
+            message.ack()
+        await ask_for(mq._shell, q.SettleMessages(inbox.id, 0, "web", (Offset(0),)), q.SettleMessagesReply)
+        for request in (
+            q.Work(9, inbox.id, 0, "web", "w", 1, b"bob"),
+            q.Work(9, inbox.id, 0, "web", "w", 1),
+            q.Work(9, inbox.id, 0, "other", "w", 1, b"ann"),
+        ):
+            assert (await refusal(ask_for(mq._shell, request, q.WorkReply))).code == "permission-denied"
+        for call in (mq.publish("inbox", b"", key="ann"), mq.get("inbox", "bob"), mq.tokens.create()):
+            assert (await refusal(call)).code == "permission-denied"
+    assert [one.key for one in (await admin.queues.list("inbox", group="web")).longest] == [b"bob"]
+
+
+async def test_a_token_made_with_a_token_does_not_outlive_it(broker: Broker, admin: corgi.Corgi) -> None:
+    await admin.users.add("app")
+    parent = await admin.tokens.create("app", expires="1h")
+    async with corgi.connect(broker.servers, token=parent.secret) as mq:
+        assert (await mq.tokens.create(expires="30d")).expires_ms == parent.expires_ms
+        assert (await refusal(mq.tokens.create("admin"))).code == "permission-denied"
+    await admin.tokens.revoke(parent.id)
+    assert await admin.tokens.list() == []
+
+
+async def test_the_last_administrator_stays_and_can_be_recovered(
+    broker: Broker, admin: corgi.Corgi, tmp_path: Path
+) -> None:
+    for call in (admin.users.remove("admin"), admin.users.revoke("admin", admin=True)):
+        assert (await refusal(call)).code == "last-administrator"
+    token = token_text(secrets.token_bytes(32), RECOVERY_PREFIX)
+    assert (await refusal(_recover(broker.servers, token, "admin", "new"))).code == "authentication-failed"
+    (tmp_path / "data" / RECOVERY_FILE).write_text(digest_of(token.encode()).hex())
+    await _recover(broker.servers, token, "admin", "new")
+    async with corgi.connect(broker.servers, user="admin", password="new") as mq:
+        assert (await mq.whoami()).admin
+
+
+async def test_the_audit_log_names_changes_and_no_secret(admin: corgi.Corgi) -> None:
+    await admin.topics.create("orders", partitions=1)
+    await admin.users.add("app", password=CANARY, consume="orders")
+    token = await admin.tokens.create("app")
+    entries = await admin.users.audit()
+    assert [(one.action, one.subject) for one in entries[:4]] == [
+        ("create-token", token.id), ("grant", "app"), ("add-user", "app"), ("CreateTopic", "orders"),
+    ]  # fmt: skip
+    stored = json.dumps([one.value.decode() async for one in admin.replay("__audit")])
+    assert not any(secret in stored for secret in (CANARY, token.secret, "$"))
+
+
+async def test_kafka_tools_manage_the_same_users(broker: Broker, admin: corgi.Corgi) -> None:
+    client = kafka_admin(broker, "admin", "secret")
+    info = kafka.ScramCredentialInfo(kafka.ScramMechanism.SCRAM_SHA_512, 4096)
+    rule = ("TOPIC", "orders.", "PREFIXED", "User:carol", "*", "READ", "ALLOW")
+
+    async def result(futures: dict[Any, Any]) -> Any:
+        return await asyncio.wrap_future(next(iter(futures.values())))
+
+    await result(client.alter_user_scram_credentials([kafka.UserScramCredentialUpsertion("carol", info, b"pw")]))
+    await result(client.create_acls([kafka.AclBinding(*rule)]))
+    async with corgi.connect(broker.servers, user="carol", password="pw") as mq:
+        assert (await mq.whoami()).roles == ("consume orders.*",)
+    assert len(await asyncio.wrap_future(client.describe_acls(kafka.AclBindingFilter(*rule)))) == 1
+    assert len(await result(client.delete_acls([kafka.AclBindingFilter(*rule)]))) == 1
+    assert (await admin.users.describe("carol")).roles == ()
+    await result(client.alter_user_scram_credentials([kafka.UserScramCredentialDeletion("carol", info.mechanism)]))
+    assert [one.name for one in await admin.users.list()] == ["admin"]
+
+
+async def test_quotas_limit_connections_and_bytes(broker: Broker, admin: corgi.Corgi, login: Login) -> None:
+    mq = await login("app", publish="t", connections=1, bytes_per_s=100_000)
+    error = await refusal(corgi.connect(broker.servers, user="app", password="pw", connect_timeout="500ms"))
+    assert "1 connections per node" in error.message
+    await mq.topics.create("t", partitions=1)
+    began = asyncio.get_running_loop().time()
+    for _ in range(2):
+        await mq.publish("t", bytes(140_000))
+    assert asyncio.get_running_loop().time() - began >= 0.35  # the first was 40,000 bytes over the burst
+
+
+@pytest.mark.parametrize("then", [b"", FRAME.pack(1_000_000, 2, 0, 44, 0, 0)], ids=["silent", "oversized"])
+async def test_limits_last_until_the_login(monkeypatch: pytest.MonkeyPatch, then: bytes) -> None:
+    monkeypatch.setattr(listening, "SWEEP_S", 0.01)
+    monkeypatch.setattr(net, "HELLO_S", 30.0 if then else 0.2)
+    async with asyncio.timeout(20), Broker(groups=1, admin_password="secret") as broker:
+        host, _, port = broker.servers.partition(":")
+        reader, writer = await asyncio.open_connection(host, int(port))
+        writer.write(encode_frame(1, m.Hello(1, 2), 1, 0) + then)
+        assert (b"the limit is 4096" if then else b"did not log in") in await reader.read()
+        writer.close()
+        await writer.wait_closed()
+
+
+async def test_without_authentication_everything_stays_open() -> None:
+    async with corgi.embedded() as mq:
+        await mq.topics.create("inbox", partitions=1, queues=True)
+        await mq.users.add("first", password="pw")
+        await mq.publish("inbox", b"later", key="ann", delay="1h")
+        assert len([one async for one in mq.replay("__delay")]) == 1
+        token = await mq.tokens.create(topic="inbox", key="ann")
+        async with corgi.connect(mq.servers, token=token.secret) as browser:
+            assert (await refusal(browser.publish("inbox", b"", key="ann"))).code == "permission-denied"

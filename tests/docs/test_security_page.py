@@ -1,0 +1,17 @@
+"""The security page names a test for each claim, and those tests exist."""
+
+import re
+from pathlib import Path
+
+ROOT = Path(__file__).resolve().parents[2]
+
+
+def test_each_claim_names_a_test_that_exists() -> None:
+    page = (ROOT / "docs/reference/security.md").read_text(encoding="utf-8")
+    claims = [line for line in page.split("## What is not protected")[0].splitlines() if line.startswith("| ")][1:]
+    sources = "".join(path.read_text(encoding="utf-8") for path in (ROOT / "tests").rglob("test_*.py"))
+    assert claims
+    for claim in claims:
+        names = re.findall(r"`(test_\w+)`", claim)
+        assert names, claim
+        assert all(f"def {name}(" in sources for name in names), claim
