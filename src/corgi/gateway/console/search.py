@@ -122,6 +122,7 @@ async def search(
                 break
             scans, later = [_Scan(n, *ranges[n], limit) for n in later[:PARTITIONS_AT_ONCE]], later[PARTITIONS_AT_ONCE:]
             following = scans[-1].partition + 1
+            positions.update({scan.partition: scan.position for scan in scans})
         newest = max(scans, key=lambda scan: scan.newest_ms)
         if newest.found:
             messages.append(newest.found.pop())

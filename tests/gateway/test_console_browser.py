@@ -1,0 +1,49 @@
+"""The console in a real browser."""
+
+import pytest
+from browser_support import browser_page
+from console_support import consume
+from gateway_support import embedded_site
+from playwright.async_api import expect
+
+from corgi.gateway.console import search
+
+expect.set_options(timeout=60_000)
+
+
+async def test_find_a_message_read_its_history_retry_it_and_reset_the_group(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(search, "STEP_S", 0.0)  # the script must continue the search
+    async with browser_page() as page, embedded_site() as site:
+        mq = site.mq
+        await mq.topics.create("orders", queues=True)
+        await mq.publish("orders", '{"dish": "soup"}', key="table-4", headers={"error": b"card 4242 declined"})
+        await mq.publish_many("orders", [(f"table-{n}", "bread") for n in range(5, 205)])
+        await consume(mq, "orders", "billing", 201)
+
+        await page.goto(site.running.url)
+        await page.get_by_role("navigation").get_by_role("link", name="Topics").click()
+        await page.get_by_role("link", name="orders", exact=True).click()
+        await page.get_by_label("Value contains").fill("soup")
+        await page.keyboard.press("Enter")
+        await expect(page.get_by_text("There are no older matches.")).to_be_visible()
+        await page.get_by_role("link", name="0@0", exact=True).click()
+        await expect(page.locator("#group-1")).to_contain_text("card 4242 declined")
+        await expect(page.locator("pre")).to_contain_text('"dish": "soup"')
+
+        await page.get_by_role("link", name="Retry…").click()
+        await expect(page.get_by_text("to billing only")).to_be_visible()
+        await page.get_by_role("button", name="Retry 1").click()
+        await expect(page.get_by_text("Retried 1 dead letter.")).to_be_visible()
+        assert [one.offset for one in await mq.queues.peek("orders", "table-4", group="billing")] == [0]
+
+        await page.goto(f"{site.running.url}/group?name=billing")
+        await page.get_by_role("button", name="Reset…").click()
+        await expect(page.get_by_text("About 200 messages of orders")).to_be_visible()
+        await page.get_by_role("button", name="Reset offsets").click()
+        await expect(page.get_by_text("Reset billing in orders.")).to_be_visible()
+        assert (await mq.groups.describe("billing")).lag == 201
+
+        await page.goto(f"{site.running.url}/topic?name=orders&live=1")
+        await mq.publish("orders", "pudding", key="table-9")
+        await expect(page.locator("#matches tr").first).to_contain_text("pudding")
+        await expect(page.locator("#matches tr")).to_have_count(25)
