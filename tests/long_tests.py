@@ -36,6 +36,7 @@ LONG = (
     "test_sqlalchemy",
     "test_jobs",
     "test_celery",
+    "test_tls_celery",
     "test_runner_contract",
     "test_pull_receiver",
     "test_key_lookups",

@@ -156,7 +156,7 @@ def test_a_deduplication_id_publishes_once_and_a_key_is_stored(idle: Celery, ser
 
 
 def test_purge_includes_delayed_tasks(idle: Celery) -> None:
-    idle.tasks["echo"].delay(1)
+    idle.tasks["echo"].apply_async([1], unknown_option=object())
     idle.tasks["echo"].apply_async([2], countdown=3600)
     assert [idle.control.purge(), idle.control.purge()] == [2, 0]
 

@@ -54,7 +54,12 @@ def encode(envelope: Envelope) -> list[Header]:
         "route": envelope.route,
         "sent": envelope.sent_ms,
     }
-    headers.append((ENVELOPE, json.dumps(fields, separators=(",", ":")).encode()))
+    try:
+        text = json.dumps(fields, separators=(",", ":"))
+    except TypeError:  # Kombu turns every unknown keyword argument into a property, and AMQP ignores those
+        fields["properties"] = {name: value for name, value in envelope.properties.items() if _is_json(value)}
+        text = json.dumps(fields, separators=(",", ":"))
+    headers.append((ENVELOPE, text.encode()))
     return headers
 
 
@@ -91,6 +96,14 @@ def due_time(envelope: Envelope) -> datetime | None:
     except ValueError:
         return None
     return due if due.tzinfo is not None else None
+
+
+def _is_json(value: object) -> bool:
+    try:
+        json.dumps(value)
+    except TypeError:
+        return False
+    return True
 
 
 def _loads(text: bytes) -> Any:
