@@ -3,10 +3,12 @@
 import pytest
 from browser_support import browser_page
 from console_support import consume
-from gateway_support import embedded_site
+from gateway_support import embedded_site, gateway_for
 from playwright.async_api import expect
 
+import corgi
 from corgi.gateway.console import search
+from corgi.testing.embedded import Broker
 
 expect.set_options(timeout=60_000)
 
@@ -47,3 +49,38 @@ async def test_find_a_message_read_its_history_retry_it_and_reset_the_group(monk
         await mq.publish("orders", "pudding", key="table-9")
         await expect(page.locator("#matches tr").first).to_contain_text("pudding")
         await expect(page.locator("#matches tr")).to_have_count(25)
+
+
+async def test_log_in_be_denied_and_log_out() -> None:
+    async with (
+        browser_page() as page,
+        Broker(groups=1, admin_password="admin-secret") as broker,
+        corgi.connect(broker.servers, user="admin", password="admin-secret") as mq,
+        gateway_for(broker.servers) as (running, _),
+    ):
+        async def log_in(user: str, password: str) -> None:
+            await page.get_by_label("User").fill(user)
+            await page.get_by_label("Password").fill(password)
+            await page.keyboard.press("Enter")
+
+        for name in ("orders", "salaries"):
+            await mq.topics.create(name)
+        await mq.users.add("ann", password="ann-secret", consume=["orders"])
+        await page.goto(f"{running.url}/topics")
+        await log_in("ann", "wrong")
+        await expect(page.get_by_role("alert")).to_contain_text("the password is wrong")
+        await log_in("ann", "ann-secret")
+        await expect(page.get_by_role("link", name="orders")).to_be_visible()
+        assert "salaries" not in await page.content()
+        assert await page.evaluate("document.cookie") == ""
+
+        await page.goto(f"{running.url}/topic/publish?name=orders")
+        await page.get_by_role("button", name="Publish").click()
+        await expect(page.get_by_text("permission-denied")).to_be_visible()
+        await page.get_by_role("button", name="Log out").click()
+        await expect(page.get_by_text("You are logged out.")).to_be_visible()
+        assert list(await mq.tokens.list("ann")) == []
+
+        await page.goto(f"{running.url}/access")
+        await log_in("admin", "admin-secret")
+        await expect(page.locator("section", has_text="Recent denials")).to_contain_text("ann")

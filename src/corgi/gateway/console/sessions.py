@@ -8,7 +8,6 @@ import re
 
 from corgi.base.errors import CorgiError
 from corgi.gateway.callers import Credentials
-from corgi.gateway.console.pages.access import with_users
 from corgi.gateway.console.visit import Fields
 from corgi.gateway.pool import ClientPool
 
@@ -23,16 +22,16 @@ async def log_in(pool: ClientPool, form: Fields) -> str:
     if not user or not password or not (user + password).isprintable():
         raise CorgiError("authentication-failed", "enter a user name and a password")
     async with pool.lease(Credentials(user, password)) as mq:
-        token = await with_users(mq).tokens.create(expires=SESSION_S, description=DESCRIPTION)
-    return str(token.secret)
+        token = await mq.tokens.create(expires=SESSION_S, description=DESCRIPTION)
+    return token.secret
 
 
 async def log_out(pool: ClientPool, token: str) -> None:
     """Revoke a session token."""
     async with pool.lease(Credentials(token=token)) as mq:
-        identity = await with_users(mq).whoami()
+        identity = await mq.whoami()
         if identity.token is not None and identity.token.description == DESCRIPTION:
-            await with_users(mq).tokens.revoke(identity.token.id)
+            await mq.tokens.revoke(identity.token.id)
 
 
 def csrf_token(nonce: str, session: str) -> str:

@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from typing import Any
 
-from corgi.base.errors import CorgiError
-from corgi.client.corgi import Corgi
+from corgi.gateway.console.feed import Feed
 from corgi.gateway.console.visit import ROWS, Redirect, Result, View, Visit, confirm, page
 
 
 async def access(visit: Visit) -> Result:
     """Who may do what? Each part that the caller may not see says so."""
     monitor = visit.monitor
-    feeds = {
-        "identity": monitor.feed("identity", lambda mq: with_users(mq).whoami()),
-        "users": monitor.feed("users", lambda mq: with_users(mq).users.list()),
-        "tokens": monitor.feed("tokens", lambda mq: with_users(mq).tokens.list()),
-        "denials": monitor.feed("denials", lambda mq: with_users(mq).users.denials(limit=ROWS)),
+    feeds: dict[str, Feed[Any]] = {
+        "identity": monitor.feed("identity", lambda mq: mq.whoami()),
+        "users": monitor.feed("users", lambda mq: mq.users.list()),
+        "tokens": monitor.feed("tokens", lambda mq: mq.tokens.list()),
+        "denials": monitor.feed("denials", lambda mq: mq.users.denials(limit=ROWS)),
         "health": monitor.health,
     }
     await visit.load(*feeds.values())
@@ -32,16 +31,9 @@ async def revoke(visit: Visit) -> Result:
     if visit.form is None:
         effects = ["Every client and browser session that uses it is disconnected, and cannot log in with it again."]
         return confirm(f"Revoke the token {token}?", effects, "Revoke token", "/access")
-    await with_users(visit.mq).tokens.revoke(token)
-    await visit.monitor.feed("tokens", lambda mq: with_users(mq).tokens.list()).renew()
+    await visit.mq.tokens.revoke(token)
+    await visit.monitor.feed("tokens", lambda mq: mq.tokens.list()).renew()
     return Redirect("/access", "Revoked the token.")
-
-
-def with_users(mq: Corgi) -> Any:
-    """Return the client if it can manage users and tokens. Raises "unsupported-version"."""
-    if not hasattr(mq, "tokens"):
-        raise CorgiError("unsupported-version", "this release has no users or tokens for the native protocol")
-    return mq
 
 
 ROUTES: dict[str, View] = {"/access": access, "/access/revoke": revoke}
