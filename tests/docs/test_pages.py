@@ -49,6 +49,8 @@ def test_commands_in_the_manual_use_existing_standard_names() -> None:
             words = line.split()
             command = " ".join(words[: 2 if words[0] in groups else 1])
             command = nested if (nested := " ".join(words[:3])) in options else command
+            if command not in options and options.get(words[0]):  # a group that is also a command: corgi backup FOLDER
+                command = words[0]
             flags = {word for word in words if word.startswith("--")} - {"--cluster", "--output", "--help"}
             if command not in options or flags - options[command]:
                 wrong.append(f"{page.name}: corgi {line}")

@@ -6,6 +6,7 @@ of ours. Checksums keep most mutations from ever reaching what lies behind them,
 
 from __future__ import annotations
 
+import hashlib
 import os
 import tempfile
 from array import array
@@ -18,6 +19,7 @@ from typing import Any
 import crc32c
 import login_target
 
+from corgi.backup import layout
 from corgi.base.batch import CRC_FROM, check_batch
 from corgi.base.command import (
     VALUE_HEADER_BYTES,
@@ -460,6 +462,24 @@ def identify(data: bytes) -> None:
         Folder.open(path, NodeId(1)).close()
 
 
+def manifests() -> list[bytes]:
+    part = layout.GroupBackup(GroupId(0), Slot(5), layout.Stored.of(layout.object_name(0, 1, ".snapshot"), b"x"), ())
+    return [layout.encode_manifest(layout.Manifest(1, 1, "00" * 16, 1, 0, 3, 1, 1, (part,)))]
+
+
+def read_manifest(data: bytes) -> None:
+    assert layout.decode_manifest("manifest", data).id
+
+
+def pack_indexes() -> list[bytes]:
+    pack = layout.Stored.of(layout.object_name(0, 1, "-0.pack"), b"abc")
+    return [layout.encode_index(layout.PackIndex(pack, [Slot(2), Slot(3)], [1, 2]))[32:]]
+
+
+def read_pack_index(data: bytes) -> None:
+    list(layout.decode_index("index", hashlib.sha256(data).digest() + data).values(b"abc"))
+
+
 TARGETS = {
     target.name: target
     for target in (
@@ -488,6 +508,8 @@ TARGETS = {
         Target("url", lambda: [tls_target.URL], tls_target.parse_url, ("invalid-argument",)),
         Target("invitation", lambda: [tls_target.INVITATION], parse_invitation, ("invalid-argument",)),
         Target("tls-handshake", tls_target.client_hellos, tls_target.accept, ()),
+        Target("backup-manifest", manifests, read_manifest, ("backup-damaged", "unsupported-version")),
+        Target("backup-index", pack_indexes, read_pack_index, ("backup-damaged",)),
         Target("spool", spools, drain, ()),
         Target(
             "http_body",

@@ -95,6 +95,7 @@ class Cut:
             if not future.done():
                 future.set_result((answer, bytes(payload)))
 
+        link = None
         for _ in range(LINK_POLLS):
             if (link := shell.core.routing.links.get(part.node)) is not None:
                 break

@@ -511,6 +511,8 @@ class Node(NodeContext):
             self.repairs.tick(now)
             self.replay.tick(now)
         self.requests.advance(now)
+        if self.backups.busy:
+            self.backups.expire(now)
         self.maintenance.advance(now)
         self.scrubber.advance(now)
 

@@ -173,6 +173,7 @@ def restore(
     /,
     *,
     config: Path | None = None,
+    if_empty: Annotated[bool, Parameter(negative=())] = False,
     backup_id: BackupId = None,
     endpoint: Endpoint = "",
     output: OutputOption = "table",
@@ -189,12 +190,18 @@ def restore(
     ----------
     config
         The node's configuration, with a new cluster_id. CORGI_* variables apply as for corgi server.
+    if_empty
+        Do nothing if the data folder already holds a node. For a command that runs at every start.
     """
     from corgi.backup.restore import restore as restore_folder
     from corgi.base.ids import NodeId
+    from corgi.runtime.folder import IDENTITY
     from corgi.server.config import load
 
     settings, _ = load(config, os.environ)
+    if if_empty and Path(settings.data, IDENTITY).exists():
+        say(f"{settings.data} already holds a node; nothing was restored")
+        return Exit.OK
     founders = [NodeId(member.node) for member in settings.everyone]
     archive = _archive(location, endpoint)
     manifest = archive.select(backup_id)

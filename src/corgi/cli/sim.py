@@ -44,6 +44,7 @@ def sim(
     queue_features: str = "",
     shrink: bool | None = None,
     background: bool | None = None,
+    backups: Annotated[bool, Parameter(negative=())] = False,
     short: Annotated[bool, Parameter(negative=())] = False,
     mutant: str = "",
     trace: Annotated[bool, Parameter(negative=())] = False,
@@ -109,6 +110,8 @@ def sim(
         Shrink capacity limits, so that short runs reach them. Default: chosen by the seed.
     background
         --no-background omits the clients of plain topics, which makes runs of one workload faster.
+    backups
+        Take cuts for backups throughout the run, and check them.
     short
         Inject faults for 8 virtual seconds instead of 24.
     mutant
@@ -125,6 +128,7 @@ def sim(
     population = {"groups": groups, "transactions": transactions, "years": years, "classic": classic, "queues": queues}
     population |= {"sets": sets, "available": available, "shrink": shrink, "background": background}
     asked: dict[str, Any] = {"nodes": nodes, "rough": rough, **population, "short": short or None}
+    asked["backups"] = backups or None
     asked["queue_features"] = _queue_features(queue_features)
     task = _task(faults, asked, mutant, trace=trace)
     _check(count, first, jobs)

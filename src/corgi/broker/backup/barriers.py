@@ -114,7 +114,7 @@ class CutBarriers:
         )
         return group.replica.proposer.propose(encode_value(self._ctx.wall_ms(), [command]))
 
-    def advance(self, now: float) -> None:
+    def report(self) -> None:
         """Report the barriers that were applied or lost."""
         for number, pending in list(self.pending.items()):
             group = self._ctx.groups[number]
@@ -122,8 +122,14 @@ class CutBarriers:
             if not pending.answered and group.machine.applied >= pending.slot + ending:
                 chosen = state.sealed == pending.cut if ending else state.began(pending.cut, pending.slot)
                 self._answer(group, pending, chosen=chosen)
-            elif group.replica.tenure is not pending.tenure or now > pending.until + FORGET_S:
+            elif group.replica.tenure is not pending.tenure:
                 self._answer(group, pending, chosen=False)
+
+    def expire(self, now: float) -> None:
+        """Give up the cuts that have stalled."""
+        for number, pending in list(self.pending.items()):
+            if now > pending.until + FORGET_S:
+                self._answer(self._ctx.groups[number], pending, chosen=False)
 
     def _answer(self, group: Group, pending: _Pending, *, chosen: bool) -> None:
         pending.answered = True

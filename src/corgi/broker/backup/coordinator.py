@@ -77,7 +77,7 @@ class CutCoordinator:
     def advance(self, now: float) -> None:
         """Start the attempts that are due, and end those that have timed out."""
         for request in list(self.requests):
-            if request.cut and now >= request.due:
+            if request.cut and now >= min(request.due, request.deadline):
                 self._retry(request, _too_slow(request, min(request.awaited)))
             if request.cut:
                 continue

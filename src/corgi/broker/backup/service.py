@@ -1,7 +1,7 @@
 """The service that handles backup requests, and connects the coordinator, the leaders and the exports of a cut.
 
-It has no timer of its own. While it is ``busy``, the node calls ``proceed`` in every event loop iteration, and the
-heartbeats make those frequent enough.
+It costs nothing while idle: the node calls ``proceed`` and ``expire`` only while it is ``busy``. It sets no timer,
+because the heartbeats make ``expire`` frequent enough.
 """
 
 from __future__ import annotations
@@ -34,7 +34,6 @@ from corgi.wire.backup_messages import (
     TakeCutReply,
 )
 
-LEASE_CHECK_S = 0.25
 READS_MAX = 64  # concurrent reads, for all clients
 
 
@@ -55,7 +54,6 @@ class Backups(Service):
         self._coordinator = CutCoordinator(ctx, linked, self._send)
         self._local: deque[CutRequest | CutReply] = deque()  # messages from this node to itself
         self._reads = 0
-        self._check_at = 0.0
         self.busy = False
 
     def handlers(self) -> Mapping[type, Handler]:
@@ -86,15 +84,16 @@ class Backups(Service):
 
     def proceed(self) -> None:
         """Take the steps that this iteration's events allow."""
-        now = self._ctx.clock.now()
-        self._barriers.advance(now)
-        self._coordinator.advance(now)
+        self._barriers.report()
         while self._local:
             self.received(self._ctx.options.node, self._local.popleft())
-        if now >= self._check_at:
-            self._check_at = now + LEASE_CHECK_S
-            self._exports.advance(now)
         self.busy = bool(self._barriers.pending or self._coordinator.requests or self._exports.open)
+
+    def expire(self, now: float) -> None:
+        """Start the attempts that are due, and end whatever has timed out."""
+        self._barriers.expire(now)
+        self._coordinator.advance(now)
+        self._exports.advance(now)
 
     # -- requests ------------------------------------------------------------------------------------------------------
 

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import math
+
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.ports import LogRecord
 from corgi.base.replica_sets import ReplicaSet, changed, may_change_set
@@ -13,11 +15,12 @@ from corgi.sim.checks.findings import Findings, Focus, focus_of, show
 class Ballots:
     """The votes of one slot: the value and the voters of each ballot."""
 
-    __slots__ = ("by_ballot", "chosen", "value")
+    __slots__ = ("by_ballot", "chosen", "chosen_as", "value")
 
     def __init__(self) -> None:
         self.by_ballot: dict[Ballot, tuple[bytes, set[NodeId]]] = {}
         self.chosen = Ballot(0)  # the lowest ballot known to have chosen the value
+        self.chosen_as = math.inf  # the position of the slot in the order in which all slots were chosen
         self.value = b""
 
 
@@ -119,6 +122,7 @@ class Votes:
     def _choose(self, key: tuple[GroupId, Slot], ballots: Ballots, ballot: Ballot, value: bytes) -> None:
         if not ballots.chosen:
             self.chosen_slots += 1
+            ballots.chosen_as = self.chosen_slots
             ballots.value = value
             ballots.chosen = ballot
             if may_change_set(value):

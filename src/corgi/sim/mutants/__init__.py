@@ -1,5 +1,6 @@
 """Mutants: deliberate bugs, each against one rule, that the simulator must detect within a given number of seeds."""
 
+from corgi.sim.mutants.backups import BACKUP_MUTANTS
 from corgi.sim.mutants.classic import CLASSIC_MUTANTS
 from corgi.sim.mutants.cleanup import CLEANUP_MUTANTS
 from corgi.sim.mutants.clocks import TIME_MUTANTS
@@ -33,4 +34,5 @@ MUTANTS: dict[str, Mutant] = {
     **ONCE_MUTANTS,
     **CLEANUP_MUTANTS,
     **SPOOL_MUTANTS,
+    **BACKUP_MUTANTS,
 }

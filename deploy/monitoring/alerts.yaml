@@ -1,0 +1,116 @@
+# Prometheus alert rules. They expect the nodes in a scrape job named "corgi".
+groups:
+  - name: corgi
+    rules:
+      - alert: CorgiNodeDown
+        expr: up{job="corgi"} == 0
+        for: 2m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The node does not answer scrapes."
+          description: "Run corgi status, and start the node."
+      - alert: CorgiGroupWithoutLeader
+        expr: max by (job, group) (corgi_group_leading) == 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Paxos group {{ $labels.group }} has no leader, so its writes fail."
+          description: "Start a majority of its nodes; see corgi status."
+      - alert: CorgiDiskFull
+        expr: corgi_log_full == 1
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The node has no disk space for its log."
+          description: "Shorten retention, delete topics, or add disk space."
+      - alert: CorgiDataLost
+        expr: corgi_values_lost > 0
+        for: 0m
+        labels:
+          severity: critical
+        annotations:
+          summary: "Stored messages are corrupt on every replica."
+          description: "Run corgi status for the lost offsets."
+      - alert: CorgiSpoolFull
+        expr: corgi_spool_full > 0
+        for: 1m
+        labels:
+          severity: critical
+        annotations:
+          summary: "The node has no majority, and its spool is full."
+          description: "Start the other nodes."
+      - alert: CorgiNodeNotVoting
+        expr: corgi_voting == 0
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node does not vote, so the cluster tolerates one failure less."
+          description: "Check its recovery with corgi status."
+      - alert: CorgiPeerUnreachable
+        expr: corgi_peer_connected == 0
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node cannot reach node {{ $labels.peer }}."
+          description: "Check that node, the network and the certificates."
+      - alert: CorgiUnderReplicated
+        expr: corgi_groups_under_replicated > 0
+        for: 15m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Paxos groups have fewer replicas than they should."
+          description: "See corgi cluster plan."
+      - alert: CorgiLeadersUnstable
+        expr: increase(corgi_group_leadership_changes_total[10m]) > 5
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Paxos group {{ $labels.group }} keeps changing its leader."
+          description: "Check CPU and disk latency, or raise suspicion_ms."
+      - alert: CorgiSlowDisk
+        expr: corgi_log_sync_seconds{quantile="0.99"} > 0.1
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Disk syncs take over 100 ms."
+          description: "Give the node a faster disk of its own."
+      - alert: CorgiClockSkew
+        expr: abs(corgi_peer_clock_offset_seconds) > 2
+        for: 5m
+        labels:
+          severity: warning
+        annotations:
+          summary: "The clock differs from that of node {{ $labels.peer }}."
+          description: "Synchronize the clocks."
+      - alert: CorgiConsumerBehind
+        expr: max by (job, group, topic) (corgi_consumer_behind_seconds) > 600
+        for: 10m
+        labels:
+          severity: warning
+        annotations:
+          summary: "Consumer group {{ $labels.group }} is over ten minutes behind in {{ $labels.topic }}."
+          description: "See corgi group describe."
+      - alert: CorgiCertificateExpiring
+        expr: corgi_tls_certificate_valid_seconds < 30 * 86400
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "The node's certificate expires within 30 days."
+          description: "Run corgi cluster tls renew."
+      - alert: CorgiPausedAfterRestore
+        expr: corgi_restore_paused_groups > 0
+        for: 1h
+        labels:
+          severity: warning
+        annotations:
+          summary: "Retention and timers are still paused after a restore."
+          description: "Run corgi backup resume."

@@ -1,0 +1,15 @@
+"""Cuts for backups in the simulator, under all faults."""
+
+from __future__ import annotations
+
+import pytest
+
+from corgi.sim.run import Options, run_seed
+
+
+@pytest.mark.parametrize(("seed", "sets"), [(1, False), (3, False), (6, True)])
+def test_cuts_are_consistent_and_complete_under_faults(seed: int, sets: bool) -> None:
+    options = Options(backups=True, transactions=True, sets=sets, queues=False, groups=False, classic=False, short=True)
+    result = run_seed(seed, options)
+    assert result.violations == []
+    assert result.coverage["backup_groups_read"] > 0
