@@ -28,6 +28,7 @@ DEPLOY = Path(__file__).parents[2] / "deploy"
 CHART = DEPLOY / "helm" / "corgi"
 CORGI = (sys.executable, "-m", "corgi")
 CLUSTER_ID = "c0" * 16
+PASSWORD = "a password for the test"
 
 
 def tool(name: str, *arguments: object, stdin: str = "", **environment: str) -> str:
@@ -52,6 +53,17 @@ def environment_of(container: dict[str, Any], folder: Path, ports: Sequence[int]
     text = re.sub(r"(corgi-1\.corgi\.default\.svc\.cluster\.local|0\.0\.0\.0):7450", f"127.0.0.1:{ports[0]}", text)
     text = text.replace("0.0.0.0:9450", f"127.0.0.1:{ports[1]}").replace("$(CORGI_NODE)", "1")
     return dict(json.loads(text.replace("/var/lib/corgi", str(folder)).replace("/etc/corgi", str(folder))))
+
+
+def initialized(folder: Path, port: int) -> str:
+    """Create the files of a secure single-node cluster, and return its id."""
+    words = ("cluster", "init", f"--nodes=127.0.0.1:{port}", f"--dir={folder}", "--kafka-port=0", "--output=json")
+    return str(json.loads(tool(*CORGI, *words))["cluster"])
+
+
+def compose_services() -> dict[str, Any]:
+    text = tool("docker-compose", "-f", DEPLOY / "compose.yaml", "config", "--format", "json", OWNER="1000")
+    return dict(json.loads(text)["services"])
 
 
 def free_ports() -> Sequence[int]:
@@ -107,7 +119,7 @@ def test_the_chart_is_valid_and_secure_by_default() -> None:
         rendered(settings[0])
 
 
-def test_a_pod_serves_its_probes_and_every_monitored_metric_and_is_restored(tmp_path: Path) -> None:
+def test_a_pod_serves_its_probes_and_every_monitored_metric(tmp_path: Path) -> None:
     async def use(address: str) -> None:
         async with corgi.connect(address) as mq:
             await mq.topics.create("orders")
@@ -123,19 +135,11 @@ def test_a_pod_serves_its_probes_and_every_monitored_metric_and_is_restored(tmp_
         for probe in ("startupProbe", "livenessProbe", "readinessProbe"):
             get(f"http://127.0.0.1:{ports[1]}{container[probe]['httpGet']['path']}")
         scraped = set(re.findall(r"^corgi_\w+", get(f"http://127.0.0.1:{ports[1]}/metrics"), re.MULTILINE))
-        backup = tool(*CORGI, "backup", tmp_path / "store", "--max-pause=2000", f"--cluster=127.0.0.1:{ports[0]}")
     named = set(re.findall(r"corgi_\w+", "".join(path.read_text() for path in (DEPLOY / "monitoring").iterdir())))
     needs_peers_or_tls = {
         f"corgi_{name}" for part in SECTIONS.values() for name in part if name[:4] in ("peer", "tls_")
     }
     assert named - scraped <= needs_peers_or_tls
-    restore = (f"restore.location={tmp_path / 'store'}", f"restore.id={backup.strip()}", f"clusterId={'d1' * 16}")
-    pod = rendered(*plain, *restore)["StatefulSet"]["spec"]["template"]["spec"]
-    [first], [second] = pod["initContainers"], pod["containers"]
-    for _ in range(2):  # it runs at every start of the pod
-        tool(*CORGI, *first["args"], **environment_of(first, tmp_path / "new", ports))
-    with running(second["args"], environment_of(second, tmp_path / "new", ports)):
-        assert "orders" in tool(*CORGI, "topic", "list", f"--cluster=127.0.0.1:{ports[0]}")
 
 
 def test_the_alerts_and_the_dashboard_are_valid_promql(tmp_path: Path) -> None:
@@ -146,7 +150,49 @@ def test_the_alerts_and_the_dashboard_are_valid_promql(tmp_path: Path) -> None:
 
 
 def test_the_compose_file_is_valid() -> None:
-    text = tool("docker-compose", "-f", DEPLOY / "compose.yaml", "config", "--format", "json", OWNER="1000")
-    services = json.loads(text)["services"]
+    services = compose_services()
     assert sorted(services) == ["corgi-1", "corgi-2", "corgi-3"]
     assert len({volume["source"] for service in services.values() for volume in service["volumes"]}) == 6
+
+
+def test_a_secure_compose_node_is_backed_up_and_restored_into_a_secure_pod(tmp_path: Path) -> None:
+    async def add_user() -> None:
+        async with corgi.connect(profile=str(old / "admin")) as mq:
+            await mq.topics.create("orders")
+            await mq.users.add("billing", password=PASSWORD, publish=["orders"], monitor=True)
+            await mq.publish("orders", b"first")
+
+    async def publish_as_user() -> int:
+        tls = corgi.TLS(ca=str(new / "admin" / "ca.crt"))
+        async with corgi.connect(address, tls=tls, user="billing", password=PASSWORD) as mq:
+            return (await mq.publish("orders", b"second")).offset
+
+    ports, service = free_ports(), compose_services()["corgi-1"]
+    old, new, store, address = tmp_path / "old", tmp_path / "new", tmp_path / "store", f"127.0.0.1:{ports[0]}"
+    initialized(old, ports[0])
+    container = {"env": [{"name": name, "value": value} for name, value in service["environment"].items()]}
+    environment = environment_of(container, old, ports) | {"CORGI_METRICS_LISTEN": f"127.0.0.1:{ports[1]}"}
+    with running([word.replace("/etc/corgi", str(old / "127.0.0.1")) for word in service["command"]], environment):
+        asyncio.run(add_user())
+        tool(sys.executable, *service["healthcheck"]["test"][2:], no_proxy="*", **environment)
+        login = (
+            f"--cluster={address}",
+            f"--tls-ca={old / 'admin' / 'ca.crt'}",
+            "--user=billing",
+            f"--password={PASSWORD}",
+        )
+        with pytest.raises(AssertionError, match="permission-denied"):
+            tool(*CORGI, "backup", store, *login)
+        backup = tool(*CORGI, "backup", store, "--max-pause=2000", f"--profile={old / 'admin'}").strip()
+    settings = ("nodes=1", f"clusterId={initialized(new, ports[0])}", "tls.secretName=tls")
+    pod = rendered(*settings, f"restore.location={store}", f"restore.id={backup}")["StatefulSet"]["spec"]["template"]
+    [restore], [node], secret = pod["spec"]["initContainers"], pod["spec"]["containers"], new / "127.0.0.1"
+    for suffix in ("crt", "key"):
+        (secret / f"node.{suffix}").rename(secret / f"node-1.{suffix}")
+    for _ in range(2):  # it runs at every start of the pod
+        tool(*CORGI, *restore["args"], **environment_of(restore, secret, ports))
+    with running(node["args"], environment_of(node, secret, ports)):
+        assert asyncio.run(publish_as_user()) == 1
+        probe = node["readinessProbe"]["httpGet"]
+        context = ssl.create_default_context(cafile=secret / "ca.crt")
+        get(f"{probe['scheme'].lower()}://127.0.0.1:{ports[1]}{probe['path']}", context)

@@ -58,6 +58,7 @@ async def test_log_in_be_denied_and_log_out() -> None:
         corgi.connect(broker.servers, user="admin", password="admin-secret") as mq,
         gateway_for(broker.servers) as (running, _),
     ):
+
         async def log_in(user: str, password: str) -> None:
             await page.get_by_label("User").fill(user)
             await page.get_by_label("Password").fill(password)

@@ -230,7 +230,7 @@ def restore(
 
 @app.command(help_epilogue="")
 def resume(*, cluster: ClusterOption = None, output: OutputOption = "table") -> int:
-    """Resume retention, compaction, queue limits and timers, which are paused after a restore.
+    """Resume retention, compaction, queue limits, timers and schedules, which are paused after a restore.
 
     Messages that are past their retention are then deleted, and overdue timers fire.
 
