@@ -86,6 +86,8 @@ LONG = (
     "test_shutdown",
     "test_repair",
     "test_gateway_guard",
+    "test_gateway_access",
+    "test_web_inbox",
     "test_gateway_process",
     "test_http_api",
 )

@@ -27,7 +27,6 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.fetching import FetchTarget, fetch
 from corgi.client.shell import Shell
 from corgi.client.topics import ask_for, route_of
-from corgi.gateway.problems import status_of
 from corgi.wire.queue_bounds import REASON_MAX
 from corgi.wire.queue_messages import SettleMessages, SettleMessagesReply
 
@@ -123,7 +122,7 @@ async def _give_up(shell: Shell, route: TopicRoute, verdict: Verdict, slots: asy
         async with slots:
             await _dead_letter(shell, route, verdict)
     except CorgiError as error:
-        if verdict.action == "reject" or status_of(error) != 403:
+        if verdict.action == "reject" or error.code != "permission-denied":
             raise
         return await _send(shell, route, [verdict])  # a queue token cannot write dead letters, so retries continue
     return ()

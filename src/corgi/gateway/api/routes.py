@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from litestar import Router
 
-from corgi.gateway.api import consuming, delays, failures, nodes, publishing, queues, reading, topics
+from corgi.gateway.api import consuming, delays, failures, nodes, publishing, queues, reading, topics, users
 
 SUBJECTS = {
     "Publishing": publishing.HANDLERS,
@@ -15,6 +15,7 @@ SUBJECTS = {
     "Dead letters and traces": failures.HANDLERS,
     "Timers and schedules": delays.HANDLERS,
     "Cluster": nodes.HANDLERS,
+    "Users and tokens": users.HANDLERS,
 }
 
 

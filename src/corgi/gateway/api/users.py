@@ -1,0 +1,216 @@
+"""Administration of users and tokens."""
+
+from __future__ import annotations
+
+from typing import Annotated, Any
+
+import msgspec
+from litestar import delete, get, post, put
+from litestar.params import JSONBody, PathParameter, QueryParameter
+
+from corgi.client.users import Denial, TokenInfo, UserInfo
+from corgi.gateway.api.common import After, Client, Duration, Limit, Name, Page, bytes_of, page_of, seconds_of
+from corgi.gateway.messages import text_or_base64
+
+UserPath = Annotated[str, PathParameter(description="The user's name.", max_length=249)]
+
+
+class Roles(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+    """Roles of a user. A pattern is a name, or a prefix followed by `*`.
+
+    Attributes:
+        admin: May do everything.
+        monitor: May describe everything.
+        publish: Patterns of the topics that it may publish to.
+        consume: Patterns of the topics that it may consume.
+        groups: Patterns of the consumer groups that it may use.
+    """
+
+    admin: bool = False
+    monitor: bool = False
+    publish: list[Name] = []
+    consume: list[Name] = []
+    groups: list[Name] = []
+
+
+class NewUser(Roles, kw_only=True):
+    """A user to add.
+
+    Attributes:
+        name: Its name.
+        password: Its password. Without one, it needs a token.
+    """
+
+    name: Name
+    password: str | None = None
+
+
+class NewPassword(msgspec.Struct, forbid_unknown_fields=True):
+    """A password change.
+
+    Attributes:
+        password: The new password.
+    """
+
+    password: str
+
+
+class NewToken(msgspec.Struct, forbid_unknown_fields=True):
+    """A token to create. With a topic and a key, it may only consume that queue.
+
+    Attributes:
+        user: Its owner. By default, the caller.
+        expires: Its lifetime.
+        topic: The queue's topic.
+        key: The queue's key, as text.
+        key_base64: The queue's key in Base64, if it is not text.
+        group: The only consumer group that it may use.
+        description: A note for lists.
+    """
+
+    user: Name | None = None
+    expires: Duration = "30d"
+    topic: Name | None = None
+    key: str | None = None
+    key_base64: str | None = None
+    group: Name | None = None
+    description: str = ""
+
+
+class IssuedToken(msgspec.Struct, omit_defaults=True):
+    """A token.
+
+    Attributes:
+        id: Identifies it in lists and for revocation.
+        user: Its owner.
+        expires_ms: When it expires, in milliseconds since 1970.
+        description: Its note.
+        topic: The topic of the only queue that it may consume.
+        group: The only consumer group that it may use.
+        key: The queue's key, if that is text.
+        key_base64: The queue's key, if not.
+        secret: The value for the `Authorization` header. It is returned only when the token is created.
+    """
+
+    id: str
+    user: str
+    expires_ms: int
+    description: str
+    topic: str | None = None
+    group: str | None = None
+    key: str | None = None
+    key_base64: str | None = None
+    secret: str | None = None
+
+
+class Login(msgspec.Struct):
+    """The caller's identity.
+
+    Attributes:
+        user: The user, or `ANONYMOUS`.
+        method: How it logged in.
+        roles: Its roles.
+    """
+
+    user: str
+    method: str
+    roles: list[str]
+
+
+@get("/whoami")
+async def whoami(mq: Client) -> Login:
+    """Identify the caller"""
+    identity = await mq.whoami()
+    return Login(identity.user, identity.method, list(identity.roles))
+
+
+@get("/users")
+async def list_users(mq: Client, after: After = None, limit: Limit = 100) -> Page[UserInfo]:
+    """List users"""
+    return page_of(await mq.users.list(), lambda user: user.name, after, limit)
+
+
+@post("/users")
+async def add_user(mq: Client, data: JSONBody[NewUser]) -> UserInfo:
+    """Add a user"""
+    return await mq.users.add(data.name, password=data.password, **_roles(data))
+
+
+@delete("/users/{user:str}")
+async def remove_user(mq: Client, user: UserPath) -> None:
+    """Remove a user and its tokens"""
+    await mq.users.remove(user)
+
+
+@post("/users/{user:str}/grant", status_code=200)
+async def grant_roles(mq: Client, user: UserPath, data: JSONBody[Roles]) -> UserInfo:
+    """Grant roles"""
+    return await mq.users.grant(user, **_roles(data))
+
+
+@post("/users/{user:str}/revoke", status_code=200)
+async def revoke_roles(mq: Client, user: UserPath, data: JSONBody[Roles]) -> UserInfo:
+    """Revoke roles"""
+    return await mq.users.revoke(user, **_roles(data))
+
+
+@put("/users/{user:str}/password", status_code=204)
+async def set_password(mq: Client, user: UserPath, data: JSONBody[NewPassword]) -> None:
+    """Change a password"""
+    await mq.users.set_password(user, data.password)
+
+
+@get("/denials")
+async def list_denials(mq: Client, limit: Limit = 100) -> list[Denial]:
+    """List recent denials and failed logins"""
+    return await mq.users.denials(limit)
+
+
+@get("/tokens")
+async def list_tokens(
+    mq: Client,
+    user: Annotated[str | None, QueryParameter(description="Only this user's tokens.", max_length=249)] = None,
+    after: After = None,
+    limit: Limit = 100,
+) -> Page[IssuedToken]:
+    """List tokens"""
+    return page_of(map(_issued, await mq.tokens.list(user)), lambda token: token.id, after, limit)
+
+
+@post("/tokens", response_headers={"cache-control": "no-store"})
+async def create_token(mq: Client, data: JSONBody[NewToken]) -> IssuedToken:
+    """Create a token"""
+    token = await mq.tokens.create(
+        data.user,
+        expires=seconds_of(data.expires, "expires"),
+        topic=data.topic,
+        key=bytes_of(data.key, data.key_base64, "key"),
+        group=data.group,
+        description=data.description,
+    )
+    return _issued(token, token.secret)
+
+
+@delete("/tokens/{token:str}")
+async def revoke_token(
+    mq: Client, token: Annotated[str, PathParameter(description="The token's ID.", max_length=249)]
+) -> None:
+    """Revoke a token, and end its streams"""
+    await mq.tokens.revoke(token)
+
+
+def _roles(roles: Roles) -> dict[str, Any]:
+    return {name: getattr(roles, name) for name in Roles.__struct_fields__}
+
+
+def _issued(token: TokenInfo, secret: str | None = None) -> IssuedToken:
+    text, encoded = text_or_base64(token.key)
+    return IssuedToken(
+        token.id, token.user, token.expires_ms, token.description, token.topic, token.group, text, encoded, secret
+    )
+
+
+HANDLERS = (
+    whoami, list_users, add_user, remove_user, grant_roles, revoke_roles, set_password, list_denials,
+    list_tokens, create_token, revoke_token,
+)  # fmt: skip
