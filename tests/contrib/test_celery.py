@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 import signal
 import subprocess
@@ -19,6 +20,7 @@ from celery.exceptions import NotRegistered, TaskRevokedError, WorkerLostError
 
 import corgi
 from corgi.contrib import jobs
+from corgi.testing.embedded import Broker
 
 WAIT_S = 60
 
@@ -193,3 +195,27 @@ def test_bindings_are_shared_between_processes(idle: Celery) -> None:
 
 def test_a_requeued_task_is_marked_as_redelivered(app: Celery) -> None:
     assert app.tasks["requeue"].delay().get(WAIT_S) == "redelivered"
+
+
+async def test_a_user_with_the_documented_roles_runs_tasks_and_keeps_its_password(tmp_path: Path) -> None:
+    def use(url: str) -> None:
+        with celery_tasks.create(url) as own, worker(own, "threads"):
+            add = own.tasks["add"]
+            assert chord([add.s(1, 1).set(countdown=0.1)], own.tasks["echo"].s()).delay().get(WAIT_S) == [2]
+            with pytest.raises(ValueError, match="declined"):
+                own.tasks["fail_late"].delay("declined").get(WAIT_S)
+            add.apply_async((1, 1), countdown=3600).revoke()
+            inspect = own.control.inspect(["one@test"], timeout=WAIT_S)
+            assert len(inspect.scheduled()["one@test"]) == 1
+            assert "hunter2" not in repr([inspect.stats(), inspect.conf(), inspect.report()])
+            assert own.control.purge() == 1
+        jobs.close_clients()
+
+    async with (
+        Broker(tmp_path, admin_password="secret") as broker,
+        corgi.connect(broker.servers, user="admin", password="secret") as admin,
+    ):
+        topics = ["celery.*", "celery-*"]
+        await admin.users.add("shop", password="hunter2", publish=topics, consume=topics, groups="workers")
+        await asyncio.to_thread(use, f"corgi://shop:hunter2@{broker.servers}")
+        assert [letter.header("task") async for letter in admin.replay("celery.celery.dead.workers")] == [b"fail_late"]
