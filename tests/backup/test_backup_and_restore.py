@@ -15,6 +15,7 @@ import corgi
 from corgi.backup.stores import FolderStore
 from corgi.backup.upload import Progress, Upload
 from corgi.base.errors import CorgiError
+from corgi.client.health import check_health
 from corgi.server.local import LocalCluster, LocalOptions
 
 GROUPS = 2
@@ -98,6 +99,7 @@ def test_retention_and_timers_wait_until_they_are_resumed(source: LocalCluster, 
             until = asyncio.get_running_loop().time() + 2.5  # more than two retention intervals
             while asyncio.get_running_loop().time() < until:
                 assert ((await mq.timers.list()).total, await read_all(mq, "old")) == (1, [b"kept"])
+            assert any("corgi backup resume" in warning for warning in (await check_health(mq))["warnings"])
             await asyncio.to_thread(succeeds, "resume", "--cluster", address)
             kept = [b"kept"]
             while kept or (await mq.timers.list()).total:

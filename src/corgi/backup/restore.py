@@ -30,7 +30,7 @@ from corgi.runtime.folder import IDENTITY, LOCK, SNAPSHOTS, WAL, Folder, lock_fo
 from corgi.runtime.segments import NO_SPACE, make_segment, segment_path, write_fully
 from corgi.runtime.snapshots import SUFFIX
 from corgi.state.machine import Machine
-from corgi.state.nodes import GroupPlacement, Nodes, Policy
+from corgi.state.nodes import GroupPlacement, Nodes
 from corgi.state.snapshot import Capture
 
 STAGING = "restoring"  # the subfolder in which the node is built
@@ -88,7 +88,7 @@ def prepare_state(machine: Machine, founders: Sequence[NodeId], added_replicas: 
     machine.replica_set = ReplicaSet(machine.applied, tuple(founders)) if on_some else ReplicaSet()
     old = machine.nodes.view
     further = tuple(GroupPlacement(tuple(founders[: len(place.nodes)])) for place in old.further)
-    machine.nodes.commit(Nodes().view._replace(policy=Policy(old.policy.replicas), further=further))
+    machine.nodes.commit(Nodes().view._replace(further=further))
     machine.backups = machine.backups._replace(paused=True)
 
 

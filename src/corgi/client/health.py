@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import math
 import time
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from typing import TYPE_CHECKING, Any, Protocol
 
 from corgi.base import levels
@@ -72,7 +72,8 @@ def survey(
         "cluster": cluster,
         "healthy": not problems,
         "problems": problems,
-        "warnings": [warning for reply in replies for warning in _queue_warnings(reply) + _tls_warnings(reply)],
+        "warnings": [warning for reply in replies for warning in _queue_warnings(reply) + _tls_warnings(reply)]
+        + _restore_warnings(replies),
         "nodes": reports,
         "groups": groups,
         "moves": msgspec.to_builtins(plan.moves) if plan else [],
@@ -298,6 +299,11 @@ def _without_majority(groups: list[dict[str, Any]], reachable: set[int]) -> list
         f"Paxos group {', '.join(numbers)} has no majority and is unavailable: start {count} of the nodes {away}"
         for (count, away), numbers in needs.items()
     ]
+
+
+def _restore_warnings(replies: Iterable[StatusReply]) -> list[str]:
+    paused = any(reply.counters.get("restore_paused_groups") for reply in replies)
+    return ["retention and timers are paused after a restore: corgi backup resume"] if paused else []
 
 
 def _tls_warnings(reply: StatusReply) -> list[str]:
