@@ -26,8 +26,8 @@ async def cpu_s(mq: corgi.Corgi) -> float:
 
 
 async def main() -> None:
-    async with Broker() as off, Broker(admin_password="secret") as required:  # noqa: S106 - a temporary broker
-        async with corgi.connect(required.servers, user="admin", password="secret") as admin:  # noqa: S106
+    async with Broker() as off, Broker(admin_password="secret") as required:
+        async with corgi.connect(required.servers, user="admin", password="secret") as admin:
             await admin.users.add("app", publish="orders")
             token = await admin.tokens.create("app")
         async with corgi.connect(off.servers) as anonymous, corgi.connect(required.servers, token=token.secret) as app:

@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Any
 
 import pytest
+from confluent_kafka import TopicCollection
 from confluent_kafka import admin as kafka
 
 import corgi
@@ -251,6 +252,36 @@ async def test_kafka_tools_manage_the_same_users(broker: Broker, admin: corgi.Co
     assert (await admin.users.describe("carol")).roles == ()
     await result(client.alter_user_scram_credentials([kafka.UserScramCredentialDeletion("carol", info.mechanism)]))
     assert [one.name for one in await admin.users.list()] == ["admin"]
+
+
+async def test_native_and_kafka_give_the_same_verdicts(broker: Broker, admin: corgi.Corgi, login: Login) -> None:
+    names = ["out", "in", "hidden", "in.dead.app", "in.dead.other"]
+    for name in names:
+        await admin.topics.create(name, partitions=1)
+    mq = await login("app", publish="out", consume="in")
+    client = kafka_admin(broker, "app", "pw")
+    futures = client.describe_topics(TopicCollection(names), include_authorized_operations=True)
+    described = await asyncio.gather(*map(asyncio.wrap_future, futures.values()), return_exceptions=True)
+    operations = (kafka.AclOperation.READ, kafka.AclOperation.WRITE)
+    by_kafka = [[one in getattr(topic, "authorized_operations", ()) for one in operations] for topic in described]
+
+    async def verdicts(name: str) -> list[bool]:
+        read = ask_for(mq._shell, m.Fetch(0, 0, 1, (((await admin.topics.describe(name)).id, 0, 0, 1),)), m.FetchReply)
+        results = await asyncio.gather(read, mq.publish(name, b"x"), return_exceptions=True)
+        return [not isinstance(one, CorgiError) for one in results]
+
+    expected = [[False, True], [True, False], [False, False], [True, True], [False, False]]
+    assert [await verdicts(name) for name in names] == by_kafka == expected
+
+
+async def test_a_monitor_describes_but_reads_nothing(admin: corgi.Corgi, login: Login) -> None:
+    await admin.topics.create("orders", partitions=1)
+    await admin.publish("orders", b"x")
+    mq = await login("watcher", monitor=True)
+    assert [(one.name, await mq.topics.offsets(one.name)) for one in await mq.topics.list()] == [("orders", {0: 1})]
+    assert len(await mq.status()) == 1
+    for call in (anext(mq.replay("orders")), mq.trace("orders"), anext(mq.events()), mq.users.add("x")):
+        assert (await refusal(call)).code == "permission-denied"
 
 
 async def test_quotas_limit_connections_and_bytes(broker: Broker, admin: corgi.Corgi, login: Login) -> None:

@@ -7,6 +7,7 @@ from typing import TYPE_CHECKING, Annotated, Any
 
 from cyclopts import App, Parameter
 
+from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
 from corgi.cli.output import OutputOption, print_json, print_table
@@ -98,14 +99,22 @@ def describe(group: str, /, *, cluster: ClusterOption = None, output: OutputOpti
         The consumer group.
     """
 
-    async def work() -> tuple[GroupDescription, Lateness]:
+    async def work() -> tuple[GroupDescription, Lateness | None]:
         async with connected(cluster) as mq:
             described = await mq.groups.describe(group)
-            return described, await mq.lateness(described)
+            try:
+                return described, await mq.lateness(described)
+            except CorgiError as error:
+                if error.code != "permission-denied":
+                    raise
+                return described, None  # the lag in seconds comes from reading messages
 
     found, late = run(work())
     if output == "json":
-        times = {"behind_s": round(late.behind_s, 3), "ready_in_s": late.ready_in_s and round(late.ready_in_s, 1)}
+        times = {
+            "behind_s": None if late is None else round(late.behind_s, 3),
+            "ready_in_s": None if late is None else late.ready_in_s and round(late.ready_in_s, 1),
+        }
         print_json({**document(found), **times})
         return Exit.OK
     kind = "" if found.kind == "native" else f"{found.kind}, "
@@ -233,8 +242,8 @@ def document(group: GroupDescription) -> dict[str, Any]:
     return {"group": name, "lag": group.lag, **found}
 
 
-def _late(late: Lateness) -> str:
-    if not late.behind_s:
+def _late(late: Lateness | None) -> str:
+    if late is None or not late.behind_s:
         return ""
     ready = "not catching up" if late.ready_in_s is None else f"caught up in {format_duration(late.ready_in_s)}"
     return f", {format_duration(late.behind_s)} behind, {ready}"

@@ -23,7 +23,6 @@ from corgi.auth.credentials import (
     Derivation,
     credential_of,
 )
-from corgi.auth.security import check_user_name
 from corgi.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX, SECRET_BYTES, digest_of, token_text
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, endpoint_of, run
@@ -369,6 +368,8 @@ def recover(name: str, /, *, data: Path, cluster: ClusterOption = None, output: 
     """
     import secrets
 
+    from corgi.auth.security import check_user_name
+
     check_user_name(name)
     token, password = token_text(secrets.token_bytes(SECRET_BYTES), RECOVERY_PREFIX), _new_password(ask=False)
     proof = data / RECOVERY_FILE
@@ -434,6 +435,8 @@ def entry(
     superuser
         Exempt the user from ACLs.
     """
+    from corgi.auth.security import check_user_name
+
     check_user_name(name)
     if not ITERATIONS_MIN <= iterations <= ITERATIONS_MAX:
         message = f"--iterations {iterations}: expected {ITERATIONS_MIN} to {ITERATIONS_MAX}"

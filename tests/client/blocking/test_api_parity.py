@@ -8,8 +8,9 @@ from typing import Any, Unpack, get_args, get_origin, get_overloads
 import pytest
 
 import corgi
-from corgi.client import groups, nodes, queues, timers, topics
+from corgi.client import groups, nodes, queues, timers, topics, users
 from corgi.client.blocking import consuming, views
+from corgi.client.blocking import users as blocking_users
 from corgi.client.consume.group_subscription import Batch
 
 PAIRS = [
@@ -25,6 +26,8 @@ PAIRS = [
     (groups.Groups, views.Groups),
     (queues.Queues, views.Queues),
     (nodes.Nodes, views.Nodes),
+    (users.Users, blocking_users.Users),
+    (users.Tokens, blocking_users.Tokens),
     (timers.Timers, views.Timers),
     (timers.Timer, views.Timer),
 ]

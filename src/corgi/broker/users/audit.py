@@ -7,6 +7,7 @@ from typing import Any
 
 import msgspec
 
+from corgi.auth.access import Rule
 from corgi.auth.policy import rule_of
 from corgi.auth.roles import describe
 from corgi.base.directory import UNCHANGED, Edit, mechanism_of
@@ -43,10 +44,12 @@ def entry_of(edit: Edit) -> Entry:
         scope = f", one queue of {token.topic}" if token.topic else ""
         detail = f"user {token.user}, until {token.expires_ms}{scope}" if edit.action == "create-token" else ""
         return edit.action, token.id.hex(), detail
-    if edit.rules:
-        users = list(dict.fromkeys(rule.user for rule in edit.rules))
-        roles = describe(users[0], [rule_of(rule) for rule in edit.rules[:100]])
-        return edit.action, users[0], ", ".join(roles)
+    if edit.action in ("grant", "revoke"):
+        by_user: dict[str, list[Rule]] = {}
+        for record in edit.rules:
+            by_user.setdefault(record.user, []).append(rule_of(record))
+        detail = "; ".join([", ".join(describe(user, rules)) for user, rules in by_user.items()])
+        return edit.action, "; ".join(by_user)[:DETAIL_CHARACTERS_MAX], detail
     settings = {
         "credentials": " ".join(map(mechanism_of, edit.credentials)) or None,
         "admin": edit.admin,
