@@ -35,7 +35,7 @@ def test_links_from_outside_the_site_lead_to_a_page_and_heading(name: str) -> No
     links = re.findall(r"\]\(([\w./-]+)(?:#([\w-]+))?\)", (ROOT / name).read_text(encoding="utf-8"))
     assert links
     for path, anchor in links:
-        headings = re.findall(r"^#+ (.*)", (ROOT / path).read_text(encoding="utf-8"), re.MULTILINE)
+        headings = re.findall(r"^#+ (.*)", (ROOT / path).read_bytes().decode(errors="replace"), re.MULTILINE)
         assert not anchor or anchor in [re.sub(r"[^\w -]", "", text).lower().replace(" ", "-") for text in headings]
 
 
