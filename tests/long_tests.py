@@ -56,6 +56,7 @@ LONG = (
     "test_tls_peers",
     "test_tls_ports",
     "test_handshake_burst",
+    "test_production_guide",
     "test_processes",
     "test_stored_data",
     "test_without_majority",

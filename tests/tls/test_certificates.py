@@ -14,6 +14,7 @@ from tls_world import HOST, make_authority, until
 from corgi.base.errors import CorgiError
 from corgi.cli.main import main
 from corgi.runtime.handshake_queue import HandshakeQueue
+from corgi.runtime.sweep import ITEMS_PER_ITERATION, sweep
 from corgi.server.config import check
 from corgi.server.provisioning import parse_invitation
 from corgi.tls.contexts import dialling_context
@@ -96,3 +97,10 @@ async def test_handshakes_get_a_time_budget_and_peers_go_first() -> None:
     loop.call_soon(lambda: first_iteration.set_result(list(done)))
     assert await first_iteration == [6, 0, 1]
     await until(lambda: len(done) == 7)
+
+
+async def test_a_sweep_of_many_connections_takes_several_iterations() -> None:
+    visited: list[int] = []
+    sweep(range(1000), visited.append)
+    assert len(visited) == ITEMS_PER_ITERATION
+    await until(lambda: visited == list(range(1000)))

@@ -10,6 +10,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.limits import CLIENT_OUTPUT_LOW
 from corgi.runtime.client_limit import ClientLimit
 from corgi.runtime.connection import FrameConnection
+from corgi.runtime.sweep import sweep
 from corgi.runtime.tls import NodeTls
 from corgi.runtime.turn import Turn
 
@@ -139,10 +140,12 @@ class Listening(ABC):
         return self.tls.accept(connection, connection.secured)
 
     def _sweep_connections(self) -> None:
-        now = self._turn.loop.time()
+        def check(connection: FrameConnection) -> None:
+            if connection in self.connections:
+                self.check_connection(connection, self._turn.loop.time())
+
         self._warned = 0
-        for connection in list(self.connections):
-            self.check_connection(connection, now)
+        sweep(list(self.connections), check)
         self._sweep = self._turn.loop.call_later(SWEEP_S, self._sweep_connections)
 
 

@@ -15,6 +15,7 @@ from functools import partial
 from corgi.base.errors import CorgiError
 from corgi.base.limits import CERTIFICATE_WARNING_S
 from corgi.runtime.handshake_queue import HandshakeQueue
+from corgi.runtime.sweep import sweep
 from corgi.tls.contexts import Reloading
 from corgi.tls.identity import Identity
 from corgi.tls.layer import TlsLayer
@@ -127,15 +128,18 @@ class NodeTls:
         if self._warned <= WARNINGS_PER_CHECK:
             logger.warning("connection from %s refused: %s [tls-failed]", layer.host, why)
 
+    def _expire(self, layer: TlsLayer) -> None:
+        now = asyncio.get_running_loop().time()
+        if now - self._accepted_at.get(layer, now) > HANDSHAKE_S and (self.required or layer.started):
+            self._count_failure(layer, f"the TLS handshake did not end within {HANDSHAKE_S:.0f} s")
+            layer.abort()
+
     def _check(self) -> None:
         assert self._files is not None
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(CHECK_S, self._check)
         self._warned = 0
-        for layer, since in list(self._accepted_at.items()):
-            if loop.time() - since > HANDSHAKE_S and (self.required or layer.started):
-                self._count_failure(layer, f"the TLS handshake did not end within {HANDSHAKE_S:.0f} s")
-                layer.abort()
+        sweep(list(self._accepted_at), self._expire)
         if self._files.refresh():
             if self.rejected:
                 logger.error("%s; the previous certificates stay in use", self.rejected)

@@ -1,0 +1,115 @@
+"""Runs the code blocks of the production guide, with each machine in its own network namespace.
+
+Host names become addresses. ``ssh``, ``systemctl`` and ``chown`` are scripts that act on a folder per machine, so
+systemd itself is not tested here.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import secrets
+import shutil
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+
+GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "operations" / "production.md"
+HOSTS = {f"{name}.example": f"192.0.2.{number}" for number, name in enumerate("abcd", 1)}
+WORKSTATION = "192.0.2.9"
+SCRIPTS = {
+    "corgi": f'exec {sys.executable} -m corgi "$@"',
+    "chown": "",
+    "ssh": """
+        host=${1#root@}; export HOME=$WORLD/$host; mkdir -p $HOME; cd $HOME; unset CORGI_PROFILE
+        export CORGI_DATA=$HOME/data
+        command=${2//\\/etc\\/corgi/$HOME/etc}
+        exec nsenter --net=/run/netns/$PREFIX-$host bash -ec "${command//\\/opt\\/corgi\\/bin\\//}"
+    """,
+    "systemctl": """
+        arguments=$(sed -n "s|^ExecStart=/opt/corgi/bin/corgi ||p" $3 | sed "s|/etc/corgi|$HOME/etc|")
+        mkfifo ready; corgi $arguments --output json < /dev/null > ready 2>> log & echo $! > pid
+        read -r line < ready || { cat log >&2; exit 1; }
+    """,
+}
+LOSE_A_MACHINE = f"kill -9 $(cat $WORLD/{HOSTS['c.example']}/pid); rm -r $WORLD/{HOSTS['c.example']}"
+VERIFY = """
+python - <<'END'
+import asyncio, corgi
+async def main():
+    async with asyncio.timeout(60), corgi.connect() as mq:
+        while [(node.node, node.coming) for node in await mq.nodes.list()] != [(1, 0), (2, 0), (4, 0)]:
+            await mq.status()
+        async with mq.subscribe("invoices", start="earliest") as messages:
+            print(sorted([(await anext(aiter(messages))).value for _ in range(2)]))
+asyncio.run(main())
+END
+"""
+
+
+def ip(*commands: str) -> None:
+    for command in commands:
+        subprocess.run(["ip", *command.split()], check=True, capture_output=True)
+
+
+@pytest.fixture
+def prefix() -> Iterator[str]:
+    """The name of a namespace with a bridge, to which one namespace per host is attached. None has a route out."""
+    if os.geteuid() or not (shutil.which("ip") and shutil.which("nsenter")):
+        pytest.skip("network namespaces need root, ip (iproute2) and nsenter (util-linux)")
+    name = f"corgi-{secrets.token_hex(4)}"
+    with contextlib.ExitStack() as stack:
+        try:
+            ip(f"netns add {name}")
+        except subprocess.CalledProcessError as error:
+            pytest.skip(f"network namespaces cannot be created: {error.stderr.decode().strip()}")
+        stack.callback(ip, f"netns del {name}")
+        ip(f"-n {name} link add switch type bridge", f"-n {name} link set switch up")
+        for number, address in enumerate([*HOSTS.values(), WORKSTATION]):
+            host = f"{name}-{address}"
+            ip(f"netns add {host}")
+            stack.callback(ip, f"netns del {host}")
+            ip(
+                f"-n {name} link add port{number} type veth peer name eth0 netns {host}",
+                f"-n {name} link set port{number} master switch up",
+                f"-n {host} addr add {address}/24 dev eth0",
+                f"-n {host} link set eth0 up",
+                f"-n {host} link set lo up",
+            )
+        yield name
+
+
+def guide_as_script() -> str:
+    text = GUIDE.read_text(encoding="utf-8")
+    for name, address in HOSTS.items():
+        text = text.replace(name, address)
+    steps = []
+    for language, code in re.findall(r"^```(sh|python)\n(.*?)^```", text, re.MULTILINE | re.DOTALL):
+        steps += [LOSE_A_MACHINE] * ("node replace" in code)
+        steps.append(code if language == "sh" else f"python - <<'END'\n{code}END")
+    return "\n".join([*steps, VERIFY])
+
+
+def test_the_production_guide_works_as_written(tmp_path: Path, prefix: str) -> None:
+    programs, output = tmp_path / "bin", tmp_path / "output"
+    programs.mkdir()
+    for name, text in (SCRIPTS | {"python": f'exec {sys.executable} "$@"'}).items():
+        (programs / name).write_text(f"#!/bin/bash\nset -e\n{text}\n")
+        (programs / name).chmod(0o755)
+    inherited = {name: value for name, value in os.environ.items() if not name.startswith("CORGI_")}
+    environment = inherited | {"PATH": f"{programs}:{os.environ['PATH']}", "WORLD": str(tmp_path), "PREFIX": prefix}
+    command = ["nsenter", f"--net=/run/netns/{prefix}-{WORKSTATION}", "bash", "-exc", guide_as_script()]
+    with output.open("w") as log:
+        shell = subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=log, stderr=log, start_new_session=True)
+    try:
+        assert shell.wait(150) == 0, output.read_text()[-3000:]
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.killpg(shell.pid, signal.SIGKILL)
+        shell.wait()
+    assert "[b'from librdkafka', b'from the SDK']" in output.read_text()
