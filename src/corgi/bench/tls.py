@@ -89,7 +89,7 @@ async def handshake_burst(cluster: TlsCluster, count: int) -> dict[str, Any]:
     handshakes = [_Handshake(context, node.host) for _ in range(count)]
     async with connect(cluster.url) as mq, contextlib.AsyncExitStack() as stack, asyncio.timeout(BURST_S):
         await _until_balanced(mq, [one.node for one in cluster.nodes])
-        before, streams = await _leader_changes(mq), []
+        before, streams = await _terms(mq), []
         for _ in range(count):
             streams.append(await asyncio.open_connection(node.host, node.port))
             stack.callback(streams[-1][1].transport.abort)
@@ -97,7 +97,8 @@ async def handshake_burst(cluster: TlsCluster, count: int) -> dict[str, Any]:
         for handshake, (_reader, writer) in zip(handshakes, streams, strict=True):
             writer.write(handshake.output())
         answered = sum([await one.finish(*stream) for one, stream in zip(handshakes, streams, strict=True)])
-        seconds, changes = round(time.perf_counter() - began, 2), await _leader_changes(mq) - before
+        seconds = round(time.perf_counter() - began, 2)
+        changes = len(await _terms(mq) - before)
         return {"count": count, "answered": answered, "seconds": seconds, "leader_changes": changes}
 
 
@@ -134,11 +135,13 @@ class _Handshake:
 async def _until_balanced(mq: Corgi, nodes: list[int]) -> None:
     """Wait until each group has its preferred leader, since a node that started late is handed its groups later."""
     while True:
-        groups = [group for reply in await mq.status() for group in reply.groups]
-        if all(group.leader == nodes[group.group % len(nodes)] for group in groups):
+        replies = await mq.status()
+        groups = [group for reply in replies for group in reply.groups]
+        if len(replies) == len(nodes) and all(group.leader == nodes[group.group % len(nodes)] for group in groups):
             return
         await asyncio.sleep(POLL_S)
 
 
-async def _leader_changes(mq: Corgi) -> int:
-    return sum(group.leadership_changes for reply in await mq.status() for group in reply.groups)
+async def _terms(mq: Corgi) -> set[tuple[int, int]]:
+    """Return each group's leadership term, as the nodes know it."""
+    return {(group.group, group.term) for reply in await mq.status() for group in reply.groups}
