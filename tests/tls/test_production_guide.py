@@ -19,6 +19,8 @@ from pathlib import Path
 
 import pytest
 
+from corgi.runtime.folder import LOCK
+
 GUIDE = Path(__file__).parents[2] / "docs" / "guides" / "operations" / "production.md"
 HOSTS = {f"{name}.example": f"192.0.2.{number}" for number, name in enumerate("abcd", 1)}
 WORKSTATION = "192.0.2.9"
@@ -29,12 +31,17 @@ SCRIPTS = {
         host=${1#root@}; export HOME=$WORLD/$host; mkdir -p $HOME; cd $HOME; unset CORGI_PROFILE
         export CORGI_DATA=$HOME/data
         command=${2//\\/etc\\/corgi/$HOME/etc}
+        command=${command//\\/var\\/lib\\/corgi/$CORGI_DATA}
         exec nsenter --net=/run/netns/$PREFIX-$host bash -ec "${command//\\/opt\\/corgi\\/bin\\//}"
     """,
-    "systemctl": """
+    "systemctl": f"""
+        case $1 in
+            daemon-reload) exit;;
+            stop) kill $(cat pid); flock $CORGI_DATA/{LOCK} true; rm ready; exit;;
+        esac
         arguments=$(sed -n "s|^ExecStart=/opt/corgi/bin/corgi ||p" $3 | sed "s|/etc/corgi|$HOME/etc|")
         mkfifo ready; corgi $arguments --output json < /dev/null > ready 2>> log & echo $! > pid
-        read -r line < ready || { cat log >&2; exit 1; }
+        read -r line < ready || {{ cat log >&2; exit 1; }}
     """,
 }
 LOSE_A_MACHINE = f"kill -9 $(cat $WORLD/{HOSTS['c.example']}/pid); rm -r $WORLD/{HOSTS['c.example']}"
@@ -43,8 +50,8 @@ python - <<'END'
 import asyncio, corgi
 async def main():
     async with asyncio.timeout(60), corgi.connect() as mq:
-        while [(node.node, node.coming) for node in await mq.nodes.list()] != [(1, 0), (2, 0), (4, 0)]:
-            await mq.status()
+        while [(node.node, node.coming) for node in await mq.nodes.list()] != [(1, 0), (2, 0), (THIRD, 0)]:
+            await asyncio.sleep(0.2)
         async with mq.subscribe("invoices", start="earliest") as messages:
             print(sorted([(await anext(aiter(messages))).value for _ in range(2)]))
 asyncio.run(main())
@@ -91,8 +98,9 @@ def guide_as_script() -> str:
     steps = []
     for language, code in re.findall(r"^```(sh|python)\n(.*?)^```", text, re.MULTILINE | re.DOTALL):
         steps += [LOSE_A_MACHINE] * ("node replace" in code)
+        steps += [VERIFY.replace("THIRD", "4")] * ("./backups" in code)
         steps.append(code if language == "sh" else f"python - <<'END'\n{code}END")
-    return "\n".join([*steps, VERIFY])
+    return "\n".join([*steps, VERIFY.replace("THIRD", "3")])
 
 
 def test_the_production_guide_works_as_written(tmp_path: Path, prefix: str) -> None:
@@ -107,9 +115,9 @@ def test_the_production_guide_works_as_written(tmp_path: Path, prefix: str) -> N
     with output.open("w") as log:
         shell = subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=log, stderr=log, start_new_session=True)
     try:
-        assert shell.wait(150) == 0, output.read_text()[-3000:]
+        assert shell.wait(240) == 0, output.read_text()[-3000:]
     finally:
         with contextlib.suppress(ProcessLookupError):
             os.killpg(shell.pid, signal.SIGKILL)
         shell.wait()
-    assert "[b'from librdkafka', b'from the SDK']" in output.read_text()
+    assert output.read_text().count("[b'from librdkafka', b'from the SDK']") == 2, "after the replacement and restore"

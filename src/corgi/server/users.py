@@ -102,7 +102,7 @@ def _security_protocol(word: str) -> str:
     if word not in (PLAINTEXT, SASL_PLAINTEXT):
         hint = f"{PLAINTEXT} or {SASL_PLAINTEXT}"
         if word in ("ssl", "sasl_ssl"):
-            hint += "; the node does not support TLS: put a TLS proxy in front of a loopback listener"
+            hint += "; for TLS on all listeners, set tls_cert, tls_key and tls_ca"
         raise CorgiError("invalid-argument", f"kafka_security: {word!r} is not supported", hint=hint)
     return word
 
