@@ -88,7 +88,7 @@ async def test_schemathesis_finds_no_violation(tmp_path: Path) -> None:
 
 
 @needs("openssl")
-async def test_https_and_a_graceful_stop(tmp_path: Path) -> None:
+async def test_https_drops_a_slow_reader_and_stops_gracefully(tmp_path: Path) -> None:
     await output_of(
         *(
             "openssl",
@@ -115,6 +115,17 @@ async def test_https_and_a_graceful_stop(tmp_path: Path) -> None:
             process.terminate()
             assert [event async for event in events] == []
         assert await process.wait() == 0
+
+        await mq.publish_many("news", [b"\x01" * 100_000] * 30)  # 18 MB as JSON
+        files = {"certificate": tmp_path / "cert", "private_key": tmp_path / "key"}
+        async with gateway_for(mq.servers, slow_reader_s=0.2, **files) as (running, _):
+            _, slow = await asyncio.open_connection("127.0.0.1", running.port, ssl=trust)
+            slow.transport.pause_reading()
+            slow.write(b"GET /v1/topics/news/stream?start=earliest HTTP/1.1\r\nhost: localhost\r\n\r\n")
+            for expected in (1, 0):
+                while len(running.gateway.streams) != expected:  # noqa: ASYNC110
+                    await asyncio.sleep(0.01)
+            slow.transport.abort()
 
 
 async def test_a_stream_has_no_gap_after_a_node_and_a_gateway_are_killed(tmp_path: Path) -> None:

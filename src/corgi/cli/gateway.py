@@ -29,7 +29,7 @@ def gateway(
     allow_anonymous: Switch = False,
     allow_host: Names = (),
     allow_origin: Names = (),
-    max_callers: int = 2_000,
+    max_callers: int = 1_000,
     max_streams: int = 20_000,
     log_format: Literal["text", "json"] = "text",
 ) -> None:

@@ -10,6 +10,7 @@ import random
 import secrets
 import socket
 import time
+import weakref
 from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 
 from corgi.base.errors import CorgiError
@@ -30,6 +31,7 @@ STALL_WARNING_S = 3.0  # a stall this long is logged, because it delays group he
 UNREACHABLE_WARNING_S = 5.0  # how long all nodes must be unreachable before a warning
 
 LOOP_HINT = "connect once per event loop or asyncio.run(), or use corgi.connect_sync(), which works program-wide"
+_scratches: weakref.WeakKeyDictionary[asyncio.AbstractEventLoop, Scratch] = weakref.WeakKeyDictionary()
 
 
 class LoopClock:
@@ -75,7 +77,7 @@ class Shell:
         self._connections: dict[Connection, None] = {}
         self._connector = Connector()
         self._dials: set[asyncio.Task[None]] = set()
-        self._scratch = Scratch()
+        self._scratch = _scratch_of(self.loop)
         self._timer: asyncio.TimerHandle | None = None
         self._due_at = 0.0  # the timer's deadline; uvloop's handle does not report one that has passed
         self._turn_due = False
@@ -330,6 +332,13 @@ class Shell:
         elif not self._unreachable_logged and now - self._unreachable_since >= UNREACHABLE_WARNING_S:
             self._unreachable_logged = True
             logger.warning("%s; consumers are waiting to reconnect", self.core.unreachable().message)
+
+
+def _scratch_of(loop: asyncio.AbstractEventLoop) -> Scratch:
+    """Return the read buffer that all clients of an event loop share. A gateway has thousands of clients."""
+    if loop not in _scratches:
+        _scratches[loop] = Scratch()
+    return _scratches[loop]
 
 
 def _loop_ended() -> CorgiError:

@@ -44,7 +44,7 @@ class GatewayOptions:
     allow_anonymous: bool = False
     allowed_hosts: tuple[str, ...] = ()
     allowed_origins: tuple[str, ...] = ()
-    callers_max: int = 2_000
+    callers_max: int = 1_000
     streams_max: int = 20_000
     slow_reader_s: float = 30.0
     timeout_s: float = 10.0
