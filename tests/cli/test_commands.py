@@ -642,3 +642,24 @@ def test_a_node_far_behind_is_a_problem() -> None:
 )
 def test_places_to_start(text: str) -> None:
     assert start_of(text) is not None
+
+
+def test_schedules_are_put_listed_and_deleted(corgi: Shell) -> None:
+    corgi.json("topic", "create", "reports")
+    put = corgi.json("schedule", "put", "nightly", "reports", "sales", "--cron", "0 3 1 1 *", "--zone", "Europe/Oslo")
+    assert corgi.json("schedule", "list") == {"schedules": [put]}
+    assert "0 3 1 1 *" in corgi("schedule", "list", "reports")[1]
+    assert "invalid cron expression" in corgi("schedule", "put", "bad", "reports", "--cron", "61 * * * *")[2]
+    assert corgi.json("schedule", "delete", "nightly") == {"deleted": "nightly"}
+    assert "nightly" in corgi("schedule", "delete", "nightly")[2]
+
+
+def test_a_repeated_pub_with_a_dedup_id_stores_nothing_and_get_prints_the_newest(corgi: Shell, tmp_path: Path) -> None:
+    corgi.json("topic", "create", "results", "--config", "cleanup=compact")
+    lines = tmp_path / "lines"
+    for text, duplicates in (("a\nb\n", 0), ("c\nd\n", 2)):
+        lines.write_text(text)
+        assert corgi.json("pub", "results", str(lines), "--key", "k", "--dedup-id", "x")["duplicates"] == duplicates
+    assert corgi("get", "results", "k")[:2] == (Exit.OK, "b\n")
+    assert corgi.json("get", "results", "k")["offset"] == 1
+    assert corgi("get", "results", "other", "-o", "json")[:2] == (Exit.FAILURE, "null\n")

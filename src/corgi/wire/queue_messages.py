@@ -25,6 +25,7 @@ class Work(WireMessage, frozen=True, array_like=True, gc=False):
         session_ms: The silence after which its messages are redelivered.
         start: The start offset of a group with no state yet, or -1 for the log start.
         session: A name shared by one client's workers, so that they are recorded in the log once.
+        unordered: The client handles messages that are leased one by one (see Taken). Release 0.2.0 does not.
     """
 
     TYPE: ClassVar[int] = 34
@@ -39,6 +40,7 @@ class Work(WireMessage, frozen=True, array_like=True, gc=False):
     session_ms: int = 10_000
     start: Offset = Offset(-1)
     session: str = ""
+    unordered: bool = False
 
 
 class WorkReply(WireMessage, frozen=True, array_like=True, gc=False):

@@ -69,12 +69,13 @@ class World(Cluster):
 
     def work(self, room: int, number: int = 1, held: tuple[int, ...] = ()) -> None:
         """Attach the worker, with credit for this many messages."""
-        self.ask(Work(number, TOPIC, 0, "app", "worker", room, held=held, session_ms=3_600_000))
+        self.ask(Work(number, TOPIC, 0, "app", "worker", room, held=held, session_ms=3_600_000, unordered=True))
 
     def read(self, key: bytes, group: str = "app") -> Client:
         """Attach a reader of one queue on a connection of its own."""
         client = Client()
-        self.ask(Work(1, TOPIC, 0, group, f"reader of {key}", 1_000, key, session_ms=3_600_000), client=client)
+        work = Work(1, TOPIC, 0, group, f"reader of {key}", 1_000, key, session_ms=3_600_000, unordered=True)
+        self.ask(work, client=client)
         return client
 
     def done(self, *offsets: int) -> None:

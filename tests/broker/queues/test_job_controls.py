@@ -62,7 +62,7 @@ class Jobs(World):
 
     def another_worker(self, name: str, room: int) -> Client:
         client = Client()
-        self.ask(Work(1, TOPIC, 0, "app", name, room, session_ms=3_600_000), client=client)
+        self.ask(Work(1, TOPIC, 0, "app", name, room, session_ms=3_600_000, unordered=True), client=client)
         return client
 
 
@@ -91,6 +91,21 @@ def test_a_backlog_without_keys_is_one_queue_and_does_not_delay_a_key() -> None:
     dispatch = world.services.led_partitions.partitions[TOPIC, 0].works["app"].dispatch
     assert dispatch.unpacked + dispatch.ready_count < 6
     assert world.ask(FindQueues(TOPIC, 0, "app")).queues == 1
+
+
+@pytest.mark.parametrize("key", [None, b"a"])
+def test_a_worker_of_release_0_2_is_ended_before_it_receives_an_unordered_message(key: bytes | None) -> None:
+    world, old = Jobs(), Client()
+    world.put(1, b"ordered")
+    world.ask(Work(1, TOPIC, 0, "app", "old", 10), client=old)
+    world.ask(SettleMessages(TOPIC, 0, "app", tuple(old.taken)), client=old)
+    if key:
+        world.control(key_concurrency=3)
+    world.put(3, key)
+    assert old.taken == [0]
+    assert old.pushed[-1].error == BY_CODE["unsupported-version"].number
+    world.work(10)
+    assert (world.new(), len(world.settled().tries)) == ([1, 2, 3], 0)
 
 
 def test_idle_workers_share_a_short_backlog() -> None:
@@ -166,6 +181,18 @@ def test_expired_messages_are_settled_instead_of_delivered(letters: str) -> None
     assert (world.left(), world.expired()) == ([], 200)
     if letters == "true":
         assert len(world.dead()) == 200
+
+
+def test_delayed_messages_keep_their_priority_and_expiry() -> None:
+    world = Jobs(priorities="2")
+    expiry = EXPIRES_AT, b"%d" % (world.clock.wall_ms() + 900)
+    for id_, headers in enumerate(([], [(PRIORITY, b"1"), expiry], [(PRIORITY, b"1")])):
+        batch = encode_batch([(None, b"%d" % id_, headers, 0)])
+        world.ask(PublishLater(b"%d" % id_, TOPIC, 0, len(batch), -1, 1_000), batch)
+    world.run(1.2)
+    world.work(1)
+    world.drain(5)
+    assert ([record.value for record in world.client.records], world.expired()) == ([b"2", b"0"], 1)
 
 
 def test_expired_messages_do_not_use_up_a_rate_limit() -> None:

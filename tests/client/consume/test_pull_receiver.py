@@ -197,3 +197,25 @@ def test_a_topic_without_queues_is_refused(servers, name):
         mq.topics.create(name)
         with pytest.raises(corgi.CorgiError, match="has no queues"):
             mq.receiver(name, group="g")
+
+
+@pytest.mark.parametrize(("key", "priorities"), [(None, 1), (None, 3), ("k", 1), ("k", 3)])
+async def test_unordered_messages_are_released_alone(mq, name, key, priorities):
+    await mq.topics.create(name, queues=True, priorities=priorities)
+    await mq.queues.configure(name, group="g", key_concurrency=4)
+    for number in range(12):
+        await mq.publish(name, b"", key=key, priority=number % priorities or None)
+    async with mq.receiver(name, group="g", prefetch=4) as receiver:
+        released, *kept = await take(receiver, 4)
+        assert released.priority == priorities - 1
+        receiver.set_prefetch(0)
+        await released.release()
+        receiver.set_prefetch(4)
+        kept += await take(receiver, 1)
+        receiver.set_prefetch(1)
+        for message in kept:
+            await message.ack()
+        for _ in range(8):
+            kept += await receiver.receive(4)
+            await kept[-1].ack()
+    assert sorted((message.offset, message.attempt) for message in kept) == [(offset, 1) for offset in range(12)]

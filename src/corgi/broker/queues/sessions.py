@@ -92,7 +92,7 @@ class WorkerSessions(Service):
             raise CorgiError("invalid-argument", text, hint="use mq.run or mq.receiver, which take from all queues")
         queue = None if message.queue is None else index.hash_of(message.queue)
         session = message.session or message.worker
-        attachment = Attachment(client, message.number, message.room, message.session_ms, session)
+        attachment = Attachment(client, message.number, message.room, message.session_ms, session, message.unordered)
         work = self._led.consumers_of(part, message.group)
         worker = self._welcome(work, message, queue, attachment)
         self._workers.setdefault(client, {})[message.number] = worker

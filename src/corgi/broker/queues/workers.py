@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corgi.base.errors import NOT_LEADER
+from corgi.base.errors import BY_CODE, NOT_LEADER
 from corgi.base.ids import Offset
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
@@ -20,6 +20,8 @@ TAKEN_MAX = 500  # messages that a worker takes at once
 FIRST = 64  # a reader's initial credit; it grows by one for each message that the reader settles
 OUT_BYTES_MAX = 4 * MIB  # in flight at one worker, approximately; one message may be larger
 MESSAGE_COST = 1_024  # dispatching a message takes about as long as sending this many bytes
+OUTDATED = BY_CODE["unsupported-version"].number
+OUTDATED_TEXT = "messages without a key and key_concurrency need corgi 0.3 or later; upgrade this worker's SDK"
 
 
 class Attachment(NamedTuple):
@@ -30,6 +32,7 @@ class Attachment(NamedTuple):
     credit: int
     timeout_ms: int
     session: str  # the name in the log, which the workers of one client may share
+    unordered: bool  # it handles messages that are leased one by one
 
 
 class Worker:
@@ -144,10 +147,19 @@ class Worker:
         if self.queue is None and at.dispatch.ready_count < credit:
             at.scan()
         self._taken = sorted(at.dispatch.take(self, credit))
-        if not self._taken and self.queue is None:
+        if not self.attachment.unordered and any(self.out[offset].name < 0 for offset in self._taken):
+            self._end_outdated()
+        elif not self._taken and self.queue is None:
             at.idle[self] = None
         elif at.dispatch.spare:
             self._pass_on_wakeup()
+
+    def _end_outdated(self) -> None:
+        """End a worker whose client would hold unordered messages without ever handling or returning them."""
+        taken, self._taken = self._taken, []
+        self.at.dispatch.give_back(self, self.out.keys() - taken, locked=False)
+        self.end(OUTDATED, OUTDATED_TEXT)
+        self.at.wake_consumers()
 
     def _send(self, turn: Turn) -> None:
         tries = self.at.dispatch.settled.tries

@@ -289,6 +289,7 @@ class QueueWorkers:
         message = Work(
             number, spec.topic, spec.partition, spec.group, spec.worker, max(spec.room, self._room_min), spec.queue,
             tuple(work.listener.held()), spec.session_ms, spec.start, f"{self._session}-{spec.session_ms}",
+            unordered=True,
         )  # fmt: skip
 
         def on_answer(ask: PendingRequest, answer: Answer, _: memoryview) -> None:

@@ -1,0 +1,118 @@
+"""Schedules, deduplication IDs and named timers through outages, snapshots and purges, on three nodes in memory."""
+
+from __future__ import annotations
+
+import os
+from typing import Any
+
+import pytest
+from tests.broker.queues.queue_world import GROUP, TOPIC, World
+
+from corgi.base.errors import BY_CODE
+from corgi.base.queue_controls import ControlChange
+from corgi.base.records import encode_batch
+from corgi.state.fingerprint import fingerprint
+from corgi.wire.dedup_messages import PublishOnce
+from corgi.wire.messages import CreateTopic, Produce
+from corgi.wire.queue_messages import ControlQueues, PurgeQueues
+from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules
+from memory_snapshots import node_with_snapshots
+
+BATCH = encode_batch([(b"k", b"v", (), 0)])
+HOUR_MS = 3_600_000
+
+
+def once(**fields: Any) -> PublishOnce:
+    return PublishOnce(os.urandom(12), TOPIC, 0, len(BATCH), **fields)
+
+
+def hourly(missed: str = "once") -> ChangeSchedule:
+    return ChangeSchedule(TOPIC, 0, "report", len(BATCH), "@hourly", missed=missed)
+
+
+@pytest.mark.parametrize(
+    ("missed", "late_ms", "hours"),
+    [
+        ("all", 300_000, [0, 1, 2]),
+        ("once", 300_000, [2]),
+        ("once", 0, [2]),
+        ("skip", 300_000, []),
+        ("skip", 30_000, [2]),
+        ("skip", 0, [2]),
+    ],
+)
+def test_times_that_were_missed_during_an_outage(missed: str, late_ms: int, hours: list[int]) -> None:
+    world = World()
+    world.ask(hourly(missed), BATCH)
+    first_ms = world.ask(ListSchedules()).schedules[0].next_ms
+    for member in world.members:
+        world.kill(member)
+    world.clock.time += (first_ms + 2 * HOUR_MS + late_ms - world.clock.wall_ms()) / 1000
+    for member in world.members:
+        world.start(member)
+    world.run(2.0)
+    world.work(10)
+    assert [record.timestamp for record in world.client.records] == [first_ms + hour * HOUR_MS for hour in hours]
+    assert world.ask(ListSchedules()).schedules[0].next_ms == first_ms + 3 * HOUR_MS
+
+
+def test_a_purge_cancels_named_timers_and_keeps_schedules_and_dedup_ids() -> None:
+    world = World()
+    world.ask(hourly(), BATCH)
+    world.ask(once(timer_name=b"remind", delay_ms=HOUR_MS), BATCH)
+    world.ask(once(dedup_id=b"a", window_ms=HOUR_MS), BATCH)
+    assert [world.ask(PurgeQueues(TOPIC, 0, "app", timers=timers)).count for timers in (True, False)] == [1, 1]
+    assert len(world.ask(ListSchedules()).schedules) == 1
+    assert world.ask(once(dedup_id=b"a", window_ms=HOUR_MS), BATCH).duplicate
+    assert not world.ask(once(timer_name=b"remind", delay_ms=1), BATCH).duplicate
+    assert world.left() == [1]
+
+
+def test_a_replica_restores_both_tables_from_a_snapshot_and_uses_them(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("memory_cluster.Node", node_with_snapshots)
+    monkeypatch.setattr("corgi.state.packed_table.BUCKET_RECORDS", 4)
+    monkeypatch.setattr("corgi.state.packed_table.RUN_BUCKETS", 2)
+    world = World()
+    first = world.leader()
+    behind, third = [member for member in world.members if member != first]
+    for member in (first, third):
+        world.partition(behind, member)
+    world.ask(hourly(), BATCH)
+    world.ask(once(timer_name=b"remind", delay_ms=9 * HOUR_MS), BATCH)
+    for number in range(20):
+        world.ask(once(dedup_id=b"%d" % number, window_ms=9 * HOUR_MS), BATCH)
+    world.run(1.5, step=0.025)
+    for member in (first, third):
+        world.nodes[member].snapshots.demand(GROUP)
+    world.run(2.0, step=0.025)
+    for member in (first, third):
+        world.heal(behind, member)
+    world.run(3.0, step=0.025)
+    assert world.logged("snapshot-wanted")
+    world.ask(once(dedup_id=b"later", window_ms=1), BATCH)
+    assert len({fingerprint(node.groups[GROUP].machine) for node in world.nodes.values()}) == 1
+
+    world.filter = lambda sender, _to, message: sender != third or type(message).__name__ != "Prepare"
+    world.kill(first)
+    world.clock.time += 3_600
+    world.run(5.0, step=0.025)
+    assert (world.leader(), world.counted("schedules_fired")) == (behind, 1)
+    again = world.ask(once(dedup_id=b"7", window_ms=1), BATCH)
+    assert (again.duplicate, again.offset) == (True, 7)
+    assert world.ask(once(timer_name=b"remind", delay_ms=1), BATCH).duplicate
+
+
+def test_job_features_are_refused_at_feature_level_2(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("corgi.base.levels.NEWEST", 2)
+    world = World()
+    keyless = encode_batch([(None, b"v", (), 0)])
+    errors = [
+        world.request(once(dedup_id=b"a"), BATCH).error,
+        world.request(once(timer_name=b"a", delay_ms=1), BATCH).error,
+        world.request(hourly(), BATCH).error,
+        world.request(ControlQueues(TOPIC, 0, "app", ControlChange(paused=True))).error,
+        world.request(CreateTopic("other", 1, {"queues": "true", "priorities": "2"}, "", -1, 5000)).error,
+    ]
+    assert errors == [BY_CODE["unsupported-version"].number] * 5
+    assert world.request(Produce(2, 5000, ((TOPIC, 0, len(keyless)),)), keyless).results[0][0]
+    assert (world.ask(ListSchedules()).schedules, world.left()) == ((), [])
