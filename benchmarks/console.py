@@ -1,16 +1,20 @@
 """Time the console's pages on a cluster with many topics, queues and dead letters.
 
 Prints, per page, the first response, the time until the page is complete, and the median and maximum of later
-responses. The exit code is 1 if a median exceeds the target.
+responses. "cpu" is the mean CPU time of the gateway and the nodes during a later response, including their background
+work. The exit code is 1 if a median exceeds the target.
 """
 
 import argparse
 import asyncio
 import json
+import os
+import re
 import statistics
 import subprocess
 import sys
 import time
+from pathlib import Path
 
 import httpx
 
@@ -31,6 +35,8 @@ PAGES = (
     "/queues?topic=inbox&group=push",
     "/queue?topic=inbox&group=push&key=user-7",
     "/dead-letters",
+    "/dead-letters/error?topic=inbox&group=push&error=ERROR",
+    "/dead-letters/resolve?topic=inbox&group=push&action=retry",
     "/scheduled",
     "/cluster",
     "/node?id=1",
@@ -52,7 +58,12 @@ async def fill(servers: str, topics: int, queues: int, letters: int) -> None:
         await mq.publish_many("inbox.dead.push", (corgi.Message(value=b"{}", headers=one) for one in errors))
 
 
-async def measure(console: str, repeats: int) -> bool:
+def cpu_ms(pids: list[int]) -> float:
+    stats = [Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split() for pid in pids]
+    return sum(int(fields[11]) + int(fields[12]) for fields in stats) * 1000 / os.sysconf("SC_CLK_TCK")
+
+
+async def measure(console: str, pids: list[int], repeats: int) -> bool:
     met = True
     async with httpx.AsyncClient(base_url=console, timeout=60, trust_env=False) as http:
 
@@ -62,21 +73,27 @@ async def measure(console: str, repeats: int) -> bool:
             return (time.perf_counter() - started) * 1000, "data-loading" not in response.text
 
         await http.get("/livez")  # corgi dev imports the gateway on the first connection
-        print(f"{'page':45} {'first':>8} {'complete':>9} {'median':>8} {'max':>8}  (ms)")
+        print(f"{'page':45} {'first':>8} {'complete':>9} {'median':>8} {'max':>8} {'cpu':>8}  (ms)")
         for path in PAGES:
+            if "ERROR" in path:
+                error = re.findall(r"error=(\w+)", (await http.get("/dead-letters")).text)[0]
+                path = path.replace("ERROR", error)
             started = time.perf_counter()
             first_ms, complete = await load(path)
             while not complete and time.perf_counter() - started < 60:
                 await asyncio.sleep(0.2)
                 _, complete = await load(path)
             complete_ms = (time.perf_counter() - started) * 1000
-            later = []
+            later, used_ms = [], 0.0
             for _ in range(repeats):
                 await asyncio.sleep(0.3)
+                before_ms = cpu_ms(pids)
                 later.append((await load(path))[0])
+                used_ms += cpu_ms(pids) - before_ms
             median = statistics.median(later)
             met &= complete and median < TARGET_MS
-            print(f"{path:45} {first_ms:8.0f} {complete_ms:9.0f} {median:8.0f} {max(later):8.0f}", flush=True)
+            times = f"{first_ms:8.0f} {complete_ms:9.0f} {median:8.0f} {max(later):8.0f} {used_ms / repeats:8.0f}"
+            print(f"{path:45.45} {times}", flush=True)
     return met
 
 
@@ -95,8 +112,11 @@ def main() -> int:
     with subprocess.Popen(command, stdout=subprocess.PIPE, text=True) as process:
         try:
             cluster = json.loads(process.stdout.readline())
+            started = time.perf_counter()
             asyncio.run(fill(cluster["native"], given.topics, given.queues, given.letters))
-            return int(not asyncio.run(measure(cluster["console"], given.repeats)))
+            print(f"filled the cluster in {time.perf_counter() - started:.0f} s", flush=True)
+            pids = [process.pid, *[node["pid"] for node in cluster["nodes"]]]
+            return int(not asyncio.run(measure(cluster["console"], pids, given.repeats)))
         finally:
             process.terminate()
 
