@@ -6,15 +6,18 @@ import signal
 import socket
 import subprocess
 import sys
+import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
 
+import httpx
 import pytest
 
 from corgi import connect_sync
 from corgi.base.errors import CorgiError
+from corgi.cli import demo_traffic, dev_console
 from corgi.cli.dev import _start
 from corgi.server import local
 from corgi.server.local import LocalOptions
@@ -258,3 +261,39 @@ def test_of_the_default_ports_only_those_that_are_taken_are_replaced(
     assert (started.port, started.kafka_port) == given
     told = capsys.readouterr().err
     assert all((f"port {port} is taken" in told) == (port in taken and asked[0] is None) for port in (7450, 9092))
+
+
+def test_the_console_is_served_on_a_free_port_if_its_port_is_taken() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as taken:
+        port = taken.getsockname()[1]
+        with dev("--nodes", 1, "--console-port", port) as (process, cluster):
+            address = httpx.URL(cluster["console"])
+            assert (address.scheme, address.host) == ("http", "127.0.0.1")
+            assert address.port not in (None, port)
+            assert "Overview" in httpx.get(address, timeout=PATIENCE_S, trust_env=False).raise_for_status().text
+            process.terminate()
+            assert process.wait(PATIENCE_S) == 0
+            assert process.stderr is not None
+            assert f"port {port} is not available for the console" in process.stderr.read()
+
+
+def test_a_failure_of_the_demo_leaves_the_console_running(monkeypatch: pytest.MonkeyPatch) -> None:
+    lines: list[str] = []
+    reported = threading.Event()
+
+    async def fail(_servers: str) -> None:
+        raise ExceptionGroup("jobs", [KeyError("total")])
+
+    def say(line: str) -> None:
+        lines.append(line)
+        reported.set()
+
+    monkeypatch.setattr(demo_traffic, "run_demo", fail)
+    monkeypatch.setattr(dev_console, "say", say)
+    with dev("--nodes", 1) as (process, cluster):
+        with dev_console.console(cluster["native"], 0, demo=True) as address:
+            assert reported.wait(PATIENCE_S)
+            assert httpx.get(f"{address}/topics", timeout=PATIENCE_S, trust_env=False).status_code == 200
+        process.terminate()
+        assert process.wait(PATIENCE_S) == 0
+    assert "the demo traffic stopped: KeyError('total')" in lines[0]

@@ -1,10 +1,12 @@
 """The console in a real browser."""
 
+import asyncio
+
 import pytest
 from browser_support import browser_page
 from console_support import consume
 from gateway_support import embedded_site, gateway_for
-from playwright.async_api import expect
+from playwright.async_api import Route, expect
 
 import corgi
 from corgi.gateway.console import search
@@ -49,6 +51,27 @@ async def test_find_a_message_read_its_history_retry_it_and_reset_the_group(monk
         await mq.publish("orders", "pudding", key="table-9")
         await expect(page.locator("#matches tr").first).to_contain_text("pudding")
         await expect(page.locator("#matches tr")).to_have_count(25)
+
+
+async def test_cancel_a_search_and_continue_it(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(search, "STEP_S", 0.0)
+    async with browser_page() as page, embedded_site() as site:
+        await site.mq.topics.create("orders")
+        await site.mq.publish_many("orders", ["soup"] + ["bread"] * 200)
+        held: asyncio.Queue[Route] = asyncio.Queue()
+        await page.route(lambda address: "cursor=" in address, held.put)
+        await page.goto(f"{site.running.url}/topic?name=orders&text=soup")
+        await held.get()  # the second step, which gets no response
+        await expect(page.get_by_text("Searched 25 of 201 messages")).to_be_visible()
+        async with page.expect_event("requestfailed"):
+            await page.get_by_role("button", name="Cancel").click()
+        await expect(page.get_by_role("link", name="Continue searching")).to_be_visible()
+        await expect(page.locator("#offline")).to_be_hidden()
+        assert held.empty()
+
+        await page.unroute_all(behavior="ignoreErrors")
+        await page.get_by_role("link", name="Continue searching").click()
+        await expect(page.locator("#matches")).to_contain_text("soup")
 
 
 async def test_log_in_be_denied_and_log_out() -> None:

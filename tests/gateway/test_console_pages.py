@@ -8,11 +8,12 @@ from collections.abc import AsyncIterator
 
 import pytest
 from console_support import HOSTILE, consume, hidden_fields, link, page_with, submit
-from gateway_support import Site, embedded_site
+from gateway_support import Site, embedded_site, gateway_for
 
 import corgi
 from corgi.gateway.console import search
 from corgi.gateway.console.formats import url
+from corgi.testing.embedded import Broker
 
 
 @pytest.fixture
@@ -159,3 +160,23 @@ async def test_a_queue_is_paused_resumed_and_purged(site: Site) -> None:
     assert "This queue is paused" not in (await submit(site.http, control + "resume")).text
     assert "Purged 2 messages." in (await submit(site.http, control + "purge")).text
     assert (await site.mq.queues.list("a", group="g")).total == 1
+
+
+@pytest.mark.parametrize(("queues", "may_publish"), [(True, False), (False, True), (False, False)])
+async def test_a_consumer_retries_its_dead_letters_with_its_own_permissions(queues: bool, may_publish: bool) -> None:
+    async with (
+        Broker(groups=1, admin_password="admin-secret") as broker,
+        corgi.connect(broker.servers, user="admin", password="admin-secret") as mq,
+        gateway_for(broker.servers) as (_, http),
+    ):
+        await mq.topics.create("a", queues=queues or None)
+        await mq.users.add("ann", password="ann-secret", consume=["a"], groups=["g"], publish=["a"] * may_publish)
+        await mq.publish("a", b"order", key="k", headers={"error": b"declined"})
+        await consume(mq, "a", "g", 1)
+        http.headers["authorization"] = f"Bearer {(await mq.tokens.create('ann')).secret}"
+        page = await page_with(http, "/dead-letters", "1 dead letter, 1 distinct")
+        done = await submit(http, link(page, "action=retry"))
+        allowed = queues or may_publish  # without queues, a retry publishes the message again
+        assert ("Retried 1 dead letter." if allowed else "permission-denied") in done.text
+        assert len([one async for one in mq.open_dead_letters("a", "g").unresolved()]) == (0 if allowed else 1)
+        assert (await mq.groups.describe("g")).lag == (1 if allowed else 0)

@@ -69,6 +69,13 @@ async def _prepare(mq: Corgi) -> None:
         )  # fmt: skip
     await mq.schedules.put("stock-check", SENSORS, b"check stock", cron="* * * * *")
     await mq.schedules.put("nightly-report", SENSORS, b"write report", cron="0 3 * * *", zone="Europe/Oslo")
+    # For the Access page. Nobody can log in with these: the users have no password, and the token is discarded.
+    users = {user.name for user in await mq.users.list()}
+    if "shop-web" not in users:
+        await mq.users.add("shop-web", publish=["shop.*"])
+    if "shop-push" not in users:
+        await mq.users.add("shop-push", consume=[INBOX], groups=["push"])
+    await mq.tokens.create("shop-push", expires="1d", topic=INBOX, key=HOT_KEY, description="Berlin store display")
 
 
 async def _publish(mq: Corgi) -> None:
@@ -140,4 +147,6 @@ async def _push(message: Delivered[bytes]) -> None:
 async def _work(message: Delivered[bytes]) -> None:
     await asyncio.sleep(random.uniform(0.1, 0.6))
     if message.offset % 13 == 2 and time.time() - message.timestamp / 1000 < 10:  # a later retry succeeds
+        if message.header("task") == b"shop.tasks.send_receipt":
+            raise ConnectionError("the mail server closed the connection")
         raise OSError(f"cannot identify image file photo-{message.offset}.jpg")

@@ -73,11 +73,18 @@ async def _serve(servers: str, listener: socket.socket, *, demo: bool) -> None:
     listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
     async with serve(GatewayOptions(servers), sock=listener) as running:
         if demo:
-            from corgi.cli.demo_traffic import run_demo
-
-            await _open_overview(running.port)
-            try:
-                await run_demo(servers)
-            except CorgiError as error:
-                say(f"the demo traffic could not start: {error.message}")
+            await _demo(servers, running.port)
         await asyncio.Event().wait()
+
+
+async def _demo(servers: str, port: int) -> None:
+    """Run the demo traffic. A failure is reported, and leaves the console running."""
+    from corgi.cli.demo_traffic import run_demo
+
+    try:
+        await _open_overview(port)
+        await run_demo(servers)
+    except Exception as error:  # noqa: BLE001 - the console must outlive the demo
+        cause = error.exceptions[0] if isinstance(error, ExceptionGroup) else error
+        reason = cause.message if isinstance(cause, CorgiError) else repr(cause)
+        say(f"the demo traffic stopped: {reason}; restart corgi dev --demo to run it again")

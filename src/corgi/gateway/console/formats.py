@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import re
 import time
 from urllib.parse import quote, urlencode
 
 from corgi.client.arguments import as_datetime
 
 MISSING = "–"
+_MEMBER_SUFFIX = re.compile(r"-[0-9a-f]{16}(?:-[0-9a-f]+)?(?=, |$)")
 
 
 def number(value: float | None) -> str:
@@ -64,6 +66,11 @@ def text_of(data: bytes | None, limit: int = 200) -> str:
     data = data or b""
     text = data[: 4 * limit].decode(errors="backslashreplace")
     return text if len(text) <= limit and len(data) <= 4 * limit else text[:limit] + "…"
+
+
+def client_name(members: str) -> str:
+    """Remove the random suffix that the SDK adds to a client's name from one member ID, or from a list of them."""
+    return _MEMBER_SUFFIX.sub("", members)
 
 
 def visible(text: str) -> str:

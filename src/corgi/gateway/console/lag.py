@@ -90,7 +90,7 @@ class GroupLag:
             return Trend("Measuring", "idle", "The trend appears after a few seconds.")
         if self.oldest and self.at - self._oldest_since >= STUCK_S:
             if moving:
-                return Trend("Stuck on a key", "warn", "Other messages are handled, but the oldest one is not.")
+                return Trend("Stuck on a key", "warn", "The oldest message is blocked, while others are handled.")
             return Trend("Stalled", "bad", "Consumers are connected, but they finish no messages.")
         growth = slope(points)
         if abs(growth) * TREND_S < max(lag * 0.1, 2):

@@ -32,6 +32,7 @@ def environment() -> jinja2.Environment:
         ago=formats.ago,
         iso=formats.iso,
         text=formats.text_of,
+        client=formats.client_name,
         bytes=format_bytes,
         preview=payloads.preview,
     )

@@ -101,7 +101,8 @@ async def resolve(visit: Visit) -> Result:
         return Redirect("/dead-letters")
     monitor.jobs.pop(source, None)
     await asyncio.gather(monitor.dead.renew(), monitor.letters(source)[1].renew())
-    job.task.result()
+    if not job.task.cancelled():  # from another window
+        job.task.result()
     return Redirect("/dead-letters", _report(job))
 
 
@@ -130,6 +131,8 @@ async def _ask(visit: Visit, source: Source, action: str) -> Result:
     else:
         total, which = index.size, ""
     effects = [f"This affects {count(total, 'dead letter')} of {source.group} in {source.topic}{which}."]
+    if not chosen and (index.unread or not index.loaded):
+        effects.append("More dead letters are still being grouped, and are not included. Reload to include them.")
     if action == "drop":
         effects.append(f"They will not be handled. They stay readable in {source.dead_topic} until its retention ends.")
     elif action == "retry":

@@ -1,0 +1,74 @@
+"""How the console displays values and tasks, and how it labels a lag's trend."""
+
+from collections.abc import Callable
+
+import pytest
+
+from corgi import Message
+from corgi.client.groups import GroupDescription, GroupUnit
+from corgi.gateway.console.formats import client_name
+from corgi.gateway.console.lag import GroupLag, Oldest
+from corgi.gateway.console.payloads import HEX_BYTES_MAX, Task, payload, preview, task_of
+
+
+@pytest.mark.parametrize(
+    ("value", "form", "shown"),
+    [
+        (b'{"n":1.10}', "json", '{\n  "n": 1.10\n}'),
+        ("grüß {".encode(), "text", "grüß {"),
+        (b"\x00\xffA", "hex", f"0000  {'00 ff 41':47}  ..A"),
+        (b"\x08\x01", "hex", f"0000  {'08 01':47}  .."),
+    ],
+)
+def test_a_value_is_shown_in_the_form_that_fits(value: bytes, form: str, shown: str) -> None:
+    found = payload(value)
+    assert (found.form, "".join(text for _, text in found.parts), found.cut) == (form, shown, False)
+
+
+def test_members_are_shown_by_the_names_of_their_clients() -> None:
+    assert client_name("web-1-4a4713b21a3fc9db, w-06662b18a45c40ab-10000, host-12") == "web-1, w, host-12"
+
+
+def test_a_long_binary_value_is_cut() -> None:
+    value = b"\xff" * (HEX_BYTES_MAX + 1)
+    found = payload(value, "json")
+    assert (found.form, found.cut, len(found.parts[0][1].splitlines())) == ("hex", True, HEX_BYTES_MAX // 16)
+    assert preview(value) == "ff " * 24 + "…"
+
+
+@pytest.mark.parametrize(
+    ("positional", "named", "shown"),
+    [(b"(2,)", b"{}", "2"), (b"[2, 3]", b"{'a': 1}", "2, 3, **{'a': 1}"), (b"()", b"{}", "")],
+)
+def test_a_task_is_shown_by_name_and_arguments(positional: bytes, named: bytes, shown: str) -> None:
+    headers = (("task", b"shop.add"), ("id", b"7"), ("argsrepr", positional), ("kwargsrepr", named))
+    assert task_of(Message(value=b"\x80", headers=headers)) == Task("shop.add", shown, "7")
+    assert task_of(Message(value=b"\x80", headers=headers[1:])) is None
+
+
+@pytest.mark.parametrize(
+    ("label", "member", "seconds", "published", "finished", "oldest"),
+    [
+        ("Up to date", "w", 20, 0, 50, lambda at: at),
+        ("Measuring", "w", 2, 10, 10, lambda at: at),
+        ("Steady", "w", 20, 10, 10, lambda at: at),
+        ("Catching up", "w", 20, 10, 30, lambda at: at),
+        ("Falling behind", "w", 20, 30, 10, lambda at: at),
+        ("Stuck on a key", "w", 20, 10, 10, lambda _: 0),
+        ("Stalled", "w", 20, 10, 0, lambda _: 0),
+        ("No consumers", "", 20, 10, 0, lambda _: 0),
+    ],
+)
+def test_the_trend_of_a_backlog_of_1000_messages(
+    label: str, member: str, seconds: int, published: int, finished: int, oldest: Callable[[int], int]
+) -> None:
+    def described(at: int) -> GroupDescription:
+        end, done = 1_000 + published * at, finished * at
+        unit = GroupUnit("a", 0, 0, member, 1, oldest(at), done - oldest(at), 0, end, end - done, "", 0)
+        return GroupDescription("g", "queues", "stable", 1, 1, (), (unit,), ())
+
+    lag = GroupLag(described(0))
+    for at in range(0, seconds + 1, 2):
+        first = [Oldest("a", 0, oldest(at), oldest(at) * 1000, b"k")] if described(at).lag else []
+        lag.record(100.0 + at, described(at), first)
+    assert lag.trend.label == label
