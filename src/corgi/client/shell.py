@@ -239,7 +239,8 @@ class Shell:
         except TimeoutError:
             self._dial_failed(address, CorgiError("unreachable", "the connection attempt timed out"))
         except OSError as error:
-            self._dial_failed(address, CorgiError("unreachable", error.strerror or str(error)))
+            reason = os.strerror(error.errno) if isinstance(error, ConnectionError) and error.errno else error.strerror
+            self._dial_failed(address, CorgiError("unreachable", reason or str(error)))
         except UnicodeError as error:
             self._dial_failed(address, CorgiError("unreachable", f"invalid host name: {error}"))
 

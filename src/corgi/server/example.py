@@ -10,6 +10,7 @@ from corgi.base.limits import GROUPS_DEFAULT, MEMORY_GROUPS_DEFAULT
 from corgi.server.address import LOOPBACK, NATIVE_PORT
 from corgi.server.config import UNSAFE_PHRASE, Member, ServerConfig
 from corgi.server.config_keys import describe_keys
+from corgi.server.config_sources import MAY_BE_EMPTY
 
 _HEADER = """\
 # One node of a Corgi cluster. Save this file as node-1.toml. For the other nodes, copy it and change
@@ -44,7 +45,7 @@ def example_config() -> str:
             setting = _members()
         elif name in _COMMENTED_OUT:
             setting = textwrap.indent(_COMMENTED_OUT[name], "# ")
-        elif name not in values and keys[name].default in (None, "", ()):
+        elif name not in values and name not in MAY_BE_EMPTY and keys[name].default in (None, "", ()):
             setting = f"# {name} = {'[]' if keys[name].default == () else '…'}"
         else:
             setting = f"{name} = {json.dumps(values.get(name, keys[name].default))}"
