@@ -111,4 +111,4 @@ def test_an_empty_value_still_disables_a_listener() -> None:
 
 def test_a_bad_flag_is_a_usage_error(capsys: pytest.CaptureFixture[str]) -> None:
     assert main(["server", "--node", "1", "--data", "d", "--spool-bytes", "lots", "--check-config"]) == 2
-    assert "--spool-bytes = 'lots': expected an integer" in capsys.readouterr().err
+    assert '--spool-bytes: unable to convert "lots"' in capsys.readouterr().err
