@@ -9,10 +9,12 @@ import pytest
 from tests.broker.queues.share_world import Member, World
 
 from corgi.base import dead_letters as d
+from corgi.base import settled_by
 from corgi.base.batch import HEADER_BYTES
 from corgi.base.errors import CorgiError
 from corgi.base.limits import BATCH_BYTES_DEFAULT, BATCH_BYTES_MAX, MIB
 from corgi.base.records import Record, encode_batch, sign
+from corgi.broker.queues import dead_letters
 from corgi.broker.queues.share_sessions import REJECT
 from corgi.wire.messages import AlterTopic, CreateTopic, DeleteTopic
 
@@ -141,3 +143,14 @@ def test_a_batch_whose_records_are_malformed_is_kept_as_it_is() -> None:
         world.run(0.5)
     assert world.left() == []
     assert [letter.value for letter in world.stored(DEAD)] == [batch]
+
+
+def test_a_deleted_message_is_not_recorded_as_a_dead_letter(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World(queues="true")
+    for value in (b"first", b"deleted", b"third"):
+        world.publish_batch(encode_batch([(value, value, (), 5)]))
+    entry_of, encode, written = dead_letters._entry_of, dead_letters.encode_settlement, []
+    monkeypatch.setattr(dead_letters, "_entry_of", lambda log, offset: None if offset == 1 else entry_of(log, offset))
+    monkeypatch.setattr(dead_letters, "encode_settlement", lambda *args: written.append(args[1]) or encode(*args))
+    assert [letter.value for letter in reject_all(world)] == [b"first", b"third"]
+    assert [(one.done, one.by) for one in written if not one.why] == [(((1, 2),), settled_by.RETENTION)]

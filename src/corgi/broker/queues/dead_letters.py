@@ -16,7 +16,7 @@ from itertools import groupby
 from typing import NamedTuple, Protocol
 
 from corgi.base import dead_letters as d
-from corgi.base import levels
+from corgi.base import levels, settled_by
 from corgi.base.batch import parse_header
 from corgi.base.command import Buffer, CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, OK, RECORD_TOO_LARGE, TOPIC_EXISTS, UNSETTLED, CorgiError
@@ -85,10 +85,12 @@ class _Job:
         self.letter_bytes += _size(letter)
 
     def take_command(self) -> list[_Letter]:
-        """Remove and return the letters of the next command."""
+        """Remove and return the letters of the next command. Deleted messages do not share one with copies."""
         taken: list[_Letter] = []
         size = 0
         while self.letters and len(taken) < COMMAND_LETTERS_MAX and size < COMMAND_BYTES:
+            if taken and (taken[0].fields is None) != (self.letters[0].fields is None):
+                break
             taken.append(self.letters.popleft())
             size += _size(taken[-1])
         self.letter_bytes -= size
@@ -211,7 +213,10 @@ class DeadLetters:
         for append in appends:
             by_group.setdefault(topic.group_of(append[1]), []).append(append)
         offsets = [one.offset for one in letters]
-        settlement = Settlement(ranges_of(offsets), once=True, why=tuple([(offset, job.reason) for offset in offsets]))
+        if letters[0].fields is None:  # without a reason, so that their traces claim no dead letter
+            settlement = Settlement(ranges_of(offsets), once=True, by=settled_by.RETENTION)
+        else:
+            settlement = Settlement(ranges_of(offsets), once=True, why=tuple([(one, job.reason) for one in offsets]))
         home = job.part.group
         record = (CHECKPOINTS, int(home), encode_settlement(job.key, settlement, self._host.wall_ms()))
         last = home, [*by_group.pop(home, []), record]

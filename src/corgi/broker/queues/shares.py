@@ -7,7 +7,8 @@ still count.
 
     request ─▶ apply acknowledgements, take messages ─▶ read them ─▶ write to the log ─▶ response
 
-Invariant: while a lock lasts, only one member holds its message, even if the leader changes.
+Invariant: while a lock lasts, only one member holds its message, even if the leader changes. The exception is a
+full retry table, which omits new locks: a new leader does not know those.
 """
 
 from __future__ import annotations

@@ -7,7 +7,7 @@ not show what consumers should have received.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING, NamedTuple
 
 from corgi.base.batch import parse_header
@@ -40,6 +40,17 @@ class PartitionRecord:
         self.version = 0  # changes when batches are rewritten
         self.settled: dict[str, Settled] = {}  # by consumer group
         self.joined_at: dict[str, Offset] = {}  # the log start when each consumer group first appeared
+        self.joining: set[str] = set()  # groups that have appeared since the log start last moved
+
+    def trimmed(self, start: Offset, before: Mapping[str, Settled]) -> None:
+        """Treat a deletion as earlier than a group's join if it may have been proposed before the join was applied.
+
+        Only the first deletion after the join can be, and only if the group has made no progress in between.
+        """
+        for group in self.joining & before.keys():
+            if before[group].floor == self.joined_at[group] and not (before[group].pieces or before[group].tries):
+                self.joined_at[group] = start
+        self.joining -= before.keys()
 
     def is_settled(self, group: str, offset: int) -> bool:
         return group in self.settled and self.settled[group].has(offset)
@@ -75,7 +86,11 @@ class QueueLedger:
             before, record.settled = record.settled, dict(machine.settled.by_partition.get(key, {}))
             for group, one in record.settled.items():
                 record.retries_max = max(record.retries_max, len(one.tries))
-                record.joined_at.setdefault(group, log.start)
+                if group not in record.joined_at:
+                    record.joined_at[group] = log.start
+                    record.joining.add(group)
+            if log.start != record.start:
+                record.trimmed(log.start, before)
             if (record.start, record.end, record.version) != (log.start, log.end, log.cleaned.commands):
                 deleted = self._read(record, log, slot, value)
                 record.deleted |= deleted

@@ -31,7 +31,8 @@ def check_traces(history: QueueHistory) -> Iterator[Violation]:
                     yield Violation("trace-wrong", text, 0.0)
             if any(event.kind == "unknown" and event.group in ("", group) for event in events):
                 continue
-            if missing := _missing(history, place, value, {event.kind for event in own}):
+            handled = place in history.settled
+            if missing := _missing(history, place, value, {event.kind for event in own}, handled=handled):
                 yield Violation("trace-incomplete", f"the trace of {place} lacks {missing}: {events}", 0.0)
 
 
@@ -55,10 +56,12 @@ def _happened(history: QueueHistory, place: MessageId, value: bytes, outcomes: s
     return True
 
 
-def _missing(history: QueueHistory, place: MessageId, value: bytes, kinds: set[str]) -> str:
+def _missing(history: QueueHistory, place: MessageId, value: bytes, kinds: set[str], *, handled: bool) -> str:
     """Name what the trace has to contain and does not, if anything."""
     if history.dead[place.group][value] and "dead" not in kinds and history.colocated:
         return "its dead letter"
+    if "passed" in kinds and history.expires and history.was_deleted(place) and not handled:
+        return ""  # the leader records what retention deleted afterwards, and may be replaced before that
     if not kinds & FINAL and not (history.skipped(place) and history.was_deleted(place)):
         return "an outcome"
     return ""

@@ -27,6 +27,7 @@ from corgi.history.model import Violation
 from corgi.sim.checks.queues import MessageId, QueueHistory
 from corgi.sim.clients.client import Client
 from corgi.sim.clients.queue_context import SHARE_GROUP, QueueContext
+from corgi.state import settled
 
 LOCK_S = 3.0
 TRIES = 4
@@ -80,7 +81,10 @@ class ShareGroup:
         where = f"partition {queue[0]} queue {key.decode()}"
         if held is not None and held.member != member.identity:
             until = held.until if held.ballot == ballot else held.until - SKEW_S
-            if now < until and not self.topic.is_done(SHARE_GROUP, member.partition, held.offset):  # unless it expired
+            # A full retry table omits new locks, so that only the leader that granted them knows them.
+            omitted = held.ballot != ballot and self.topic.record(member.partition).retries_max >= settled.TRIES_MAX
+            expired = self.topic.is_done(SHARE_GROUP, member.partition, held.offset)
+            if now < until and not (omitted or expired):
                 text = f"{where}: {member.identity} has {offset} while {held.member} has {held.offset}"
                 self.topic.unless_clocks_are_wrong("share-in-two-hands", text)
         if offset <= self._done.get(queue, -1):
