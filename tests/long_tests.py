@@ -17,6 +17,7 @@ LONG = (
     "test_chaos",
     "test_authentication",
     "test_user_directory",
+    "test_directory_file",
     "test_deployment_files",
     "test_kafka_failover",
     "test_failover",
