@@ -663,3 +663,24 @@ def test_a_repeated_pub_with_a_dedup_id_stores_nothing_and_get_prints_the_newest
     assert corgi("get", "results", "k")[:2] == (Exit.OK, "b\n")
     assert corgi.json("get", "results", "k")["offset"] == 1
     assert corgi("get", "results", "other", "-o", "json")[:2] == (Exit.FAILURE, "null\n")
+
+
+def test_an_unknown_consumer_group_is_reported_with_the_closest_name(corgi: Shell) -> None:
+    corgi("topic", "create", "inbox", "--queues")
+    with connect_sync(os.environ["CORGI_CLUSTER"]) as mq:
+        mq.publish_many("inbox", [("a", b"x"), ("b", b"x")])
+        mq.queues.purge("inbox", "a", group="billing")
+    for words in (
+        ("queue", "list", "inbox", "--group"),
+        ("queue", "stats", "inbox", "--group"),
+        ("queue", "show", "inbox", "b", "--group"),
+        ("queue", "peek", "inbox", "b", "--group"),
+    ):
+        code, _, err = corgi(*words, "biling")
+        assert code == Exit.OK
+        assert "'biling' is unknown" in err
+        assert "did you mean 'billing'?" in err
+        assert "unknown" not in corgi(*words, "billing")[2]
+    assert corgi.json("queue", "list", "inbox", "--group", "biling")["total"] == 2
+    assert "did you mean 'billing'?" in corgi("group", "describe", "biling")[2]
+    assert "did you mean 'billing'?" in corgi("dlq", "list", "inbox", "biling")[2]

@@ -278,3 +278,18 @@ def test_correlations_come_around_without_zero() -> None:
     client = CallerSession(Scratch())
     client._correlation = 2**32 - 2
     assert [client.request(m.Ping()) for _ in range(3)] == [2**32 - 1, 1, 2]
+
+
+@pytest.mark.parametrize("text", ["frame type {} is not known here", "unknown frame type {}"])
+def test_a_request_that_an_older_node_does_not_know_is_named(text: str) -> None:
+    pair = Pair()
+    refusal = CorgiError("unsupported-version", text.format(m.Produce.TYPE))
+    pair.server.reply(7, m.ErrorReply(refusal.kind.number, refusal.message))
+    expected = (
+        "node 3 runs an older release (corgi test), which does not support the Produce request; upgrade that node"
+    )
+    assert [answer.message for answer in pair.down()] == [m.ErrorReply(refusal.kind.number, expected)]
+    pair.server.fail(refusal)  # the answer to a one-way request
+    pair.down()
+    assert pair.client.failure is not None
+    assert (pair.client.failure.code, pair.client.failure.message) == ("unsupported-version", expected)

@@ -87,7 +87,7 @@ def _host(name: str, hint: str = "") -> str:
 async def connected(cluster: str | None, **options: Any) -> AsyncIterator[Corgi]:
     """Connect to the selected cluster: ``async with connected(cluster) as mq``.
 
-    Fails immediately if every address refuses the connection. Adds a spelling suggestion to "unknown-topic" errors.
+    Fails immediately if every address refuses the connection. Suggests a spelling for an unknown topic or group.
     """
     from corgi.client.core.options import ClientOptions
     from corgi.client.corgi import Connecting
@@ -97,13 +97,13 @@ async def connected(cluster: str | None, **options: Any) -> AsyncIterator[Corgi]
         try:
             yield mq
         except CorgiError as error:
-            raise await _with_near_topic(mq, error) from None
+            raise await _with_near_name(mq, error) from None
 
 
-async def _with_near_topic(mq: Corgi, error: CorgiError) -> CorgiError:
-    """Add the most similar existing topic to the hint of an "unknown-topic" error."""
+async def _with_near_name(mq: Corgi, error: CorgiError) -> CorgiError:
+    """Add the most similar existing name to the hint of an "unknown-topic" or "unknown-group" error."""
     named = re.search("'([^']+)'", error.message)
-    if error.code != "unknown-topic" or named is None:
+    if error.code not in ("unknown-topic", "unknown-group") or named is None:
         return error
     import asyncio
     import difflib
@@ -111,7 +111,8 @@ async def _with_near_topic(mq: Corgi, error: CorgiError) -> CorgiError:
     near: list[str] = []
     with contextlib.suppress(CorgiError, TimeoutError):
         async with asyncio.timeout(CONNECT_S):
-            near = difflib.get_close_matches(named[1], [topic.name for topic in await mq.topics.list()], n=1)
+            known = await (mq.topics.list() if error.code == "unknown-topic" else mq.groups.list())
+            near = difflib.get_close_matches(named[1], [one.name for one in known], n=1)
     return CorgiError(error.code, error.message, hint=f"did you mean {near[0]!r}? Or {error.hint}") if near else error
 
 

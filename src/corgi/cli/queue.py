@@ -12,6 +12,7 @@ from corgi.base.errors import CorgiError
 from corgi.cli import queue_controls
 from corgi.cli.connection import ClusterOption, connected, run
 from corgi.cli.exit_codes import Exit
+from corgi.cli.group_names import connected_for_group
 from corgi.cli.message_format import as_json
 from corgi.cli.output import LimitOption, OutputOption, print_json, print_table, table_in_place
 from corgi.cli.queue_controls import GroupOption
@@ -72,7 +73,7 @@ def list_(
     """
 
     async def work() -> QueueList:
-        async with connected(cluster) as mq:
+        async with connected_for_group(cluster, group) as mq:
             return await mq.queues.list(topic, group=group, limit=limit, exact=exact)
 
     found = run(work())
@@ -175,7 +176,7 @@ def show(
     """
 
     async def work() -> QueueDescription:
-        async with connected(cluster) as mq:
+        async with connected_for_group(cluster, group) as mq:
             return await mq.queues.describe(topic, key, group=group)
 
     found = run(work())
@@ -216,7 +217,7 @@ def peek(
     """
 
     async def work() -> Sequence[Message[bytes]]:
-        async with connected(cluster) as mq:
+        async with connected_for_group(cluster, group) as mq:
             return await mq.queues.peek(topic, key, group=group, limit=limit)
 
     messages = run(work())
@@ -267,7 +268,7 @@ def purge(
         raise CorgiError("invalid-argument", "give either the key of a queue or --all")
 
     async def work() -> int:
-        async with connected(cluster) as mq:
+        async with connected_for_group(cluster, group) as mq:
             return await mq.queues.purge(topic, ... if key is None else key, group=group, delayed=not keep_delayed)
 
     count = run(work())

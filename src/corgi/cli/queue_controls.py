@@ -7,8 +7,9 @@ from typing import TYPE_CHECKING, Annotated, Any
 from cyclopts import Parameter
 
 from corgi.base.errors import CorgiError
-from corgi.cli.connection import ClusterOption, connected, run
+from corgi.cli.connection import ClusterOption, run
 from corgi.cli.exit_codes import Exit
+from corgi.cli.group_names import connected_for_group
 from corgi.cli.output import OutputOption, print_json, print_table
 from corgi.cli.terminal import printable, say
 
@@ -34,7 +35,7 @@ def stats(topic: str, /, *, group: GroupOption, cluster: ClusterOption = None, o
     """
 
     async def work() -> QueueStats:
-        async with connected(cluster) as mq:
+        async with connected_for_group(cluster, group) as mq:
             return await mq.queues.stats(topic, group=group)
 
     found = run(work())
@@ -136,7 +137,7 @@ def configure(
     limits: Any = {name: _limit(name, text) for name, text in given if text is not None}
 
     async def work() -> QueueControls:
-        async with connected(cluster) as mq:
+        async with connected_for_group(cluster, group) as mq:
             return await mq.queues.configure(topic, group=group, **limits)
 
     found = run(work())
@@ -153,7 +154,7 @@ def configure(
 
 def _set_paused(topic: str, key: str | None, group: str, cluster: ClusterOption, output: str, *, paused: bool) -> int:
     async def work() -> None:
-        async with connected(cluster) as mq:
+        async with connected_for_group(cluster, group) as mq:
             await (mq.queues.pause if paused else mq.queues.resume)(topic, group=group, key=key)
 
     run(work())

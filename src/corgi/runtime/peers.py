@@ -485,7 +485,8 @@ class Peers:
         self._logged_until[key] = now + LOG_AGAIN_S
         who = f"node {claimed}" if claimed is not None else "a node"
         text = "%s at %s refused this node: %s [%s]" if by_other else "%s at %s was refused: %s [%s]"
-        logger.warning(text, who, end.connection.remote, error.message, error.code)
+        severity = logging.INFO if error.code == "node-removed" else logging.WARNING  # how a node learns of its removal
+        logger.log(severity, text, who, end.connection.remote, error.message, error.code)
 
     def ended(self, end: PeerEnd) -> None:
         self._ends.discard(end)

@@ -197,7 +197,7 @@ class _NodeProcess:
             if others and await was_removed(own, self._folder.cluster, others):
                 break
         what = f"node {own} was removed from the cluster and is stopping; to add it again, join with an empty folder"
-        logs.warning("removed", node=own, message=what)
+        logs.info("removed", node=own, message=what)
         self._stop.set()
 
     async def _end(self, driver: Driver, serving: asyncio.Task[None]) -> None:

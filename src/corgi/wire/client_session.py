@@ -5,13 +5,16 @@ It does not track pending requests. The caller matches responses by correlation 
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from typing import NamedTuple
+
+from msgspec.structs import replace
 
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError, error_from_number
 from corgi.base.limits import FRAME_BYTES_MAX
-from corgi.wire.catalog import REPLIES
+from corgi.wire.catalog import REPLIES, REQUESTS
 from corgi.wire.codec import Codec
 from corgi.wire.frame import encode_frame
 from corgi.wire.messages import NATIVE_VERSION, ErrorReply, Hello, HelloReply, WireMessage
@@ -21,6 +24,7 @@ from corgi.wire.receiver import Receiver, Scratch
 VERSION_MIN = 1
 CORRELATION_MAX = 2**32 - 1
 _REPLIES = Codec(REPLIES)
+_UNKNOWN_TYPE = re.compile(r"frame type (\d{1,3}) is not known here|unknown frame type (\d{1,3})")  # up to 0.2.0; later
 
 
 class Answer(NamedTuple):
@@ -83,9 +87,11 @@ class CallerSession:
                 break
             if type(message) is HelloReply:
                 self.greeting = message
-            elif type(message) is ErrorReply and not frame.correlation:
-                self._failure = error_from_number(message.error, message.message)
-                break
+            elif type(message) is ErrorReply:
+                message = self._explained(message)
+                if not frame.correlation:
+                    self._failure = error_from_number(message.error, message.message)
+                    break
             answers.append(Answer(frame.correlation, message, frame.payload))
         return answers
 
@@ -93,6 +99,17 @@ class CallerSession:
     def failure(self) -> CorgiError | None:
         """The error that ended the session, or None."""
         return self._failure or self._receiver.failure
+
+    def _explained(self, reply: ErrorReply) -> ErrorReply:
+        """Name the request that an older node refused. The node knows only its frame type."""
+        found = _UNKNOWN_TYPE.fullmatch(reply.message)
+        request = found and REQUESTS.get(int(found[1] or found[2]))
+        if not request or self.greeting is None:
+            return reply
+        node, software = self.greeting.node, self.greeting.software
+        release = f"an older release ({software})" if software else "an older release"
+        what = f"node {node} runs {release}, which does not support the {request.__name__} request; upgrade that node"
+        return replace(reply, message=what)
 
     def _put(self, message: WireMessage, correlation: int, payload: Sequence[Buffer]) -> None:
         size = 0
