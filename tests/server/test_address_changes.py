@@ -1,16 +1,24 @@
 """Nodes that restart at another address, and addresses that lead to another node."""
 
 import json
+import socket
+import subprocess
+import sys
 import zipfile
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
+from typing import Any
 
 import pytest
 from joining_support import wait_until
 
+from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
 from corgi.broker.options import NodeOptions
 from corgi.cli.main import main
+from corgi.client import dialing
 from corgi.client.blocking.corgi import connect
 from corgi.runtime.handshake import DATA, check_hello, make_hello
 from corgi.server.local import LocalCluster, LocalOptions
@@ -38,6 +46,108 @@ def test_founding_nodes_rejoin_from_new_addresses_that_only_they_know(tmp_path: 
             with connect(new) as mq:
                 wait_until(lambda: all(peer[1] for reply in mq.status() for peer in reply.peers))
                 mq.topics.create(f"t{number}", partitions=1)  # needs both nodes
+
+
+def advertised_by(seed: str, node: int) -> str:
+    with connect(seed) as mq:
+        return next((f"{one.host}:{one.port}" for one in mq.topics.nodes() if one.node == node), "")
+
+
+def kafka_metadata(address: str) -> bytes:
+    """Return the response to a Metadata request of version 1 for no topics."""
+    host, port = address.split(":")
+    with socket.create_connection((host, int(port)), timeout=30) as sock, sock.makefile("rb") as stream:
+        sock.sendall(bytes.fromhex("0000000e 0003 0001 00000001 ffff 00000000"))
+        return stream.read(int.from_bytes(stream.read(4)))
+
+
+def test_addresses_are_reported_to_peers_only_from_level_3() -> None:
+    one = NodeId(1)
+    options = NodeOptions(one, b"c" * 16, b"i" * 16, 1, (one,), 1, addresses={one: ("a", 1)})
+    assert make_hello(options, DATA, levels.REPLICA_SETS).advertised is None
+    assert make_hello(options, DATA, levels.ADVERTISED_ADDRESSES).advertised == ("a", 1)
+
+
+@pytest.mark.parametrize(("moves", "stays"), [(1, 2), (2, 1)])
+def test_clients_get_the_new_address_of_a_founding_node(tmp_path: Path, moves: int, stays: int) -> None:
+    options = LocalOptions(folder=tmp_path, nodes=2, groups=1, kafka_port=0)
+    with reserve_free(2) as free, LocalCluster(options) as cluster:
+        node, other = cluster.node(moves), cluster.node(stays)
+        assert node.kafka_port.to_bytes(4) in kafka_metadata(other.kafka)  # now cached
+        cluster.kill(moves)
+        native, kafka = (f"127.0.0.1:{port}" for port in free.ports)
+        node.config.write_text(node.config.read_text().replace(node.native, native).replace(node.kafka, kafka))
+        node.port, node.kafka_port = free.ports
+        cluster.start_nodes([node])
+        wait_until(lambda: "node-address-changed" in other.log.read_text())
+        assert advertised_by(other.native, moves) == native
+        wait_until(lambda: node.kafka_port.to_bytes(4) in kafka_metadata(other.kafka))
+        with connect(other.native) as mq:
+            wait_until(lambda: len(mq.status()) == 2)
+
+
+@contextmanager
+def server(log: Path, *flags: str) -> Iterator[subprocess.Popen[bytes]]:
+    command = [sys.executable, "-m", "corgi", "server", *flags, "--output", "json", "--stop-with-stdin"]
+    with (
+        log.open("a") as file,
+        subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=file) as process,
+    ):
+        assert process.stdout is not None
+        assert process.stdout.readline(), log.read_text()
+        yield process
+
+
+def test_a_node_joins_moves_and_is_removed_without_a_warning(tmp_path: Path) -> None:
+    log, data = tmp_path / "joined.log", ("--data", str(tmp_path / "joined"))
+    options = LocalOptions(folder=tmp_path / "c", nodes=2, groups=1)
+    with reserve_free(2) as free, LocalCluster(options) as cluster, connect(cluster.native) as mq:
+        old, new = (f"127.0.0.1:{port}" for port in free.ports)
+        logs = {path: len(path.read_text()) for path in (node.log for node in cluster.nodes)}
+        with server(log, *data, "--listen", old, "--join", cluster.native, "--token", mq.nodes.invite()):
+            wait_until(lambda: advertised_by(cluster.native, 3) == old)
+        with server(log, *data, "--listen", new) as process:
+            wait_until(lambda: advertised_by(cluster.native, 3) == new)
+            wait_until(lambda: len(mq.status()) == 3)  # a client that was connected all along follows it
+            mq.nodes.drain(3, force=True)
+            cluster.settle()
+            mq.nodes.remove(3)
+            assert process.wait(60) == 0
+        lines = "".join(path.read_text()[start:] for path, start in (logs | {log: 0}).items()).splitlines()
+    assert any("node 3 was removed" in line for line in lines)
+    assert [line for line in lines if "warning" in line] == []
+
+
+def test_a_client_skips_a_dns_answer_that_leads_to_another_cluster(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def resolve(host: str, port: int, *_: Any, **__: Any) -> Any:
+        found = ports if host == "nodes" else [port]
+        return [(socket.AF_INET, socket.SOCK_STREAM, 6, "", ("127.0.0.1", one)) for one in found]
+
+    with (
+        LocalCluster(LocalOptions(folder=tmp_path / "ours", nodes=1, groups=1)) as ours,
+        LocalCluster(LocalOptions(folder=tmp_path / "theirs", nodes=1, groups=1)) as theirs,
+        reserve_free(1) as free,
+    ):
+        node, ports = ours.node(1), [ours.node(1).port]
+        monkeypatch.setattr(socket, "getaddrinfo", resolve)
+        monkeypatch.setattr(dialing, "FRESH_S", -1.0)
+        with connect(theirs.native) as stranger, connect("nodes:1") as mq:
+            for client in (stranger, mq):
+                client.topics.create("orders", partitions=1)
+            ours.kill(1)
+            ports[:] = [theirs.node(1).port]  # its node has the same id
+            with pytest.raises(CorgiError):
+                mq.topics.create("lost", partitions=1, timeout="1s")
+            node.config.write_text(node.config.read_text().replace(node.native, f"127.0.0.1:{free.ports[0]}"))
+            node.port = free.ports[0]
+            ports.append(node.port)
+            ours.start_nodes([node])
+            assert mq.publish("orders", b"x").offset == 0
+            assert mq.cluster == ours.cluster_id
+            assert [topic.name for topic in stranger.topics.list()] == ["orders"]
+            assert stranger.publish("orders", b"first").offset == 0
 
 
 def test_a_support_bundle_has_diagnostics_but_no_secrets(tmp_path: Path) -> None:

@@ -39,6 +39,7 @@ TRACE_NOTES = Level(3)  # `__checkpoints` records failed attempts, and which mes
 NODE_NAMES = Level(3)  # `__meta` binds certificate names to node ids; peers tell a node that it was removed
 JOB_QUEUES = Level(3)  # queue topics accept messages without a key, priorities, and controls of their consumer groups
 BACKUPS = Level(3)  # cuts for backups, and the pause after a restore
+ADVERTISED_ADDRESSES = Level(3)  # a node tells its peers where clients reach it
 GROUP_SETTINGS = Level(3)  # all of Kafka's group settings, pattern subscriptions and the range assignor
 USERS = Level(3)  # the replicated directory of users, rules and tokens, and `__audit`
 

@@ -86,7 +86,8 @@ class KafkaContext:
         """Return each node's address for clients of this listener."""
         recorded = self.node.meta.nodes.view.nodes
         advertised = {node: record.kafka[listener] for node, record in recorded.items() if listener in record.kafka}
-        known = {**self.options.advertised.get(listener, {}), **advertised}
+        reported = self.node.options.kafka.get(listener, {})  # by the peers themselves
+        known = {**self.options.advertised.get(listener, {}), **reported, **advertised}
         return {node: at for node, at in known.items() if node in (*self.node.options.members, self.node.options.node)}
 
     def brokers_alive(self, listener: str) -> dict[NodeId, Address]:

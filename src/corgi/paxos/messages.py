@@ -528,6 +528,9 @@ class PeerHello(PeerMessage, frozen=True, array_like=True, gc=False):
     groups: int
     memory_groups: int = 0
     target: int = 0  # the node that the sender dialled, or 0; older releases ignore it
+    # From feature level 3: where clients reach the sender, natively and by Kafka listener. Older releases ignore both.
+    advertised: tuple[str, int] | None = None
+    kafka: dict[str, tuple[str, int]] | None = None
 
 
 class Knock(PeerMessage, frozen=True, array_like=True, gc=False):

@@ -384,6 +384,7 @@ class Driver:
         self.node.roster.met = self.peers.add_peer
         self.node.roster.gone = self.peers.forget
         self.peers.knocked = lambda peer, address: self._deliver(self.node.roster.knocked, peer, address)
+        self.peers.introduced = lambda hello: self._own(self.node.roster.introduced, hello)
         self.peers.displaced = self._fail
         self.peers.names = NodeNames(options, lambda: self.node.meta.nodes.view)
         self.node.services.node_requests.describe_tls = self.describe_tls

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from msgspec.structs import replace
+
 from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import NodeId
@@ -18,7 +20,7 @@ KNOCK = "knock"  # a connection that only asks to be dialled
 
 def make_hello(options: NodeOptions, purpose: str, level: Level = levels.FIRST, *, target: int = 0) -> PeerHello:
     """Return this node's first frame on a connection for ``purpose``, at feature level ``level``."""
-    return PeerHello(
+    hello = PeerHello(
         levels.PEER_VERSIONS[level],
         PEER_VERSION,
         options.cluster,
@@ -30,6 +32,11 @@ def make_hello(options: NodeOptions, purpose: str, level: Level = levels.FIRST, 
         options.memory_groups,
         target,
     )
+    if level < levels.ADVERTISED_ADDRESSES:
+        return hello
+    own = options.node
+    kafka = {name: addresses[own] for name, addresses in options.kafka.items() if own in addresses}
+    return replace(hello, advertised=options.addresses.get(own), kafka=kafka)
 
 
 def check_hello(

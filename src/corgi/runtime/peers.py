@@ -288,6 +288,7 @@ class Peers:
         self.options = options
         self.level = options.level
         self.knocked: Callable[[NodeId, tuple[str, int]], None] = lambda *_: None  # raises CorgiError to refuse
+        self.introduced: Callable[[PeerHello], None] = lambda _: None  # a data link was established
         self.displaced: Callable[[CorgiError], None] = lambda _: None  # another process has this node's id, so stop
         self.tls = NodeTls()
         self.names = NodeNames(options, lambda: Nodes().view)
@@ -464,6 +465,7 @@ class Peers:
         self._connects[peer] = self._connects.get(peer, 0) + 1
         if end.purpose == DATA:
             logger.info("connected to node %d", peer)
+            self.introduced(hello)
             self.events.peer_connected(peer, hello.incarnation, version)
 
     def broken(self, end: PeerEnd) -> None:

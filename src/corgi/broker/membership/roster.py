@@ -21,6 +21,7 @@ from corgi.broker.membership.local_groups import LocalGroups
 from corgi.broker.recovery.peer_disks import PeerDisks
 from corgi.broker.replication.group import Group
 from corgi.broker.storage.repair import Repairs
+from corgi.paxos.messages import PeerHello
 from corgi.state.nodes import GroupPlacement, NodeRecord, View
 
 
@@ -109,6 +110,24 @@ class Roster:
             what = f"node {self._ctx.options.node} does not know node {peer} as a member"
             raise CorgiError("invalid-configuration", what)
         self._add_peer(peer, address)
+
+    def introduced(self, hello: PeerHello) -> None:
+        """Give clients the addresses that a peer reports for itself, since the local configuration may be outdated.
+
+        Once `__meta` lists the nodes, each node updates its own record instead.
+        """
+        if hello.advertised is None or self._seen.nodes:
+            return
+        options, peer = self._ctx.options, hello.node
+        kafka = dict(options.kafka)
+        for name, address in (hello.kafka or {}).items():
+            if name in kafka:
+                kafka[name] = {**kafka[name], peer: address}
+        addresses = {**options.addresses, peer: hello.advertised}
+        if (addresses, kafka) != (options.addresses, options.kafka):
+            self._ctx.options = replace(options, addresses=addresses, kafka=kafka)
+            host, port = hello.advertised
+            self._ctx.note("node-address-changed", META_GROUP, f"node {peer} at {host}:{port}")
 
     def refresh(self) -> None:
         """Update peers and options after the group that hosts `__meta` has applied something."""

@@ -59,7 +59,8 @@ def stamp_of(context: KafkaContext) -> tuple[int, object]:
     """Return the cache stamp of responses. Its second element alone is the stamp of an unchanged topic's part."""
     alive = context.alive()
     leads = tuple([(context.lead(group.id, alive), context.order(group.id)) for group in context.node.groups])
-    return context.services.router.topics.end, (alive, leads)
+    addresses = (context.node.options.kafka, context.node.meta.nodes.view.version)
+    return context.services.router.topics.end, (alive, leads, addresses)
 
 
 def handle(call: Call[memoryview]) -> None:
