@@ -89,4 +89,12 @@ def test_any_quoted_text_is_read_as_the_csv_module_wrote_it(rows: list[tuple[str
     file = io.StringIO()
     writer = csv.writer(file, delimiter=separator, quoting=csv.QUOTE_ALL, lineterminator="\n")
     writer.writerows([("note", "key", "id"), *((*row, "1") for row in rows)])
-    assert keys(file.getvalue(), "key") == [key.encode() for _, key in rows]
+    warnings: list[str] = []
+    assert keys(file.getvalue(), "key", None, warnings) == [key.encode() for _, key in rows]
+    assert len(warnings) == any(not key for _, key in rows)
+
+
+def test_a_row_of_units_is_reported_because_its_key_is_empty() -> None:
+    warnings: list[str] = []
+    assert len(keys(b"user,amount\n,EUR\nu1,10\n,10", "user", None, warnings)) == 3
+    assert warnings == ["the key in line 2 is empty; check for a row of units or totals"]

@@ -41,6 +41,7 @@ from corgi.base.ports import LogRecord, RecordKind
 from corgi.base.records import decode_batch, encode_batch
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
+from corgi.cli.input_csv import ColumnKeys, CsvFormat, join_rows
 from corgi.gateway.bodies import decode_json
 from corgi.gateway.cursors import parse_cursor
 from corgi.gateway.receipts import Receipt, parse_receipt
@@ -82,6 +83,10 @@ from log.log_world import IDENTITY, Log, accept, state
 CLUSTER = b"c" * 16
 BATCH_BYTES_MAX = 256 * KIB  # what a batch may decompress to here
 SEGMENT_BYTES = 8 * KIB
+CSV_FILES = [
+    b'id,user,note\n1,u1,"two\nlines, ""quoted"""\n,,\n2, "u 2" ,\xff\n',
+    b"\xef\xbb\xbfsep=;\nAmount; User \n10;u1\n",
+]
 STREAM_ERRORS = (
     "malformed-frame",
     "frame-too-large",
@@ -325,6 +330,25 @@ def read_celery_envelope(data: bytes) -> None:
     records.due_time(envelope)
 
 
+def read_csv(data: bytes) -> None:
+    """Read the rows with the key column given by name and by number. A message's value is its row, unchanged."""
+    forms = (CsvFormat("user"), CsvFormat("2"), CsvFormat("1", ";"))
+    errors = []
+    for form in forms:
+        key_of = ColumnKeys(form, lambda _: None)
+        try:
+            for rows in join_rows(iter([data.split(b"\n")]), form):
+                for row in rows:
+                    record = key_of(row)
+                    assert record is None or (record[1] == row and len(record[0]) <= len(row))
+        except CorgiError as error:
+            if error.code != "invalid-argument":
+                raise
+            errors.append(error)
+    if len(errors) == len(forms):
+        raise errors[0]
+
+
 def restore_signed(data: bytes) -> None:
     """With checksums that hold."""
     sections, at = [], HEADER_BYTES
@@ -505,6 +529,7 @@ TARGETS = {
         Target("log", logs, scan, ("log-damaged", "wrong-cluster", "unsupported-version")),
         Target("log-records", log_records, recover, ("log-damaged", "record-damaged", "unsupported-version")),
         Target("celery-envelope", lambda: [CELERY_ENVELOPE], read_celery_envelope, ("invalid-record",)),
+        Target("csv", lambda: CSV_FILES, read_csv, ("invalid-argument",), memory=8 * MIB),
         Target("url", lambda: [tls_target.URL], tls_target.parse_url, ("invalid-argument",)),
         Target("invitation", lambda: [tls_target.INVITATION], parse_invitation, ("invalid-argument",)),
         Target("tls-handshake", tls_target.client_hellos, tls_target.accept, ()),

@@ -160,6 +160,8 @@ class ColumnKeys:
         if len(fields) > self._width and any(field.text for field in fields[self._width :]):
             what = f"has {len(fields)} columns instead of {self._width}; check for a title line or missing quotes"
             self._warn_once("width", f"line {number} {what}")
+        if not key:
+            self._warn_once("empty", f"the key in line {number} is empty; check for a row of units or totals")
         if not key.isascii() and any("\udc80" <= character <= "\udcff" for character in key):
             what = "is not UTF-8, and its bytes are used unchanged; convert the file to get the same keys as for text"
             self._warn_once("encoding", f"the key in line {number} {what}")
