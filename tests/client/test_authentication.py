@@ -14,11 +14,14 @@ from confluent_kafka import admin as kafka
 
 import corgi
 from corgi.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX, digest_of, token_text
+from corgi.base.directory import Edit, TokenRecord
 from corgi.base.errors import CorgiError
 from corgi.base.ids import DELAY, TRANSACTIONS, Offset
 from corgi.base.trace_records import FailedAttempt
+from corgi.broker.users.changes import TOKEN_EDITS_MAX
 from corgi.cli.user import _recover
 from corgi.client.topics import ask_for
+from corgi.client.users import _change
 from corgi.runtime import listening, net
 from corgi.testing.embedded import Broker
 from corgi.wire import messages as m
@@ -198,6 +201,28 @@ async def test_a_queue_token_reads_and_settles_only_its_queue(broker: Broker, ad
         for call in (mq.publish("inbox", b"", key="ann"), mq.get("inbox", "bob"), mq.tokens.create()):
             assert (await refusal(call)).code == "permission-denied"
     assert [one.key for one in (await admin.queues.list("inbox", group="web")).longest] == [b"bob"]
+
+
+async def test_a_timer_is_cancelled_only_through_its_own_topic(admin: corgi.Corgi, login: Login) -> None:
+    for name in ("mine", "theirs"):
+        await admin.topics.create(name, partitions=1, colocate_with="mine" if name == "theirs" else "")
+        await admin.publish(name, b"x", delay="1h")
+    mq = await login("app", publish="mine", consume=["mine", "theirs"])
+    mine, theirs = sorted(one.id for one in (await mq.timers.list()).next)
+    assert (await refusal(mq.timers.cancel(theirs))).code == "permission-denied"
+    assert (await refusal(mq.timers.cancel(theirs.replace("theirs", "mine")))).code == "timer-over"
+    for _ in range(2):
+        await mq.timers.cancel(mine)
+    assert [one.id for one in (await admin.timers.list()).next] == [theirs]
+
+
+async def test_a_change_has_only_a_few_token_edits(login: Login) -> None:
+    mq = await login("app")
+    tokens = [TokenRecord(secrets.token_bytes(32), "", 60_000) for _ in range(TOKEN_EDITS_MAX + 1)]
+    edits = [Edit("create-token", token=token) for token in tokens]
+    assert (await refusal(_change(mq._shell, *edits))).code == "invalid-argument"
+    await _change(mq._shell, *edits[1:])
+    assert len(await mq.tokens.list()) == TOKEN_EDITS_MAX
 
 
 async def test_a_token_made_with_a_token_does_not_outlive_it(broker: Broker, admin: corgi.Corgi) -> None:

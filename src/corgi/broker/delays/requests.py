@@ -22,6 +22,7 @@ from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.answers import QueryKind
 from corgi.broker.service.bounds import GATHERED_BYTES_MAX, timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost
+from corgi.broker.service.permissions import is_restricted
 from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
@@ -115,8 +116,20 @@ class DelayRequests(Service):
         def answer(error: int) -> None:
             reply(client, correlation, d.CancelTimerReply(error, meaning(error)))
 
-        batch = encode_ended([message.id], self._host.wall_ms(), cancelled=True)
-        self._write(place.group, batch, applied, message.timeout_ms)
+        def write() -> None:
+            batch = encode_ended([message.id], self._host.wall_ms(), cancelled=True)
+            self._write(place.group, batch, applied, message.timeout_ms)
+
+        def check_topic(error: int, timer: TimerStatus | None) -> None:
+            if error or (timer is not None and timer.topic not in (None, message.topic)):
+                answer(error or _OVER)
+            else:
+                write()
+
+        if is_restricted(client) and not is_named(message.id):  # only ``message.topic`` has been authorized
+            self._queries.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), check_topic)
+        else:
+            write()
 
     def _write(self, group: GroupId, batch: bytes, then: Callable[[int, str], None], timeout_ms: int) -> None:
         """Append a batch to `__delay`. Small batches share a command."""
@@ -179,16 +192,18 @@ def _due_ms(one: d.TimerInfo) -> int:
 
 
 class TimerStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The status of one timer. ``due_ms`` is None if it has ended."""
+    """The status of one timer. ``due_ms`` and ``topic`` are None if it has ended. Older nodes omit ``topic``."""
 
     due_ms: int | None
     cancelled: bool
+    topic: TopicId | None = None
 
 
 def _timer(group: PaxosGroup, id_: bytes) -> Iterator[TimerStatus]:
     timers = group.machine.timers
     pending = timers.by_id.get(id_)
-    yield TimerStatus(None if pending is None else pending.due_ms, bool(timers.history.cancelled(id_)))
+    cancelled = bool(timers.history.cancelled(id_))
+    yield TimerStatus(None, cancelled) if pending is None else TimerStatus(pending.due_ms, cancelled, pending.topic)
 
 
 TIMER = QueryKind(14, bytes, TimerStatus, _timer)

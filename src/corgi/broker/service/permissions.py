@@ -10,3 +10,9 @@ def permits(client: ClientSession, request: str, operation: Operation, kind: Kin
     """Return whether the client may perform the operation. A client without a caller is not restricted."""
     caller = getattr(client, "caller", None)
     return caller is None or bool(caller.permits(request, operation, kind, name))
+
+
+def is_restricted(client: ClientSession) -> bool:
+    """Return whether access rules are enforced on the client."""
+    caller = getattr(client, "caller", None)
+    return caller is not None and not caller.unfiltered

@@ -34,6 +34,7 @@ META_GROUP = GroupId(0)
 SPREAD_S = 1.0
 SUBMIT_S = 10.0
 EDITS_MAX = 1_000
+TOKEN_EDITS_MAX = 10  # any user may make them, and each takes a pass over all tokens on every replica
 LIFETIME_MS_MAX = 10 * 366 * 86_400_000
 TEXT_BYTES_MAX = 255  # of a token's key, consumer group and description
 BYTES_PER_S_MIN = 1_024
@@ -54,6 +55,7 @@ class Changes:
     def submit(self, caller: Caller, request: str, edits: Sequence[Edit], timeout_s: float, done: Done) -> list[Edit]:
         """Apply edits atomically, and return them as submitted. If this raises CorgiError, nothing was changed."""
         check_range("number of edits", len(edits), 1, EDITS_MAX)
+        check_range("number of token edits", sum(edit.token is not None for edit in edits), 0, TOKEN_EDITS_MAX)
         if not all(self._is_own_token(caller, edit) for edit in edits):
             self.authorize(caller, request)
         edits = [self._completed(caller, edit) for edit in edits]
