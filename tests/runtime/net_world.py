@@ -4,6 +4,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId
@@ -94,7 +95,8 @@ class FakeNode(Witness):
         self.roster = SimpleNamespace(met=None, gone=None, note_founders=None)
         self.detector = SimpleNamespace(peers={})
         opens = SimpleNamespace(open=lambda *_: None)
-        self.services = SimpleNamespace(spools=opens, key_indexes=opens)
+        self.services = SimpleNamespace(spools=opens, key_indexes=opens, node_requests=SimpleNamespace(), users=Mock())
+        self.services.users.authority.policy.files.native = "off"
         self.counters: dict[str, float] = {}
         self.stopped = False
         self.unflushed = False

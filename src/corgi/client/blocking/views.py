@@ -18,6 +18,7 @@ from corgi.client.queues import QueueDescription, QueueList, QueueRates
 from corgi.client.stop_check import StopCheck
 from corgi.client.timers import Timer as AsyncTimer
 from corgi.client.topics import TopicSettings
+from corgi.wire.tls_messages import DescribeTlsReply
 
 
 class Topics:
@@ -174,6 +175,9 @@ class Nodes:
 
     def safe_to_stop(self, *nodes: int) -> StopCheck:
         return self._thread.call(lambda: self._nodes.safe_to_stop(*nodes))
+
+    def tls(self) -> tuple[DescribeTlsReply, ...]:
+        return self._thread.call(self._nodes.tls)
 
     def set_replicas(self, replicas: int) -> None:
         self._thread.call(lambda: self._nodes.set_replicas(replicas))
