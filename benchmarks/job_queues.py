@@ -25,7 +25,7 @@ WORKERS = 4
 @asynccontextmanager
 async def topic(mq: corgi.Corgi, partitions: int = 1) -> AsyncIterator[str]:
     name = f"bench-jobs-{uuid.uuid4().hex[:8]}"
-    await mq.topics.create(name, queues=True, partitions=partitions)
+    await mq.topics.create(name, queues=True, keyless=True, partitions=partitions)
     try:
         yield name
     finally:

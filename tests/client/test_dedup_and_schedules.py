@@ -23,7 +23,7 @@ async def code_of(call):
 
 
 async def test_one_of_many_concurrent_publishes_with_an_id_is_stored(mq, name):
-    await mq.topics.create(name, partitions=4, queues=True)
+    await mq.topics.create(name, partitions=4, queues=True, keyless=True)
     receipts = await asyncio.gather(*[mq.publish(name, b"%d" % n, dedup_id="report-7") for n in range(20)])
     (first,) = [receipt for receipt in receipts if not receipt.duplicate]
     assert {(one.partition, one.offset, one.timestamp) for one in receipts} == {
@@ -53,7 +53,7 @@ async def test_a_duplicate_of_a_delayed_message_returns_its_timer(mq, name):
 
 
 async def test_a_timer_id_is_unique_while_pending_and_can_be_used_again(mq, name):
-    await mq.topics.create(name, partitions=3, queues=True)
+    await mq.topics.create(name, partitions=3, queues=True, keyless=True)
     first = await mq.publish(name, b"old", key="k", delay="1h", timer_id="task/1")
     again = await mq.publish(name, b"other", key="k", delay="2h", timer_id="task/1")
     assert (again.duplicate, again.due, again.name) == (True, first.due, "task/1")

@@ -122,9 +122,12 @@ async def test_queues_get_them_too(mq: corgi.Corgi, name: str) -> None:
             async with message:
                 assert message.value == b"How was your trip?"
             break
+    with pytest.raises(CorgiError, match="needs a key"):
+        await mq.publish(inbox, b"for nobody", delay=1)
+    await mq.topics.alter(inbox, keyless=True)
     await mq.publish(inbox, b"without a key", delay="1h")
     assert (await mq.queues.stats(inbox, group="app")).delayed == 1
-    assert await mq.queues.purge(inbox, group="app") == 1
+    assert await mq.queues.purge_all(inbox, group="app") == 1
 
 
 async def test_typed_topics_and_synchronous_programs_have_them(mq: corgi.Corgi, name: str, servers: str) -> None:

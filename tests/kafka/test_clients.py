@@ -235,4 +235,4 @@ def test_only_a_record_with_a_key_must_be_in_the_partition_of_its_queue(
             topic, key=key, value=b"x", partition=partition, on_delivery=lambda error, _: told.append(error)
         )
     assert producer.flush(20) == 0
-    assert [error.name() for error in told if error] == ["INVALID_RECORD"] * (0 if key is None else 2)
+    assert [error.name() for error in told if error] == ["INVALID_RECORD"] * (3 if key is None else 2)

@@ -19,6 +19,11 @@ PRIORITIES_MAX = 16
 _DIGITS_MAX = 15  # enough for any representable date
 
 
+def accepts_keyless(config: Mapping[str, str]) -> bool:
+    """Return whether a topic with queues accepts messages without a key. By default, only one with priorities does."""
+    return config.get("keyless", "false" if config.get("priorities", "1") == "1" else "true") == "true"
+
+
 def priority_of(headers: Iterable[Header]) -> int:
     """Return the priority in these headers, or 0 if there is no valid one."""
     return _last_number(headers, PRIORITY) or 0

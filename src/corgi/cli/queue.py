@@ -269,7 +269,9 @@ def purge(
 
     async def work() -> int:
         async with connected_for_group(cluster, group) as mq:
-            return await mq.queues.purge(topic, ... if key is None else key, group=group, delayed=not keep_delayed)
+            if key is None:
+                return await mq.queues.purge_all(topic, group=group, delayed=not keep_delayed)
+            return await mq.queues.purge(topic, key, group=group)
 
     count = run(work())
     if output == "json":

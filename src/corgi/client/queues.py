@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from types import EllipsisType
 from typing import Unpack
 
 import msgspec
@@ -253,22 +252,30 @@ class Queues:
         """
         return await (await self._of(topic, group)).controls()
 
-    async def purge(
-        self, topic: str, key: str | bytes | EllipsisType = ..., *, group: str, delayed: bool = True
-    ) -> int:
-        """Settle the messages of one queue, or of the whole topic, for one consumer group.
+    async def purge_all(self, topic: str, *, group: str, delayed: bool = True) -> int:
+        """Settle every message of a topic for one consumer group, except those in flight.
 
         Args:
             topic: The topic.
-            key: The queue's key. If it is omitted, every message of the topic is purged, except those in flight.
             group: The consumer group that will not receive the messages. It need not exist yet.
-            delayed: Without a key, also cancel the topic's delayed messages. No consumer group receives those.
+            delayed: Also cancel the topic's delayed messages. No consumer group receives those.
 
         Returns:
             The number of messages purged, including delayed ones. It may be too low if a leader changed meanwhile.
         """
-        if isinstance(key, EllipsisType):
-            return await (await self._of(topic, group)).purge(delayed=delayed)
+        return await (await self._of(topic, group)).purge(delayed=delayed)
+
+    async def purge(self, topic: str, key: str | bytes, *, group: str) -> int:
+        """Settle the messages of one queue for one consumer group.
+
+        Args:
+            topic: The topic.
+            key: The queue's key.
+            group: The consumer group that will not receive the messages.
+
+        Returns:
+            The number of messages purged.
+        """
         route, partition, name = await self._queue(topic, key)
         count, last, by = 0, set[Offset](), f"{settled_by.PURGE}:{self._shell.process_name}"[:NAME_CHARS_MAX]
         while True:

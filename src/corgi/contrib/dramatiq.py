@@ -85,7 +85,9 @@ class CorgiBroker(Broker):
     def flush(self, queue_name: str) -> None:
         """Drop the waiting and delayed messages of a queue."""
         topic = self._topic(queue_name)
-        self._call(lambda mq: creating(lambda: mq.queues.purge(topic, group=GROUP), lambda: ensure_queue(mq, topic)))
+        self._call(
+            lambda mq: creating(lambda: mq.queues.purge_all(topic, group=GROUP), lambda: ensure_queue(mq, topic))
+        )
 
     def flush_all(self) -> None:
         for queue_name in list(self.queues):

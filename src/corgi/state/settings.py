@@ -94,6 +94,8 @@ def check_compatible(config: Mapping[str, str]) -> None:
         )
     if not has_queues(config) and queue_limits(config) != (UNLIMITED, UNLIMITED):
         raise CorgiError("invalid-argument", f"{' and '.join(QUEUE_LIMITS)} need a topic with queues")
+    if not has_queues(config) and "keyless" in config:
+        raise CorgiError("invalid-argument", "keyless needs a topic with queues")
     if not has_queues(config) and priorities(config) > 1:
         raise CorgiError("invalid-argument", "priorities need a topic with queues")
 
@@ -118,8 +120,8 @@ def check_level(config: Mapping[str, str] | Mapping[str, str | None], level: Lev
     if level < levels.SETTLED_CLEANUP and (config.get("cleanup") == "settled" or config.get("cleanup_groups")):
         text = f"cleanup=settled needs feature level {levels.SETTLED_CLEANUP}, and the cluster is at level {level}"
         raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
-    if level < levels.JOB_QUEUES and config.get("priorities") is not None:
-        text = f"priorities need feature level {levels.JOB_QUEUES}, and the cluster is at level {level}"
+    if level < levels.JOB_QUEUES and (config.get("priorities") is not None or config.get("keyless") is not None):
+        text = f"priorities and keyless need feature level {levels.JOB_QUEUES}, and the cluster is at level {level}"
         raise CorgiError("unsupported-version", text, hint="see: corgi cluster level")
     if level == levels.FIRST:
         for key, value in config.items():
@@ -304,6 +306,7 @@ _KEYS: dict[str, Callable[[str, str], None]] = {
     "durability": _one_of("fsync", "memory"),
     "availability": _one_of("consistent", "available"),
     "queues": _one_of("true", "false"),
+    "keyless": _one_of("true", "false"),
     "priorities": _within(1, PRIORITIES_MAX, unlimited=False),
     "delays": _one_of("true", "false"),
     "queue_dead_letters": _one_of("true", "false"),

@@ -27,6 +27,9 @@ from corgi.wire.queue_messages import (
 
 
 class Jobs(World):
+    def __init__(self, **config: str) -> None:
+        super().__init__(keyless="true", **config)
+
     def put(self, count: int, key: bytes | None = None, priority: int = 0, expires_s: float | None = None) -> None:
         headers = [(PRIORITY, b"%d" % priority)] if priority else []
         if expires_s is not None:

@@ -201,7 +201,7 @@ def test_a_topic_without_queues_is_refused(servers, name):
 
 @pytest.mark.parametrize(("key", "priorities"), [(None, 1), (None, 3), ("k", 1), ("k", 3)])
 async def test_unordered_messages_are_released_alone(mq, name, key, priorities):
-    await mq.topics.create(name, queues=True, priorities=priorities)
+    await mq.topics.create(name, queues=True, keyless=True, priorities=priorities)
     await mq.queues.configure(name, group="g", key_concurrency=4)
     for number in range(12):
         await mq.publish(name, b"", key=key, priority=number % priorities or None)

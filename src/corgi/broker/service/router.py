@@ -8,12 +8,11 @@ clients retry. "unknown-topic" is only for ids that were deleted or can never ha
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
-from functools import partial
 from typing import NamedTuple
 
-from corgi.base import levels
 from corgi.base.errors import CorgiError
 from corgi.base.ids import FIRST_USER_TOPIC, GroupId, TopicId
+from corgi.base.job_headers import accepts_keyless
 from corgi.base.murmur2 import KeyedPartitions
 from corgi.broker.service.host import ServiceHost, log_in
 from corgi.broker.service.service import Service
@@ -34,7 +33,7 @@ class PartitionRoute(NamedTuple):
         queues: If the topic has queues, maps a key to the partition of its queue.
         delays: If the topic accepts delay headers, the clock for them (ms since 1970).
         priorities: The number of priorities.
-        check_keyless: If the topic has queues, raises CorgiError unless the feature level allows records without a key.
+        keyless: If the topic has queues, whether it accepts records without a key.
     """
 
     group: GroupId
@@ -44,7 +43,7 @@ class PartitionRoute(NamedTuple):
     partition: int = 0
     delays: Callable[[], int] | None = None
     priorities: int = 1
-    check_keyless: Callable[[], None] | None = None
+    keyless: bool = False
 
 
 class PartitionRouter(Service):
@@ -114,16 +113,12 @@ class PartitionRouter(Service):
         delays = self._host.wall_ms if has_delays(found.config) else None
         route = PartitionRoute(
             group, batch_bytes_max(found.config), compacted(found.config), queues, partition, delays,
-            priorities(found.config), None if queues is None else partial(self._check_keyless, group),
+            priorities(found.config), accepts_keyless(found.config),
         )  # fmt: skip
         if len(self._routes) >= ROUTES_MAX:
             self._routes.clear()
         self._routes[topic, partition] = route
         return route
-
-    def _check_keyless(self, group: GroupId) -> None:
-        what = "messages without a key in a topic with queues"
-        self._host.require_level(self._host.groups[group].level, levels.JOB_QUEUES, what)
 
     def _ahead_of_meta(self, topic: TopicId, partition: int) -> PartitionRoute:
         topics = self.topics

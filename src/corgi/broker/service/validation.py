@@ -63,19 +63,18 @@ def _check_queues(
     records: list[DecodedRecord], first: int, queues: KeyedPartitions, route: PartitionRoute, *, placed: bool
 ) -> None:
     """Check each record's priority and expiry, and that it is in the partition of its key's queue."""
-    partition, keyless = route.partition, False
+    partition = route.partition
     for expected, record in enumerate(records, first):
         if record.offset != expected:  # consumers would settle another message than the one they handled
             raise CorgiError("invalid-record", "the offset deltas of a batch must count up from 0")
         if record.headers:
             check_job_headers(record.headers, route.priorities)
         if record.key is None:
-            keyless = True
+            if not route.keyless:
+                raise CorgiError("invalid-record", "a record has no key to name its queue, and keyless is not set")
         elif not placed and queues[record.key] != partition:
             raise CorgiError(
                 "invalid-record",
                 f"the queue of the key {record.key[:40]!r} is in partition {queues[record.key]}, not {partition}:"
                 " configure the client to partition by murmur2 (librdkafka: partitioner=murmur2_random)",
             )
-    if keyless and route.check_keyless is not None:
-        route.check_keyless()

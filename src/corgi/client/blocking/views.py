@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping, Sequence
 from datetime import datetime
-from types import EllipsisType
 from typing import NamedTuple, Unpack
 
 from corgi.client import corgi as asynchronous
@@ -94,8 +93,11 @@ class Queues:
     def stats(self, topic: str, *, group: str) -> QueueStats:
         return self._thread.call(lambda: self._queues.stats(topic, group=group))
 
-    def purge(self, topic: str, key: str | bytes | EllipsisType = ..., *, group: str, delayed: bool = True) -> int:
-        return self._thread.call(lambda: self._queues.purge(topic, key, group=group, delayed=delayed))
+    def purge(self, topic: str, key: str | bytes, *, group: str) -> int:
+        return self._thread.call(lambda: self._queues.purge(topic, key, group=group))
+
+    def purge_all(self, topic: str, *, group: str, delayed: bool = True) -> int:
+        return self._thread.call(lambda: self._queues.purge_all(topic, group=group, delayed=delayed))
 
     def pause(self, topic: str, *, group: str, key: str | bytes | None = None) -> None:
         self._thread.call(lambda: self._queues.pause(topic, group=group, key=key))

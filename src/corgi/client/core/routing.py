@@ -12,6 +12,7 @@ from zlib import crc32
 
 from corgi.base.errors import UNKNOWN_PARTITION, UNKNOWN_TOPIC, CorgiError
 from corgi.base.ids import NodeId, TopicId
+from corgi.base.job_headers import accepts_keyless
 from corgi.base.limits import BATCH_BYTES_DEFAULT
 from corgi.base.murmur2 import KeyedPartitions
 from corgi.client.core.links import Address, Link
@@ -40,7 +41,7 @@ class TopicRoute:
         self.keyed = KeyedPartitions(self.partitions)
         self.queues = info.config.get("queues") == "true"
         self.available = info.config.get("availability") == "available"
-        self.needs_key = "compact" in info.config.get(_CLEANUP, "")
+        self.needs_key = not accepts_keyless(info.config) if self.queues else "compact" in info.config.get(_CLEANUP, "")
         text = info.config.get("priorities", "")
         self.priorities = int(text) if text.isdecimal() else 1
         text = info.config.get(_MAX_BATCH_BYTES, "")
@@ -48,7 +49,10 @@ class TopicRoute:
 
     def keyless(self) -> CorgiError:
         """Return the error for a record without a key. A node would reject its whole batch."""
-        return CorgiError("invalid-record", f"the topic {self.name!r} is compacted by key, so every record needs a key")
+        what = "has queues" if self.queues else "is compacted by key"
+        hint = f"give a key, or allow unordered jobs: corgi topic alter {self.name} --config keyless=true"
+        text = f"the topic {self.name!r} {what}, so every record needs a key"
+        return CorgiError("invalid-record", text, hint=hint if self.queues else "")
 
     def check_key_partition(self, key: bytes, partition: int) -> None:
         """Raise "invalid-record" if the topic has queues and ``partition`` is not the one that this key maps to."""

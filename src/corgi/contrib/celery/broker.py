@@ -92,7 +92,7 @@ class Broker:
     async def purge(self, mq: Corgi, queue: str) -> int:
         """Discard the waiting and delayed messages of a queue, and return their number."""
         try:
-            return await mq.queues.purge(self.cluster.queue(queue), group=jobs.GROUP, delayed=True)
+            return await mq.queues.purge_all(self.cluster.queue(queue), group=jobs.GROUP, delayed=True)
         except CorgiError as error:
             if error.code != "unknown-topic":
                 raise

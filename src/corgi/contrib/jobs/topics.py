@@ -30,6 +30,7 @@ async def ensure_queue(mq: Corgi, topic: str, **settings: Any) -> TopicDescripti
     """Return the topic of a task queue, creating it if necessary. `settings` override the defaults."""
     defaults = {
         "queues": True,
+        "keyless": True,
         "priorities": PRIORITIES,
         "cleanup": "settled",
         "cleanup_groups": [GROUP],

@@ -125,7 +125,7 @@ async def count_messages(mq: Client, topic: TopicPath, group: Group) -> QueueSta
 @post("/topics/{topic:str}/queues/purge", status_code=200)
 async def purge_queues(mq: Client, topic: TopicPath, group: Group) -> Purged:
     """Purge all queues and the delayed messages"""
-    return Purged(await mq.queues.purge(topic, group=group))
+    return Purged(await mq.queues.purge_all(topic, group=group))
 
 
 @post("/topics/{topic:str}/queues/pause", status_code=204)

@@ -230,7 +230,8 @@ def _refused_records(context: KafkaContext, batch: _Batch) -> list[int]:
     except CorgiError:
         return []
     records = read_batch(batch.data, checked=True)
-    bad = [i for i, record in enumerate(records) if record.key is None and place.keyed]
+    keyed = place.keyed or (place.queues is not None and not place.keyless)
+    bad = [i for i, record in enumerate(records) if record.key is None and keyed]
     if place.queues is not None:
         bad += [i for i, record in enumerate(records) if not are_valid(record.headers, place.priorities)]
     return bad or [i for i, record in enumerate(records) if place.delays is not None and not is_sound(record.headers)]

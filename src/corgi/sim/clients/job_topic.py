@@ -55,7 +55,7 @@ class JobTopic:
         queues, publish = Queues(machine.shell), partial(self._publish, Publisher(machine.shell))
         await _repeat(lambda: Topics(machine.shell).create(TOPIC, exist_ok=True, queues=True, priorities=3))
         self._forbidden |= dict.fromkeys(await publish(2), "job-purged")
-        await _repeat(lambda: queues.purge(TOPIC, group=GROUP, delayed=False))
+        await _repeat(lambda: queues.purge_all(TOPIC, group=GROUP, delayed=False))
         limits: Any = {"rate": f"{PER_SECOND}/s", "concurrency": CONCURRENCY, "key_concurrency": KEY_CONCURRENCY}
         limits["key_rate"] = f"{1 / KEY_INTERVAL_S}/s"
         await _repeat(lambda: queues.configure(TOPIC, group=GROUP, **limits))

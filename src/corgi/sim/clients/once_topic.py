@@ -36,7 +36,7 @@ class OnceTopic:
 
     async def run(self, machine: Machine) -> None:
         mq, schedules = ConsumerApi(machine.shell), Schedules(machine.shell)
-        await _until_done(lambda: mq.topics.create(TOPIC, partitions=2, queues=True, exist_ok=True))
+        await _until_done(lambda: mq.topics.create(TOPIC, partitions=2, queues=True, keyless=True, exist_ok=True))
         await _until_done(lambda: schedules.put("tick", TOPIC, b"", cron="* * * * * *"))
         others = [self._spawn(f"once publisher {number}", self._publish) for number in range(PUBLISHERS)]
         await self._receive(machine, mq)

@@ -81,7 +81,7 @@ async def control(visit: Visit) -> Result:
         )
     if action == "purge":
         purged = await (
-            api.purge(topic, group=group, delayed=False) if key is None else api.purge(topic, key, group=group)
+            api.purge_all(topic, group=group, delayed=False) if key is None else api.purge(topic, key, group=group)
         )
         notice = f"Purged {count(purged, 'message')}."
     else:
