@@ -65,8 +65,7 @@ async def _prepare(mq: Corgi) -> None:
     for name, partitions in ((ORDERS, 3), (INVOICES, 3), (CLICKS, 2), (SENSORS, 1), (INBOX, 2), (TASKS, 1)):
         await mq.topics.create(
             name, partitions=partitions, exist_ok=True, retention_ms=RETENTION_MS,
-            queues=name in (INBOX, TASKS) or None, keyless=name == TASKS or None,
-            colocate_with=ORDERS if name == INVOICES else "",
+            queues=name in (INBOX, TASKS) or None, colocate_with=ORDERS if name == INVOICES else "",
         )  # fmt: skip
     await mq.schedules.put("stock-check", SENSORS, b"check stock", cron="* * * * *")
     await mq.schedules.put("nightly-report", SENSORS, b"write report", cron="0 3 * * *", zone="Europe/Oslo")

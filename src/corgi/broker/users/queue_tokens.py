@@ -22,6 +22,7 @@ from corgi.wire import queue_messages as q
 from corgi.wire.queue_bounds import FOUND_MAX
 from corgi.wire.user_messages import WhoAmI
 
+_SESSION_CHARACTERS = 200  # after the id of the token
 _WITHOUT_KEY: frozenset[type] = frozenset({m.Ping, m.InitProducer, m.Metadata, q.StopWork, q.StillWorking, WhoAmI})
 
 
@@ -31,7 +32,8 @@ def narrow(check: Check, token: TokenRecord, message: Message) -> Message:
         return message
     if isinstance(message, q.Work) and message.queue == token.key:
         # It may neither choose where the whole group starts, nor claim messages, nor join another client's session.
-        return replace(message, room=min(message.room, FOUND_MAX), held=(), start=Offset(-1), session="")
+        session = f"{token.id.hex()}:{(message.session or message.worker)[-_SESSION_CHARACTERS:]}"
+        return replace(message, room=min(message.room, FOUND_MAX), held=(), start=Offset(-1), session=session)
     if isinstance(message, q.FindQueues) and message.queue == token.key:
         return message
     if isinstance(message, q.SettleMessages) and not message.results and not message.reopened:

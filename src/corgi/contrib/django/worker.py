@@ -119,7 +119,9 @@ class Worker:
             value = normalize_json(task.call(*context, *result.args, **result.kwargs))
             update(result, status=base.TaskResultStatus.SUCCESSFUL, finished_at=timezone.now(), _return_value=value)
             self._save(record_of(result))
-        except BaseException as error:  # noqa: BLE001 - the task's failure, even if it calls sys.exit()
+        except BaseException as error:  # the task's failure, even if it calls sys.exit()
+            if result.status == base.TaskResultStatus.SUCCESSFUL and getattr(error, "retryable", False):
+                raise  # the task succeeded, but the worker is stopping during an outage
             path, text = _described(error)
             result.errors.append(base.TaskError(exception_class_path=path, traceback=text))
             update(result, status=base.TaskResultStatus.FAILED, finished_at=timezone.now(), _return_value=None)
