@@ -181,6 +181,22 @@ async def test_losing_a_right_ends_an_open_subscription(broker: Broker, admin: c
     assert error.code == ("permission-denied" if how == "revoke" else "authentication-failed")
 
 
+@pytest.mark.parametrize("how", ["revoke", "remove"])
+@pytest.mark.parametrize("queues", [False, True])
+async def test_losing_a_right_ends_an_idle_worker(admin: corgi.Corgi, login: Login, queues: bool, how: str) -> None:
+    await admin.topics.create("jobs", partitions=1, queues=queues)
+    await admin.publish("jobs", b"first", key="k")
+    mq, handled = await login("app", consume="jobs"), asyncio.Event()
+
+    async def handle(_: object) -> None:
+        handled.set()
+
+    worker = asyncio.ensure_future(refusal(mq.run(handle, "jobs", group="app", start="earliest")))
+    await handled.wait()
+    await (admin.users.revoke("app", consume="jobs") if how == "revoke" else admin.users.remove("app"))
+    assert (await worker).code == ("permission-denied" if how == "revoke" else "authentication-failed")
+
+
 async def test_a_queue_token_reads_and_settles_only_its_queue(broker: Broker, admin: corgi.Corgi) -> None:
     inbox = await admin.topics.create("inbox", partitions=1, queues=True)
     for key in ("bob", "ann"):

@@ -186,7 +186,8 @@ class CorgiBackend(ResultBackend):
         result = self._get(self.build_message_key(message), wait_s)
         if result is Missing:
             raise ResultTimeout(message)
-        return self.unwrap_result(result)
+        unwrap: Any = self.unwrap_result  # untyped in Dramatiq
+        return unwrap(result)
 
     def _get(self, message_key: str, wait_s: float = 0) -> Any:
         value = self._client().call(lambda mq: self._results.get(mq, message_key, wait_s=wait_s))
