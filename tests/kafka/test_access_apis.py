@@ -35,6 +35,7 @@ from corgi.kafka.acls import REFUSALS
 from corgi.kafka.apis import (
     add_offsets_to_txn,
     add_partitions_to_txn,
+    alter_client_quotas,
     alter_configs,
     alter_share_group_offsets,
     alter_user_scram_credentials,
@@ -49,6 +50,7 @@ from corgi.kafka.apis import (
     delete_share_group_offsets,
     delete_topics,
     describe_acls,
+    describe_client_quotas,
     describe_cluster,
     describe_configs,
     describe_groups,
@@ -259,6 +261,9 @@ def of_the_cluster() -> Iterator[tuple[Any, Body, Operation]]:
     yield describe_user_scram_credentials, describe_user_scram_credentials.Request(None), Operation.DESCRIBE
     deletion = alter_user_scram_credentials.Deletion("bob", 1)
     yield alter_user_scram_credentials, alter_user_scram_credentials.Request((deletion,), ()), Operation.ALTER
+    yield describe_client_quotas, describe_client_quotas.Request((), False), Operation.DESCRIBE
+    quota = alter_client_quotas.Entry((describe_client_quotas.Entity("user", "bob"),), ())
+    yield alter_client_quotas, alter_client_quotas.Request((quota,), True), Operation.ALTER
     yield describe_log_dirs, describe_log_dirs.Request(None), Operation.DESCRIBE
     yield describe_configs, describe_configs.Request((describe_configs.Resource(4, "1"),)), Operation.DESCRIBE_CONFIGS
     yield alter_configs, alter_configs.Request((alter_configs.Resource(4, "1", ()),), True), Operation.ALTER_CONFIGS

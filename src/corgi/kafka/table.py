@@ -6,6 +6,7 @@ from corgi.kafka.api import AnyApi
 from corgi.kafka.apis import (
     add_offsets_to_txn,
     add_partitions_to_txn,
+    alter_client_quotas,
     alter_configs,
     alter_share_group_offsets,
     alter_user_scram_credentials,
@@ -21,6 +22,7 @@ from corgi.kafka.apis import (
     delete_share_group_offsets,
     delete_topics,
     describe_acls,
+    describe_client_quotas,
     describe_cluster,
     describe_configs,
     describe_groups,
@@ -65,6 +67,7 @@ _MODULES = (
     create_topics, delete_topics, create_partitions, delete_records, elect_leaders,
     describe_configs, alter_configs, incremental_alter_configs, describe_cluster, describe_log_dirs,
     describe_acls, create_acls, delete_acls, describe_user_scram_credentials, alter_user_scram_credentials,
+    describe_client_quotas, alter_client_quotas,
     add_partitions_to_txn, add_offsets_to_txn, txn_offset_commit, end_txn,
     describe_producers, describe_transactions, list_transactions,
     consumer_group_heartbeat, consumer_group_describe,

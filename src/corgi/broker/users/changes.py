@@ -38,7 +38,7 @@ TOKEN_EDITS_MAX = 10  # any user may make them, and each takes a pass over all t
 LIFETIME_MS_MAX = 10 * 366 * 86_400_000
 TEXT_BYTES_MAX = 255  # of a token's key, consumer group and description
 BYTES_PER_S_MIN = 1_024
-_QUOTA_MAX = 2**40
+QUOTA_MAX = 2**40
 
 Done = Callable[[int, str], None]  # error number and message
 
@@ -218,9 +218,9 @@ def _validate_settings(edit: Edit) -> None:
         raise CorgiError("invalid-argument", "a user has at most one credential per SCRAM mechanism")
     if edit.action in ("put-credential", "drop-credential") and not mechanisms:
         raise CorgiError("invalid-argument", f"the action {edit.action} needs a credential")
-    check_range("connection quota", edit.connections, UNCHANGED, _QUOTA_MAX)
+    check_range("connection quota", edit.connections, UNCHANGED, QUOTA_MAX)
     if edit.bytes_per_s not in (UNCHANGED, 0):
-        check_range("quota in bytes per second", edit.bytes_per_s, BYTES_PER_S_MIN, _QUOTA_MAX)
+        check_range("quota in bytes per second", edit.bytes_per_s, BYTES_PER_S_MIN, QUOTA_MAX)
 
 
 def _validate_rule(record: RuleRecord) -> None:

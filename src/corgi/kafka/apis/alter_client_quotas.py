@@ -1,0 +1,90 @@
+"""AlterClientQuotas (49), versions 0 and 1 (KIP-546): sets and removes a user's quota in bytes per second."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from corgi.base.directory import Edit
+from corgi.broker.users.changes import BYTES_PER_S_MIN, QUOTA_MAX
+from corgi.kafka.api import Api, Call, bodies
+from corgi.kafka.apis.alter_user_scram_credentials import IN_FILE
+from corgi.kafka.apis.create_acls import refusal_for_changes, submit
+from corgi.kafka.apis.describe_client_quotas import BYTE_RATES, USER, Entity
+from corgi.kafka.codec import Body, Float64, Int16, Int32
+from corgi.kafka.errors import Code
+from corgi.kafka.results import too_many
+
+_FLEXIBLE = 1
+
+
+class Change(Body, frozen=True):
+    key: str
+    value: Float64
+    remove: bool
+
+
+class Entry(Body, frozen=True):
+    entity: tuple[Entity, ...]
+    changes: tuple[Change, ...]
+
+
+class Request(Body, frozen=True):
+    entries: tuple[Entry, ...]
+    validate_only: bool
+
+
+class Result(Body, frozen=True):
+    error: Int16
+    message: str | None
+    entity: tuple[Entity, ...]
+
+
+class Response(Body, frozen=True):
+    throttle_ms: Int32
+    results: tuple[Result, ...]
+
+
+def handle(call: Call[Request]) -> None:
+    entries = call.request.entries
+    refusal, excess = refusal_for_changes(call), too_many(len(entries))
+    if refusal is None and excess is not None:
+        refusal = Code.POLICY_VIOLATION, excess.message
+    results: dict[int, Result] = {}
+
+    def done(index: int, code: Code, text: str | None) -> None:
+        results[index] = Result(code, text, entries[index].entity)
+        if len(results) == len(entries):
+            call.answer(Response(0, tuple([results[one] for one in range(len(entries))])))
+
+    for index, entry in enumerate(entries):
+        edit = refusal or _edit(call, entry)
+        if not isinstance(edit, Edit):
+            done(index, *edit)
+        elif call.request.validate_only:
+            done(index, Code.NONE, None)
+        else:
+            submit(call, [edit], partial(done, index))
+    if not entries:
+        call.answer(Response(0, ()))
+
+
+def _edit(call: Call[Request], entry: Entry) -> Edit | tuple[Code, str]:
+    """Return the edit for one user, or why there is none."""
+    policy = call.context.authority.policy
+    if [one.entity_type for one in entry.entity] != [USER] or (name := entry.entity[0].name) is None:
+        return Code.INVALID_REQUEST, "quotas belong to named users; there are none for client ids, IPs or defaults"
+    if name in policy.file_users:
+        return Code.POLICY_VIOLATION, IN_FILE
+    if name not in policy.users:
+        return Code.RESOURCE_NOT_FOUND, "there is no such user"
+    if any(one.key not in BYTE_RATES for one in entry.changes):
+        return Code.INVALID_REQUEST, f"the only quotas are {' and '.join(BYTE_RATES)}"
+    if not all(one.remove or BYTES_PER_S_MIN <= one.value <= QUOTA_MAX for one in entry.changes):
+        return Code.INVALID_REQUEST, f"a quota must be {BYTES_PER_S_MIN:,} to {QUOTA_MAX:,} bytes per second"
+    rates = {0 if one.remove else int(one.value) for one in entry.changes}
+    if len(rates) != 1:
+        return Code.INVALID_REQUEST, "a user has one quota for both directions, so give exactly one value"
+    return Edit("update-user", name, bytes_per_s=rates.pop())
+
+
+API = Api(49, "AlterClientQuotas", (0, 1), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)
