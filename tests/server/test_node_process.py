@@ -24,7 +24,8 @@ from corgi.server.ports import reserve_free
 
 PATIENCE_S = 30.0
 CLUSTER = new_cluster_id()
-CONDITIONAL_METRICS = {name for name in METRICS if name.startswith(("peer_", "consumer_"))}  # need peers or consumers
+# These need peers, consumers or a certificate.
+CONDITIONAL_METRICS = {name for name in METRICS if name.startswith(("peer_", "consumer_", "tls_"))}
 
 
 @pytest.fixture

@@ -192,7 +192,9 @@ class Services:
             self._holders,
             self.key_indexes.search,
         )  # fmt: skip
-        scheduler = Scheduler(node)
+        self.scheduler = Scheduler(node)
+        self.deduplication = Deduplication(node, self.router, self.queries)
+        self.key_lookups = KeyLookups(node, self.router, self.key_indexes, self.delivering)
         self.registered: tuple[Service, ...] = (
             self.metadata,
             self.router,
@@ -219,7 +221,7 @@ class Services:
             FindTogetherService(node, self.router, self.producer_names, node.values.read),
             self.traces,
             self.key_indexes,
-            KeyLookups(node, self.router, self.key_indexes, self.delivering),
+            self.key_lookups,
             self.queue_files,
             self.led_partitions,
             self.queues,
@@ -233,10 +235,10 @@ class Services:
             self.group_configs,
             self.share_groups,
             DelayRequests(node, self.router, self.queries, lambda: node.levels.noted),
-            Release(node, self.delivering.values, scheduler),
-            Deduplication(node, self.router, self.queries),
+            Release(node, self.delivering.values, self.scheduler),
+            self.deduplication,
             ScheduleRequests(node, self.router, self.queries),
-            scheduler,
+            self.scheduler,
             ProducerRequests(node, producers, self.producer_names),
             self.node_requests,
             membership,

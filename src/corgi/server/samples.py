@@ -28,6 +28,9 @@ def samples(driver: Driver) -> Iterator[Sample]:
         services.led_partitions,
         services.queue_files,
         services.key_indexes,
+        services.key_lookups,
+        services.deduplication,
+        services.scheduler,
     ):
         for name, value in service.gauges().items():
             yield Sample(name, value)
