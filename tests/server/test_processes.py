@@ -98,7 +98,7 @@ def test_all_ports_count_up_and_the_first_process_is_the_member(tmp_path: Path) 
         (("--processes", "2", "--rejoin"), "corgi node replace"),
         (("--processes", "2", "--listen", "127.0.0.1:65535", "--check-config"), "the port must be"),
         (("--join", "{own}", "--word", "w", "--node", "4"), "gets node from the cluster"),
-        (("--join", "{own}", "--word", "w", "--log-level", "loud"), "log_level"),
+        (("--join", "{own}", "--word", "w", "--log-level", "loud"), "--log-level = 'loud'"),
     ],
 )
 def test_what_cannot_work_is_refused_before_anything_is_made(
