@@ -124,6 +124,7 @@ def test_celery(corgi_embedded: RunningBroker, monkeypatch: pytest.MonkeyPatch) 
     assert "sum of squares: 285" in run("celery_app.py")
 
 
-def test_every_example_runs_here() -> None:
-    tested = Path(__file__).read_text(encoding="utf-8")
+def test_every_example_is_run_by_a_test() -> None:
+    modules = (Path(__file__), Path(__file__).parents[1] / "contrib" / "test_task_adapters.py")
+    tested = "".join([module.read_text(encoding="utf-8") for module in modules])
     assert not [path.name for path in EXAMPLES.glob("*.py") if f'"{path.name}"' not in tested]
