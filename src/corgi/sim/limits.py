@@ -18,18 +18,10 @@ EACH = 0.5  # probability that such a seed shrinks a given limit
 
 # Module below ``corgi`` -> constant -> the values that a seed chooses from.
 LIMITS: dict[str, dict[str, tuple[int, ...]]] = {
-    "broker.queues.dispatcher": {
-        "KNOWN_MAX": (1, 3),
-        "RUN_MAX": (1, 3),
-        "READ_MAX": (1, 3),
-        "RUN_AHEAD": (0, 5),
-        "RUN_AHEAD_FROM": (1, 3),
-        "SKIP_MAX": (2, 10),
-        "SCAN_STEP": (3, 20),
-        "STEP_QUEUES": (1, 5),
-        "UNPACKED_MIN": (0, 3),
-        "READY_MIN": (2, 8),
-    },
+    "broker.queues.dispatcher": {"READ_MAX": (1, 3), "RUN_AHEAD": (0, 5), "RUN_AHEAD_FROM": (1, 3)},
+    "broker.queues.handover": {"RUN_MAX": (1, 3)},
+    "broker.queues.scanner": {"KNOWN_MAX": (1, 3), "SKIP_MAX": (2, 10), "SCAN_STEP": (3, 20), "READY_MIN": (2, 8)},
+    "broker.queues.ready_queues": {"STEP_QUEUES": (1, 5), "UNPACKED_MIN": (0, 3)},
     "broker.queues.rounds": {"BUCKET_BITS": (0, 3)},
     "broker.queues.queue_state": {"SHARDS": (1, 4)},
     "broker.queues.partition": {"ANNOUNCE_STEP": (2, 10), "MEMORY_FROM_READERS": (1, 2)},

@@ -12,7 +12,7 @@ from corgi.base.queue_controls import ControlChange, changed_controls
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.memory_files import MemoryFiles
 from corgi.broker.key_index.names import KEYLESS, with_priority
-from corgi.broker.queues import dispatcher, rates
+from corgi.broker.queues import rates, ready_queues
 from corgi.broker.queues.controlled import ControlledDispatcher
 from corgi.broker.queues.queue_state import Queue
 from corgi.broker.queues.rate_shares import shares_of
@@ -119,7 +119,7 @@ class Model:
 
 @pytest.mark.parametrize("seed", range(60))
 def test_limits_hold_and_nothing_is_left(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dispatcher, "UNPACKED_MIN", seed % 2 * 500)
+    monkeypatch.setattr(ready_queues, "UNPACKED_MIN", seed % 2 * 500)
     model = Model(random.Random(seed))
     model.change(ControlChange(key_rate=model.chance.choice(("", "10/s"))))
     usual = [model.publish, model.take, model.acknowledge, model.retry, model.wait]

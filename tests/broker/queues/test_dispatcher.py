@@ -9,9 +9,12 @@ import pytest
 from corgi.base.ids import Offset, TopicId
 from corgi.broker.key_index.index import KeyIndex
 from corgi.broker.key_index.memory_files import MemoryFiles
-from corgi.broker.queues import dispatcher
+from corgi.broker.queues import dispatcher, ready_queues, scanner
 from corgi.broker.queues.controlled import ControlledDispatcher
-from corgi.broker.queues.dispatcher import KNOWN_MAX, RUN_MAX, Dispatcher, Queue
+from corgi.broker.queues.dispatcher import Dispatcher
+from corgi.broker.queues.handover import RUN_MAX
+from corgi.broker.queues.queue_state import Queue
+from corgi.broker.queues.scanner import KNOWN_MAX
 from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled, Settlement, ranges_of, settle
 
@@ -275,7 +278,10 @@ def test_every_message_is_given_out_in_the_order_of_its_queue(seed: int, monkeyp
     chance = random.Random(seed)
     for name in ("KNOWN_MAX", "SKIP_MAX", "SCAN_STEP", "STEP_QUEUES", "UNPACKED_MIN", "READY_MIN"):
         if chance.random() < 0.6:
-            monkeypatch.setattr(dispatcher, name, chance.randrange(1, 5))
+            small = chance.randrange(1, 5)
+            for module in (ready_queues, scanner, dispatcher):
+                if hasattr(module, name):
+                    monkeypatch.setattr(module, name, small)
     partition, now = Partition(), 0
     workers = [Worker(f"worker {number}") for number in range(3)]
     reader = Worker("reader", queue=3)
@@ -374,8 +380,8 @@ def drain(partition: Partition, worker: Worker, until: int, scans: int = 10_000)
 
 @pytest.mark.parametrize("scans", [10_000, 0], ids=["scan ahead", "scan behind"])
 def test_a_new_key_is_served_within_two_rounds_of_busy_queues(scans: int, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dispatcher, "UNPACKED_MIN", 50)
-    monkeypatch.setattr(dispatcher, "SCAN_STEP", 20)
+    monkeypatch.setattr(ready_queues, "UNPACKED_MIN", 50)
+    monkeypatch.setattr(scanner, "SCAN_STEP", 20)
     partition, worker = Partition(), Worker("one")
     partition.publish(*[1 + n % 300 for n in range(30_000)])
     partition.dispatch = Dispatcher(partition.index, Settled(), partition)

@@ -16,9 +16,9 @@ from corgi.base.ids import Offset
 from corgi.base.queue_controls import NO_CONTROLS, Controls, interval_ms
 from corgi.broker.key_index.names import is_keyless, without_priority
 from corgi.broker.queues.containment import contained
-from corgi.broker.queues.dispatcher import DispatcherHost
 from corgi.broker.queues.queue_state import NO_OFFSET, PARKED, Queue, Taker
 from corgi.broker.queues.rates import KeyRateLimits, RateLimit
+from corgi.broker.queues.ready_queues import DispatcherHost
 from corgi.broker.queues.sources import Source
 from corgi.broker.queues.unordered import UnorderedDispatcher
 from corgi.state.settled import Settled

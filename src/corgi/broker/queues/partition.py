@@ -15,8 +15,8 @@ from corgi.broker.key_index.runs import Run
 from corgi.broker.queues.batch_cache import BatchCache
 from corgi.broker.queues.containment import contained
 from corgi.broker.queues.controlled import ControlledDispatcher
-from corgi.broker.queues.dispatcher import Taker
 from corgi.broker.queues.queue_files import QueueFiles
+from corgi.broker.queues.queue_state import Taker
 from corgi.broker.queues.sources import Source, Unkeyed
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.tasks import NoClient

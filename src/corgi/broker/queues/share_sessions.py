@@ -9,8 +9,8 @@ from corgi.base.command import Buffer
 from corgi.base.errors import OK
 from corgi.base.ids import Offset, TopicId
 from corgi.base.ports import ClientSession
-from corgi.broker.queues.dispatcher import Queue
 from corgi.broker.queues.partition import GroupConsumers
+from corgi.broker.queues.queue_state import Queue
 from corgi.broker.service.tasks import NoClient
 from corgi.delivery.turns import Turn
 

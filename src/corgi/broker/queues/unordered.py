@@ -17,8 +17,10 @@ from heapq import heappop, heappush
 from corgi.base.ids import Offset
 from corgi.broker.key_index.index import UNREADABLE
 from corgi.broker.key_index.names import is_keyless
-from corgi.broker.queues.dispatcher import KNOWN_MAX, STEP_QUEUES, Dispatcher, DispatcherHost
+from corgi.broker.queues.dispatcher import Dispatcher
 from corgi.broker.queues.queue_state import Queue, Taker
+from corgi.broker.queues.ready_queues import STEP_QUEUES, DispatcherHost
+from corgi.broker.queues.scanner import KNOWN_MAX
 from corgi.broker.queues.sources import Source
 from corgi.state.settled import Settled
 

@@ -9,8 +9,9 @@ from corgi.base.ids import Offset
 from corgi.base.limits import MIB
 from corgi.base.ports import ClientSession
 from corgi.broker.queues.containment import contained
-from corgi.broker.queues.dispatcher import RUN_MAX, Queue
+from corgi.broker.queues.handover import RUN_MAX
 from corgi.broker.queues.partition import GroupConsumers
+from corgi.broker.queues.queue_state import Queue
 from corgi.broker.queues.reading import pick
 from corgi.delivery.limits import FRAME_BATCHES
 from corgi.delivery.turns import Turn

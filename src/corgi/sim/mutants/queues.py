@@ -10,9 +10,10 @@ import msgspec
 
 from corgi.base.errors import OK
 from corgi.base.ids import Offset
-from corgi.broker.queues.dispatcher import Dispatcher, Taker
+from corgi.broker.queues.dispatcher import Dispatcher
 from corgi.broker.queues.led_partitions import LedPartitions
 from corgi.broker.queues.partition import GroupConsumers, Partition
+from corgi.broker.queues.queue_state import Taker
 from corgi.broker.queues.sessions import WorkerSessions
 from corgi.broker.queues.settling import Settling
 from corgi.broker.trace.index import Segment
