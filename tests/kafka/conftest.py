@@ -1,10 +1,10 @@
-"""A cluster of three real nodes for Kafka's own clients; one for all tests of a module, which name their own topics."""
+"""A cluster of three real nodes for Kafka's own clients. A module's tests share it and use their own topics."""
 
 from __future__ import annotations
 
 import itertools
 from collections.abc import Iterator
-from pathlib import Path
+from contextlib import ExitStack
 
 import pytest
 
@@ -13,11 +13,36 @@ from corgi.server.local import LocalCluster, LocalOptions
 _numbers = itertools.count(1)
 
 
+class SharedCluster:
+    """Starts a new cluster after a test has killed a node.
+
+    Leadership returns to a restarted node five seconds later, which would surprise whichever test is running then.
+    """
+
+    def __init__(self, folders: pytest.TempPathFactory, stack: ExitStack) -> None:
+        self._folders = folders
+        self._stack = stack
+        self._cluster: LocalCluster | None = None
+        self._pids: list[int] = []
+
+    def get(self) -> LocalCluster:
+        if self._cluster is None or self._pids != [node.pid for node in self._cluster.nodes]:
+            self._stack.close()
+            options = LocalOptions(folder=self._folders.mktemp("kafka") / "cluster", nodes=3, groups=4, kafka_port=0)
+            self._cluster = self._stack.enter_context(LocalCluster(options))
+            self._pids = [node.pid for node in self._cluster.nodes]
+        return self._cluster
+
+
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[LocalCluster]:
-    folder: Path = tmp_path_factory.mktemp("kafka") / "cluster"
-    with LocalCluster(LocalOptions(folder=folder, nodes=3, groups=4, kafka_port=0)) as running:
-        yield running
+def shared_cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[SharedCluster]:
+    with ExitStack() as stack:
+        yield SharedCluster(tmp_path_factory, stack)
+
+
+@pytest.fixture
+def cluster(shared_cluster: SharedCluster) -> LocalCluster:
+    return shared_cluster.get()
 
 
 @pytest.fixture

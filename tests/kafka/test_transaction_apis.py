@@ -9,10 +9,13 @@ import pytest
 from kafka_world import KafkaClient, KafkaNode, encoded, fields_of, nested, request, versions
 
 from corgi.base.command import CommandKind
+from corgi.base.errors import NOT_LEADER
 from corgi.base.ids import TopicId
 from corgi.base.records import encode_batch, restamped
+from corgi.broker.consumers.classic.commits import ClassicCommits
 from corgi.kafka.apis import describe_transactions
 from corgi.kafka.codec import read_body
+from corgi.kafka.errors import Code
 from corgi.kafka.primitives import Reader
 from corgi.state.commands import Owner, encode_owner
 from corgi.wire.messages import Produce
@@ -209,6 +212,22 @@ def test_checkpoints_move_though_an_earlier_coordinator_has_claimed_their_cursor
         late = encode_owner(Owner("readers", topic, 0, 0, 5 + offset, ""))
         world.node.submit(world.node.group_of(topic, 0), CommandKind.OWNER, late, lambda _: None, timeout_s=1.0)
         world.node.turns()
+
+
+def test_a_moved_coordinator_is_reported_with_the_code_that_every_client_retries(
+    world: KafkaNode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    world.node.create("a", 1)
+    producer = Producer(world)
+    assert producer.add_offsets("readers") == 0
+
+    def moved(_self, _session, _who, units, _patience_s, done):
+        done(dict.fromkeys(units, NOT_LEADER))
+
+    with monkeypatch.context() as patch:
+        patch.setattr(ClassicCommits, "ownerships", moved)
+        assert producer.move("readers", "a", {0: 0}) == [Code.COORDINATOR_NOT_AVAILABLE]
+    assert producer.move("readers", "a", {0: 0}) == [0]
 
 
 def test_a_partition_tells_of_its_producers(world: KafkaNode) -> None:

@@ -32,6 +32,11 @@ _FENCED_SINCE = NEVER  # this API never returns PRODUCER_FENCED
 _OF_GROUPS = frozenset(
     BY_CODE[code].number for code in ("consumer-fenced", "transaction-in-progress", "offset-out-of-range")
 )
+_FOR_PRODUCERS = {
+    Code.STALE_MEMBER_EPOCH: Code.ILLEGAL_GENERATION,  # producers do not know member epochs
+    # After either code, clients look up the coordinator and retry. Only kafkajs fails the transaction on the first.
+    Code.NOT_COORDINATOR: Code.COORDINATOR_NOT_AVAILABLE,
+}
 
 
 class RequestPartition(Body, frozen=True):
@@ -151,9 +156,9 @@ class _Staging:
 
 
 def _code_of(error: int) -> Code:
-    """Map a group error to a code for producers, which do not know member epochs."""
+    """Map a group error to a code that producers handle."""
     code = group_code_of(error)
-    return Code.ILLEGAL_GENERATION if code == Code.STALE_MEMBER_EPOCH else code
+    return _FOR_PRODUCERS.get(code, code)
 
 
 API = Api(28, "TxnOffsetCommit", (0, 3), _FLEXIBLE, bodies(Request, _FLEXIBLE), handle)
