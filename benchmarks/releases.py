@@ -1,0 +1,125 @@
+"""The cost of single messages and of idle nodes, compared with an older release in the same run.
+
+    python benchmarks/releases.py corgi_mq-0.2.0-py3-none-any.whl
+
+The argument is the old release's wheel, or the folder that contains its ``corgi`` package. Three nodes of each release
+run at once, and this release's SDK uses them in turns. Each row shows the medians, and the median and range of the
+rounds' ratios. CPU time is that of the three node processes together, with their threads and their kernel time.
+"""
+
+from __future__ import annotations
+
+import argparse
+import asyncio
+import os
+import statistics
+import tempfile
+import time
+import zipfile
+from collections.abc import Awaitable, Callable
+from contextlib import ExitStack
+from functools import partial
+from pathlib import Path
+
+import corgi
+from corgi.bench.failover import FailoverOptions, failover
+from corgi.bench.target import Target, fresh_topic
+from corgi.server.local import LocalCluster, LocalOptions
+
+VALUE = bytes(100)
+WARM_UP = 100  # publishes
+SETTLE_S = 1.5  # for background work to end before idle nodes are measured
+RETURN_S = 7.0  # for leadership to return to a restarted node
+
+Figures = dict[str, float]
+
+
+def cpu_s(cluster: LocalCluster) -> float:
+    """Return the nodes' CPU time from Linux's process clocks (clock_getcpuclockid). /proc is too coarse."""
+    return sum(time.clock_gettime(~node.pid << 3 | 2) for node in cluster.nodes)
+
+
+async def publish(cluster: LocalCluster, count: int, *, queues: bool) -> Figures:
+    """Publish one message at a time."""
+    async with corgi.connect(cluster.native) as mq:
+        topic = fresh_topic()
+        await mq.topics.create(topic, partitions=1, queues=queues)
+        for _ in range(WARM_UP):
+            await mq.publish(topic, VALUE, key="key")
+        before, waits = cpu_s(cluster), []
+        for _ in range(count):
+            began = time.perf_counter()
+            await mq.publish(topic, VALUE, key="key")
+            waits.append(time.perf_counter() - began)
+        used = cpu_s(cluster) - before
+    name = "publish to a queue" if queues else "publish"
+    return {f"{name}: CPU, ms": used / count * 1000, f"{name}: p50, ms": statistics.median(waits) * 1000}
+
+
+async def idle(cluster: LocalCluster, seconds: float) -> Figures:
+    await asyncio.sleep(SETTLE_S)
+    before, began = cpu_s(cluster), time.perf_counter()
+    await asyncio.sleep(seconds)
+    return {"idle: % of a core": (cpu_s(cluster) - before) / (time.perf_counter() - began) * 100}
+
+
+async def kill(cluster: LocalCluster) -> Figures:
+    """Kill the busiest leader under load, and restart it."""
+    result = await failover(Target(cluster.native, cluster), FailoverOptions(before_s=1.0, after_s=1.0))
+    await asyncio.sleep(RETURN_S)
+    return {"write gap after kill -9, ms": result["gap_ms"]}
+
+
+def compare(
+    old: LocalCluster, new: LocalCluster, measure: Callable[[LocalCluster], Awaitable[Figures]], rounds: int
+) -> None:
+    """Measure both clusters in alternating order, and print a row for each figure."""
+    runs: dict[LocalCluster, list[Figures]] = {old: [], new: []}
+    for number in range(rounds):
+        for cluster in (new, old) if number % 2 else (old, new):
+            runs[cluster].append(asyncio.run(measure(cluster)))
+    for name in runs[old][0]:
+        before, after = ([run[name] for run in runs[cluster]] for cluster in (old, new))
+        ratios = [one / other for one, other in zip(after, before, strict=True)]
+        medians = f"{statistics.median(before):8.2f} {statistics.median(after):8.2f}"
+        spread = f"{statistics.median(ratios):.2f} ({min(ratios):.2f} to {max(ratios):.2f})"
+        print(f"{name:<30} {medians}   {spread}", flush=True)
+
+
+def unpacked(release: Path, folder: Path) -> Path:
+    """Return a folder with the release's package. Modules in a wheel would be compiled again by every process."""
+    if release.is_dir():
+        return release
+    with zipfile.ZipFile(release) as wheel:
+        wheel.extractall(folder)
+    return folder
+
+
+def main() -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
+    parser.add_argument("old", type=Path, help="the wheel or source folder of the old release")
+    parser.add_argument("--rounds", type=int, default=5)
+    parser.add_argument("--messages", type=int, default=1000, help="publishes per round")
+    parser.add_argument("--idle-seconds", type=float, default=3.0)
+    parser.add_argument("--only", nargs="+", choices=["publish", "queue", "idle", "failover"])
+    options = parser.parse_args()
+    if not options.old.exists():
+        parser.error(f"{options.old} does not exist")
+    parts = {
+        "publish": partial(publish, count=options.messages, queues=False),
+        "queue": partial(publish, count=options.messages, queues=True),
+        "idle": partial(idle, seconds=options.idle_seconds),
+        "failover": kill,
+    }
+    with ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(prefix="corgi-releases-")))
+        environment = {**os.environ, "PYTHONPATH": str(unpacked(options.old.resolve(), folder / "release"))}
+        old = stack.enter_context(LocalCluster(LocalOptions(folder / "old", environment=environment)))
+        new = stack.enter_context(LocalCluster(LocalOptions(folder / "new")))
+        print(f"{'':<30} {'old':>8} {'new':>8}   new / old")
+        for name in options.only or parts:
+            compare(old, new, parts[name], options.rounds)
+
+
+if __name__ == "__main__":
+    main()
