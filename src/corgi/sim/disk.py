@@ -90,15 +90,18 @@ class SimDisk:
 
     def write(self, segment: int, offset: int, data: bytes) -> None:
         file = self.segments[segment]
-        file.extend(bytes(max(0, offset + len(data) - len(file))))  # it may have been truncated
-        self._unsynced.append(Write(segment, offset, bytes(file[offset : offset + len(data)])))
-        file[offset : offset + len(data)] = data
+        end = offset + len(data)
+        if end > len(file):  # it was truncated
+            file.extend(bytes(end - len(file)))
+        self._unsynced.append(Write(segment, offset, bytes(file[offset:end])))
+        file[offset:end] = data
 
     def sync(self) -> None:
         """Make all writes since the last sync durable, but not those of a failed sync."""
         left = [write for write in self._unsynced if not write.dirty]
-        for synced in (write for write in self._unsynced if write.dirty):
-            left = [rest for write in left for rest in write.without(synced)]
+        for synced in self._unsynced:
+            if left and synced.dirty:
+                left = [rest for write in left for rest in write.without(synced)]
         self._unsynced = left
 
     def sync_failed(self) -> None:

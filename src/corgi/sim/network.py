@@ -16,6 +16,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from math import log
 
 from corgi.base.command import Buffer
 from corgi.base.ids import NodeId
@@ -116,8 +117,9 @@ class SimNetwork:
         if own.process is not process or not own.heard:
             return
         target = connection.ends[peer]
-        target.waiting += len(payload)
-        self.waiting_max = max(self.waiting_max, target.waiting)
+        if payload:
+            target.waiting += len(payload)
+            self.waiting_max = max(self.waiting_max, target.waiting)
         if (source, peer) in self.blocked:
             if self.options.datagrams:
                 self.dropped += 1
@@ -144,7 +146,7 @@ class SimNetwork:
         if self.options.drop and self.chance.random() < self.options.drop:
             self.dropped += 1
             return
-        self.world.after(self._delay(source), _deliver_beat, target, source, message)
+        self._carry_beat(target, source, message)
 
     # ---- process lifecycle
 
@@ -187,7 +189,7 @@ class SimNetwork:
         for beat in self._beats_held.pop((source, target), ()):
             receiver = self.processes.get(target)
             if receiver is not None:
-                self.world.after(self._delay(source), _deliver_beat, receiver, source, beat)
+                self._carry_beat(receiver, source, beat)
 
     def unblock_all(self) -> None:
         for source, target in sorted(self.blocked):
@@ -207,7 +209,7 @@ class SimNetwork:
 
     def _delay(self, source: NodeId) -> float:
         options, chance = self.options, self.chance
-        delay = options.delay_min + chance.expovariate(1.0) * options.delay_mean
+        delay = options.delay_min - log(1.0 - chance.random()) * options.delay_mean
         if chance.random() < options.spike_chance:
             delay += chance.random() * options.spike_max
         return delay + self.slow.get(source, 0.0)
@@ -239,6 +241,12 @@ class SimNetwork:
             self.doubled += 1
             self.world.at(arrival + self._delay(source), self._deliver, end, message, payload)
         self.world.at(arrival, self._arrive, end, message, payload)
+
+    def _carry_beat(self, target: Process, source: NodeId, message: Heartbeat | Gossip) -> None:
+        if isinstance(message, Heartbeat):
+            self.world.after(self._delay(source), target.fact, "heartbeat", source, message)
+        else:
+            self.world.after(self._delay(source), target.fact, "peer_message", source, message, memoryview(b""))
 
     def _arrive(self, end: End, message: PeerMessage, payload: Buffer) -> None:
         end.waiting -= len(payload)
@@ -298,13 +306,6 @@ class SimNetwork:
         if end.heard:
             end.heard = False
             end.process.fact("peer_lost", end.peer)
-
-
-def _deliver_beat(target: Process, source: NodeId, message: Heartbeat | Gossip) -> None:
-    if isinstance(message, Heartbeat):
-        target.fact("heartbeat", source, message)
-    else:
-        target.fact("peer_message", source, message, memoryview(b""))
 
 
 def _pair(one: NodeId, other: NodeId) -> tuple[NodeId, NodeId]:

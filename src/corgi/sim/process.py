@@ -21,7 +21,7 @@ from corgi.base.errors import CorgiError
 from corgi.base.ids import Ballot, GroupId, NodeId, Slot
 from corgi.base.levels import Level
 from corgi.base.limits import GROUPS_MAX
-from corgi.base.ports import Hole, LogRecord, Message, SnapshotName
+from corgi.base.ports import Hole, LogRecord, Message, RecordKind, SnapshotName
 from corgi.broker.node import Node
 from corgi.broker.options import NodeOptions
 from corgi.broker.replication.group import Group
@@ -45,9 +45,12 @@ ALL_SLOTS = Slot(2**62)
 TURN_DELAY_S = 0.000_02  # from the first event to the turn that handles it
 TURN_COST_S = 0.000_05
 FACT_COST_S = 0.000_02
-WAKE_AFTER_S = 0.000_05  # timers fire a little late, as real ones do
+WAKE_AFTER_S = 0.000_07  # timers fire a little late, as real ones do
 INTERNAL_REBUILDS = "queue_state_rebuilds"  # a real node survives these errors, but they are still bugs
 RESTLESS_TURNS = 100  # consecutive turns that end with an expired deadline; in 60 seeds the most was 2
+NOT_ARMED = float("inf")
+
+_KIND_NAMES = {kind: kind.name for kind in RecordKind}
 
 
 class Synced(msgspec.Struct, frozen=True, array_like=True):
@@ -144,7 +147,7 @@ class Process:
         self._armed_at = 0.0  # by the node's clock, when the timer was set
         self._hurried = 0  # consecutive turns whose timer was already due
         self._idle = False  # the node is being flushed although it reported nothing new
-        self._wake_at = float("inf")
+        self._wake_at = NOT_ARMED
         self.wal = SimWal(self.world, computer.disk, self)
         chance = self.world.stream(f"node/{self.id}/{computer.starts}")
         self.snapshots = SimSnapshots(self.world, computer.disk, self)
@@ -152,7 +155,7 @@ class Process:
         self.derived = SimDerivedFiles(self, computer.disk, self.world.stream(f"derived/{self.id}/{computer.starts}"))
         self.node = Node(options, self.clock, chance, self.wal, _Port(self), self.snapshots)
         self.seen: list[int] = []  # chosen prefixes that the ledger has checked
-        self.held: set[GroupId] = set()  # when the last turn ended
+        self.held: list[bool] = []  # by Paxos group, when the last turn ended
         for group in self.node.groups:
             self._watch(group)
         self.node.group_added = self._watch
@@ -165,6 +168,7 @@ class Process:
         apply = self.cluster.log_starts.watched(self.id, group.machine)
         setattr(group.machine, "apply", self._counted(group.machine, apply))  # noqa: B010 - it looks, and changes nothing
         self.seen.append(0)
+        self.held.append(False)
 
     def start(self) -> bool:
         """Recover from the disk and start the node. Return False if that fails."""
@@ -264,15 +268,16 @@ class Process:
 
     def synced(self, records: Sequence[LogRecord]) -> None:
         """Report records as durable."""
-        self.world.note(self.name, tuple(Synced(r.kind.name, r.group, r.ballot, r.slot) for r in records))
-        self.cluster.ledger.synced(self.id, self.memory, records)
-        self.fact("log_synced", records)
+        self._stored("log_synced", records)
 
     def written(self, records: Sequence[LogRecord]) -> None:
         """Report records as written but not yet synced."""
-        self.world.note(self.name, tuple(Synced(r.kind.name, r.group, r.ballot, r.slot) for r in records))
+        self._stored("log_written", records)
+
+    def _stored(self, event: str, records: Sequence[LogRecord]) -> None:
+        self.world.note(self.name, [Synced(_KIND_NAMES[r.kind], r.group, r.ballot, r.slot) for r in records])
         self.cluster.ledger.synced(self.id, self.memory, records)
-        self.fact("log_written", records)
+        self.fact(event, records)
 
     def sync_failed(self) -> None:
         self.cluster.sync_failed(self)
@@ -290,44 +295,50 @@ class Process:
     def _due(self) -> None:
         self._turn_due = True
         if not self.paused:
-            self.world.at(max(self.world.now + TURN_DELAY_S, self._free_at), self._turn)
+            when = self.world.now + TURN_DELAY_S
+            self.world.at(when if when > self._free_at else self._free_at, self._turn)
 
     def _turn(self) -> None:
         if not self.alive or self.paused or not self._turn_due:
             return
         self._turn_due = False
         inbox, self._inbox = self._inbox, []
-        node = self.node
+        node, now, deadline = self.node, self.clock.now(), self._deadline
         try:
-            late = 0.0 if self._deadline is None else self.clock.now() - max(self._deadline, self._armed_at)
+            late = 0.0 if deadline is None else now - (deadline if deadline > self._armed_at else self._armed_at)
             if late > LATE_S:  # like runtime.drive: do not blame peers for this loop's own stall
                 self.cluster.count("loop_stalls")
                 node.loop_lag(late)
             news = late >= 0.0 or node.unflushed
             for call, arguments in inbox:
                 news |= self._handle(call, arguments)
-            if late >= 0.0 and self._deadline is not None:
+            if late >= 0.0 and deadline is not None:
                 node.advance()
             self._idle = not news
             node.flush()
             self._idle = False
-            self._deadline = node.next_deadline()
-            self._armed_at = self.clock.now()
+            deadline = self._deadline = node.next_deadline()
+            self._armed_at = now
         except Exception:  # noqa: BLE001 - whatever a node raises is a finding
             self._failed()
             return
         self.turns += 1
         self.facts += len(inbox)
         self._free_at = self.world.now + TURN_COST_S + FACT_COST_S * len(inbox)
-        self._check_spinning()
+        if deadline is None or deadline > now:
+            self._hurried = 0
+        else:
+            self._check_spinning(deadline)
         self._end_turn()
         if node.stopped:
             self.cluster.exited(self)
-        elif self._deadline is not None:
-            self._arm(self._deadline)
+        elif deadline is not None:
+            self._arm(deadline)
 
     def _handle(self, call: str | Callable[..., None], arguments: tuple[Any, ...]) -> bool:
         """Record one event and pass it to the node. Return whether it requires a flush."""
+        if call == "heartbeat":
+            return self.node.heartbeat(*arguments)
         note = self.world.note
         if call == "peer_message":
             sender, message, payload = arguments
@@ -337,8 +348,6 @@ class Process:
             elif isinstance(message, Rejoined) and self.node.identity.recovers(message.group):
                 self.cluster.ledger.granted(self.id, message)
             self.node.peer_message(sender, message, payload)
-        elif call == "heartbeat":
-            return self.node.heartbeat(*arguments)
         elif isinstance(call, str):
             if call == "client_request":
                 session, number, message = arguments[:3]
@@ -363,14 +372,11 @@ class Process:
                 "left-waiting", f"node {self.id}: it had work after reporting that an event needed none", Focus(self.id)
             )
 
-    def _check_spinning(self) -> None:
+    def _check_spinning(self, deadline: float) -> None:
         """Report a deadline that stays in the past, or endless work, which would make a real node spin."""
-        if self._deadline is None or self._deadline > self._armed_at:
-            self._hurried = 0
-            return
         self._hurried += 1
         if self._hurried == RESTLESS_TURNS:
-            owner, ago_s = self.node.requests.owner_of(self._deadline), self._armed_at - self._deadline
+            owner, ago_s = self.node.requests.owner_of(deadline), self._armed_at - deadline
             text = f"node {self.id}: {RESTLESS_TURNS} turns with an expired deadline of {owner}, {ago_s:.3f} s ago"
             self.cluster.findings.violate("restless", text, Focus(self.id))
 
@@ -386,16 +392,23 @@ class Process:
             self.cluster.on_turn(self)
 
     def _arm(self, deadline: float) -> None:
-        when = max(self.clock.true_time(deadline), self.world.now) + WAKE_AFTER_S
-        if when < self._wake_at or self._wake_at <= self.world.now:
+        when, now = self.clock.true_time(deadline), self.world.now
+        when = (when if when > now else now) + WAKE_AFTER_S
+        if when < self._wake_at or self._wake_at <= now:
             self._wake_at = when
             self.world.at(when, self._wake, when)
 
     def _wake(self, when: float) -> None:
-        if when == self._wake_at:
-            self._wake_at = float("inf")
-            if self.alive and not self._turn_due:
-                self._due()
+        if when != self._wake_at:
+            return
+        self._wake_at = NOT_ARMED
+        if self._turn_due or not self.alive:
+            return
+        if when < self._free_at:
+            self._due()
+        else:
+            self._turn_due = True
+            self._turn()
 
     def _failed(self) -> None:
         self.cluster.failed(self, traceback.format_exc())

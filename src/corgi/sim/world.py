@@ -8,11 +8,10 @@ two runs with the same hash did the same things at the same times.
 from __future__ import annotations
 
 import hashlib
-import heapq
-import struct
 import sys
 from collections import deque
 from collections.abc import Callable
+from heapq import heappop, heappush
 from random import Random
 from typing import Any
 
@@ -20,23 +19,24 @@ import msgspec
 
 WALL_AT_ZERO_MS = 1_700_000_000_000  # the correct wall time at the start of a run
 TRANSCRIPT_LINES = 3_000  # kept when the run is not traced
+HASH_NOTES = 256  # encoded and hashed in one call
 
 Note = tuple[float, str, object]  # time (s), source, event
 
-_TIME = struct.Struct("<d")
 _encode = msgspec.msgpack.Encoder().encode
 
 
 class World:
     """The event queue and the true time, in seconds since the run began."""
 
-    __slots__ = ("_halted", "_hash", "_queue", "_sequence", "events", "now", "seed", "transcript")
+    __slots__ = ("_halted", "_hash", "_hashed", "_queue", "_sequence", "_unhashed", "events", "now", "seed")
 
     def __init__(self, seed: int, *, keep_transcript: bool = False) -> None:
         self.seed = seed
         self.now = 0.0
         self.events = 0
-        self.transcript: deque[Note] = deque(maxlen=None if keep_transcript else TRANSCRIPT_LINES)
+        self._hashed: deque[Note] = deque(maxlen=None if keep_transcript else TRANSCRIPT_LINES)
+        self._unhashed: list[Note] = []
         self._halted = False
         self._queue: list[tuple[float, int, Callable[..., None], tuple[Any, ...]]] = []
         self._sequence = 0
@@ -49,12 +49,12 @@ class World:
     def at(self, when: float, call: Callable[..., None], *arguments: object) -> None:
         """Schedule a call at ``when`` (s), or next in the queue's order if that time has passed."""
         sequence = self._sequence = self._sequence + 1
-        heapq.heappush(self._queue, (max(when, self.now), sequence, call, arguments))
+        heappush(self._queue, (when if when > self.now else self.now, sequence, call, arguments))
 
     def after(self, delay: float, call: Callable[..., None], *arguments: object) -> None:
         """Call ``delay`` seconds from now."""
         sequence = self._sequence = self._sequence + 1
-        heapq.heappush(self._queue, (self.now + delay, sequence, call, arguments))
+        heappush(self._queue, (self.now + delay, sequence, call, arguments))
 
     def halt(self) -> None:
         """Stop the run permanently after the current event."""
@@ -63,10 +63,8 @@ class World:
     def run(self, until: float, events_max: int = sys.maxsize) -> bool:
         """Run events up to the time ``until``. Return True if the run was halted or reached ``events_max``."""
         queue = self._queue
-        pop = heapq.heappop
         while queue and queue[0][0] <= until and not self._halted:
-            when, _, call, arguments = pop(queue)
-            self.now = when
+            self.now, _, call, arguments = heappop(queue)
             self.events += 1
             call(*arguments)
             if self.events >= events_max:
@@ -77,13 +75,22 @@ class World:
 
     def note(self, who: str, what: object) -> None:
         """Add a text, or a struct that msgpack can encode, to the transcript and the hash."""
-        self.transcript.append((self.now, who, what))
-        self._hash.update(_TIME.pack(self.now))
-        self._hash.update(who.encode())
-        self._hash.update(_encode(what))
+        notes = self._unhashed
+        notes.append((self.now, who, what))
+        if len(notes) == HASH_NOTES:
+            self._hash.update(_encode(notes))
+            self._hashed += notes
+            notes.clear()
+
+    @property
+    def transcript(self) -> list[Note]:
+        """All notes if the run is traced, otherwise the latest ones."""
+        return [*self._hashed, *self._unhashed]
 
     def trace_hash(self) -> str:
-        return self._hash.hexdigest()
+        whole = self._hash.copy()
+        whole.update(_encode(self._unhashed))
+        return whole.hexdigest()
 
 
 def line(note: Note) -> str:

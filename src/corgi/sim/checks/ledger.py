@@ -6,6 +6,7 @@ A restart must find every synced record, unless a recovery superseded it, a snap
 from __future__ import annotations
 
 from collections.abc import Sequence
+from typing import TypeVar
 
 import msgspec
 
@@ -22,7 +23,12 @@ from corgi.sim.checks.votes import Votes
 from corgi.state.settings import has_delays
 from corgi.wire.messages import Produce, ProduceReply, WireMessage
 
-_PROMISING = (RecordKind.PROMISE, RecordKind.ACCEPT, RecordKind.STATE)
+_ACCEPT, _NODE, _PROMISE, _STATE = RecordKind.ACCEPT, RecordKind.NODE, RecordKind.PROMISE, RecordKind.STATE
+_PROMISING = (_PROMISE, _ACCEPT, _STATE)
+_CHOSEN_VALUES = (RecordKind.LEARNED, RecordKind.STORE)
+_CHOSEN_SLOTS = (_STATE, RecordKind.LEARNED)
+
+N = TypeVar("N", Slot, Ballot)
 
 
 class Ledger:
@@ -48,7 +54,7 @@ class Ledger:
         for record in records:
             self._record(node, memory, record)
             self.messages.own_proposal(node, record)
-            if record.kind in (RecordKind.LEARNED, RecordKind.STORE):
+            if record.kind in _CHOSEN_VALUES:
                 ballots = self.votes.slots.get((record.group, record.slot))
                 if ballots is None or not ballots.chosen or ballots.value != record.payload:
                     self.findings.violate("learned-unchosen", f"node {node} learned {record}", focus_of(node, record))
@@ -172,14 +178,13 @@ class Ledger:
 
     def _record(self, node: NodeId, memory: DiskMemory, record: LogRecord, before: DiskMemory | None = None) -> None:
         """Add a record to ``memory``. ``before`` is the earlier view of the disk if a restart is rereading it."""
-        if record.kind is RecordKind.NODE and record.group == NO_GROUP:
+        kind, group, ballot = record.kind, record.group, record.ballot
+        if kind is _NODE and group == NO_GROUP:
             self._node_record(memory, msgspec.msgpack.decode(record.payload, type=NodeRecord))
-        group, ballot = record.group, record.ballot
-        itself = record.kind in (RecordKind.STATE, RecordKind.LEARNED)
-        memory.known[group] = max(memory.known.get(group, Slot(0)), record.slot if itself else record.commit)
-        if record.kind not in _PROMISING:
+        _raise_to(memory.known, group, record.slot if kind in _CHOSEN_SLOTS else record.commit)
+        if kind not in _PROMISING:
             return
-        if record.kind is RecordKind.ACCEPT:
+        if kind is _ACCEPT:
             vote = (group, record.slot, ballot)
             memory.settling.discard(vote)
             if not isinstance(record, FaultyRecord):
@@ -195,15 +200,14 @@ class Ledger:
             known |= before is not None and (vote in before.votes or vote in before.past)
             if known and memory.written.get(group, 0) > ballot:
                 return  # copied forward, and its original segment was freed
-        memory.promised[group] = max(memory.promised.get(group, Ballot(0)), ballot)
-        if record.kind is not RecordKind.STATE:
-            written = memory.written.get(group, Ballot(0))
+        _raise_to(memory.promised, group, ballot)
+        if kind is not _STATE:
+            written = _raise_to(memory.written, group, ballot)
             if ballot < written:
                 text = f"node {node}: {record} after a promise of {show(written)}"
                 self.findings.violate("promise-went-back", text, focus_of(node, record))
-            memory.written[group] = max(written, ballot)
-        if record.kind is RecordKind.PROMISE:
-            memory.sworn[group] = max(memory.sworn.get(group, Ballot(0)), ballot)
+        if kind is _PROMISE:
+            _raise_to(memory.sworn, group, ballot)
 
     def _given_up(self, vote: tuple[GroupId, Slot, Ballot]) -> bool:
         """Return whether a restart with loss passed this vote, which no promise reported. It no longer counts."""
@@ -242,18 +246,17 @@ class Ledger:
 
     def turn_ended(self, process: ObservedProcess) -> None:
         """Compare the node's view of chosen slots with the durable votes."""
-        seen = process.seen
-        process.held = {group.id for group in process.node.groups if group.held}
-        for group in process.node.groups:
-            replica = group.replica
-            tenure = replica.tenure
+        seen, held, founded = process.seen, process.held, self.votes.founders
+        for group in process.node.groups:  # after every turn, so it bypasses the replica's properties
+            number, replica = group.id, group.replica
+            held[number] = group.held
+            tenure = replica.proposer.tenure
             if tenure is not None and tenure.lossy and (group.id, tenure.ballot) not in self._lossy_seen:
                 self._lossy_seen.add((group.id, tenure.ballot))
                 self.restarted_with_loss(process, group.id, Slot(min(tenure.flights, default=tenure.next_slot)))
-            prefix = replica.prefix
-            number = group.id
-            if group.founders and number not in self.votes.founders:
+            if group.founders and number not in founded:
                 self._group_created(process, number, group.founders)
+            prefix = replica.learner.prefix
             if prefix != seen[number] and (replica.votes or number not in self._memory):
                 for slot in range(seen[number] + 1, prefix + 1):
                     ballots = self.votes.slots.get((number, Slot(slot)))
@@ -288,7 +291,7 @@ class Ledger:
             return
         for (topic, partition, _), (error, offset, _) in zip(request.batches, reply.results, strict=True):
             if error == 0:
-                groups = [group for group in process.node.groups if group.held and group.id in process.held]
+                groups = [group for group in process.node.groups if group.held and process.held[group.id]]
                 found = (group.machine.partitions.get((topic, partition)) for group in groups)
                 logs = [log for log in found if log is not None]
                 if offset < 0 and any(has_delays(log.config) for log in logs):
@@ -297,3 +300,12 @@ class Ledger:
                 if ends and not any(0 <= offset < end for end in ends):  # no log: deleted in the same iteration
                     text = f"node {process.id} confirms {topic}/{partition}@{offset}, its end is {ends}"
                     self.findings.violate("early-answer", text, Focus(process.id))
+
+
+def _raise_to(highest: dict[GroupId, N], group: GroupId, value: N) -> N:
+    """Raise the group's entry to at least ``value``, and return the entry."""
+    known = highest.setdefault(group, value)
+    if known >= value:
+        return known
+    highest[group] = value
+    return value

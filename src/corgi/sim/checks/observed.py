@@ -19,7 +19,7 @@ class ObservedProcess(Protocol):
     doubted: int
     forgotten: int
     seen: list[int]
-    held: set[GroupId]
+    held: list[bool]
 
     @property
     def cluster(self) -> ObservedCluster: ...

@@ -63,8 +63,10 @@ class Votes:
 
     def _set_at(self, group: GroupId, slot: Slot) -> ReplicaSet:
         """Return the replica set that decides the slot, according to the changes chosen so far."""
-        earlier = (one for one in reversed(self._sets.get(group, [])) if one.slot < slot)
-        return next(earlier, self.founders.get(group, self._first))
+        for one in reversed(self._sets.get(group, ())):
+            if one.slot < slot:
+                return one
+        return self.founders.get(group, self._first)
 
     def _has_majority(self, key: tuple[GroupId, Slot], voters: set[NodeId]) -> bool:
         """Return whether the voters are a majority.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from math import log
 from random import Random
 from typing import TYPE_CHECKING, Any, Protocol
 
@@ -132,7 +133,7 @@ class SimSession:
     # ---- internals
 
     def _delay(self) -> float:
-        return CLIENT_DELAY_MIN + self.chance.expovariate(1.0) * CLIENT_DELAY_MEAN
+        return CLIENT_DELAY_MIN - log(1.0 - self.chance.random()) * CLIENT_DELAY_MEAN
 
     def _deliver(self, number: int, message: WireMessage, payload: Buffer) -> None:
         if not self.closed and self._process.alive:
