@@ -51,6 +51,7 @@ class IdempotentProducer(Client):
         self.identity: tuple[int, int] | None = None
         self._made = 0
         self._retry_s = RETRY_S
+        self._resend_due = False  # one timer for all failures, or their number would defeat the backoff
 
     def start(self) -> None:
         super().start()
@@ -164,10 +165,12 @@ class IdempotentProducer(Client):
             self.context.violate("unjustified-refusal", text)
 
     def _catch_up(self) -> None:
-        if any(lane.must_resend and not lane.asked for lane in self.lanes.values()):
+        if not self._resend_due and any(lane.must_resend and not lane.asked for lane in self.lanes.values()):
+            self._resend_due = True
             self.world.after(self._retry_s * (0.5 + self.chance.random()), self._resend)
 
     def _resend(self) -> None:
+        self._resend_due = False
         if self.session is None:
             return
         self._retry_s = min(2 * self._retry_s, RETRY_MAX_S)
