@@ -243,6 +243,11 @@ def test_groups_of_the_classic_protocol_hold() -> None:
     run_until_met(OF_CLASSIC_GROUPS, first=501, least=4, most=20, options=options)
 
 
+def test_the_handlers_of_consumer_groups_run() -> None:
+    options = Options(groups=True, transactions=False, classic=False, queues=False, nodes=1, faults=("kill",))
+    assert run(7, 1, replace(options, short=True, minimum=False))["group_attempts"]
+
+
 def test_groups_and_transactions_hold() -> None:
     run_until_met(OF_GROUPS, first=401, least=6, most=30, options=Options(groups=True, transactions=True, queues=False))
 

@@ -38,7 +38,7 @@ from corgi.history.model import (
     Value,
 )
 from corgi.sim.clients.context import RunContext, Topic
-from corgi.sim.clients.machines import Machine
+from corgi.sim.clients.machines import Machine, SimulatedError
 from corgi.sim.clients.records import key_of
 from corgi.wire.group_messages import Commit, CommitReply, CursorInfo, GroupHeartbeat, GroupHeartbeatReply
 from corgi.wire.messages import WireMessage
@@ -202,7 +202,7 @@ class Member:
         try:
             await run_handler(
                 machine.shell,
-                self._handle,
+                machine.checked(self._handle),
                 INPUT,
                 group=plan.group,
                 concurrency=plan.concurrency,
@@ -233,8 +233,8 @@ class Member:
     async def _handle(self, message: Any) -> Any:
         machine = self.machine
         plan = self.group.plan
-        if machine is None or message.held is None or not machine.alive:
-            raise RuntimeError("the process is dead")
+        if machine is None or not machine.alive:
+            raise SimulatedError("the process is dead")
         key = f"#{message.offset}" if message.key is None else message.key.decode()
         partition = Partition(message.topic, message.partition)
         work = Work(self._process(machine, message), partition, key, message.offset, self.world.now, message.attempt)
@@ -256,7 +256,7 @@ class Member:
             if poisoned or fails:
                 given_up = plan.semantics == AT_LEAST_ONCE and message.attempt >= ATTEMPTS
                 outcome = HANDLING_GIVEN_UP if given_up else HANDLING_FAILED
-                raise ValueError("simulated failure")
+                raise SimulatedError("simulated failure")
             outcome = HANDLING_DONE
         finally:
             if self._working.pop(number, None) is not None:
@@ -275,12 +275,13 @@ class Member:
 
     def _process(self, machine: Machine, message: Any) -> str:
         """Return a process name that changes with each assignment, since a new one repeats uncommitted messages."""
-        unit = (message.partition, message.held.slice)
+        assigned = message.held.message.held  # the handler has a copy, which is held by the attempt
+        unit = (message.partition, assigned.slice)
         held, life = self._held.get(unit, (None, 0))
-        if held is not message.held:
+        if held is not assigned:
             life += 1
-            self._held[unit] = (message.held, life)
-        return f"{machine.name}/{message.held.slice}/{life}"
+            self._held[unit] = (assigned, life)
+        return f"{machine.name}/{assigned.slice}/{life}"
 
     def _note(self, work: Work, outcome: str) -> None:
         name = self.group.plan.group
@@ -288,6 +289,7 @@ class Member:
             name, work.process, work.partition, work.key, work.offset, work.started, self.world.now, outcome
         )
         self.context.history.handlings.append(handling)
+        self._count("group_attempts")
         if outcome == HANDLING_GIVEN_UP:
             self._count("given_up")
 

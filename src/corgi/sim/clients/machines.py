@@ -36,6 +36,11 @@ CLIENT_FAILED = "client-failed"
 RESTART_S = 0.3
 
 Program = Callable[["Machine"], Awaitable[None]]
+Handler = Callable[[Any], Awaitable[Any]]
+
+
+class SimulatedError(Exception):
+    """The failure that a handler raises on purpose."""
 
 
 class LoopLink(SimLink):
@@ -151,6 +156,20 @@ class Machine:
             self.shell = SimShell(self, options, seeds)
             self._task = self.loop.create_task(self._live())
         self._task.add_done_callback(self._over)
+
+    def checked(self, handler: Handler) -> Handler:
+        """Wrap a message handler so that a bug in it fails the run. The SDK would retry and dead-letter the message."""
+
+        async def handle(message: Any) -> Any:
+            try:
+                return await handler(message)
+            except (SimulatedError, CorgiError):
+                raise
+            except Exception as error:
+                self.failed(f"its handler raised {error!r}")
+                raise
+
+        return handle
 
     # ---- faults and shutdown
 

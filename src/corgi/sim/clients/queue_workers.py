@@ -20,7 +20,7 @@ from corgi.client.core.links import Answer
 from corgi.client.messages import Message
 from corgi.history.model import AT_LEAST_ONCE, AT_MOST_ONCE, EXACTLY_ONCE, HANDLING_DONE, HANDLING_FAILED
 from corgi.sim.checks.queues import DIED, HANDLER_ERROR, LEFT, Handled, MessageId
-from corgi.sim.clients.machines import Machine
+from corgi.sim.clients.machines import Machine, SimulatedError
 from corgi.sim.clients.queue_context import ATTEMPTS, KEYS, RESULTS, TOPIC, QueueContext
 from corgi.sim.clients.queue_features import RECREATE
 from corgi.wire.messages import WireMessage
@@ -152,7 +152,7 @@ class QueueWorker:
         plan = self.plan
         await run_handler(
             machine.shell,
-            self._handle,
+            machine.checked(self._handle),
             TOPIC,
             group=plan.group,
             concurrency=plan.concurrency,
@@ -205,7 +205,7 @@ class QueueWorker:
     async def _handle(self, message: Any) -> Any:
         machine, plan = self.machine, self.plan
         if machine is None or not machine.alive:
-            raise RuntimeError("the process is dead")
+            raise SimulatedError("the process is dead")
         self._counted += 1
         number = self._counted
         place = MessageId(plan.group, message.partition, message.offset)
@@ -237,7 +237,7 @@ class QueueWorker:
             poisoned = zlib.crc32(message.value) % POISONED == 0
             if poisoned or self.chance.random() < plan.fails:
                 outcome = HANDLING_FAILED
-                raise ValueError(HANDLER_ERROR)
+                raise SimulatedError(HANDLER_ERROR)
             outcome = HANDLING_DONE
         finally:
             if self._note(number, outcome):
