@@ -10,9 +10,11 @@ from pathlib import Path
 import pytest
 from breadth import CAMPAIGN
 
+from corgi.sim.clients.queue_features import JOBS, ONCE, draw_features
 from corgi.sim.faults import KINDS
 from corgi.sim.report import explain
 from corgi.sim.run import OPERATIONS_PER_S, Options, run_suite
+from corgi.sim.world import World
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -72,12 +74,14 @@ RARE_FAULTS = {"mumble", "clock-jump", "header-flip", "old-disk", "outvote"}
 COVERED_BY_ALL = (
     *COVERED,
     *(f"fault {kind}" for kind in KINDS if kind not in RARE_FAULTS),
+    "backup_groups_read",
     "conflicts",
     "damaged_records",
     "disk_full",
     "failed_syncs",
     "forwards_refused",
     "graceful_stops",
+    "jobs_handled",
     "log_starts",
     "loop_stalls",
     "own_gaps",
@@ -87,6 +91,7 @@ COVERED_BY_ALL = (
     "relayed",
     "repaired_values",
     "retransmits",
+    "schedules_fired",
     "segments_freed",
     "segments_rewritten",
     "snapshot_installs",
@@ -180,18 +185,25 @@ SPREAD = {
     "cleanup": replace(QUEUES_ONLY, shrink=False, queue_features=("limits", "settled", "shares")),
     "shrunk": replace(QUEUES_ONLY, shrink=True, nodes=3),
 }
+CURRENT = {"default": Options(), "short": Options(short=True)}
 
 
 @pytest.mark.parametrize("seed", FAILED_ONCE)
 def test_a_seed_that_once_failed(seed: str) -> None:
     number, _, how = seed.partition("+")
-    if how in SPREAD:
-        run(int(number), 1, SPREAD[how])
-        return
+    run(int(number), 1, recorded_options(int(number), how))
+
+
+def recorded_options(seed: int, how: str) -> Options:
+    """Return the options for a suffix in seeds.txt. Older suffixes exclude the workloads that were added later."""
+    if how in CURRENT:
+        return CURRENT[how]
     both = how == "groups"
-    options = Options(short=True, sets=how == "sets", operator=False, available=False)
-    chosen = replace(options, groups=both, transactions=both, classic=False, queues=how == "queues")
-    run(int(number), 1, replace(options, queues=False) if how == "drawn" else chosen)
+    options = Options(short=True, sets=how == "sets", operator=False, available=False, queues=how == "queues")
+    if how != "drawn":
+        options = SPREAD.get(how, replace(options, groups=both, transactions=both, classic=False))
+    features = draw_features(World(seed), options.queue_features) - {JOBS, ONCE}
+    return replace(options, backups=False, queue_features=tuple(sorted(features)))
 
 
 # What consumer groups and transactions must have met in a few seeds that have them.

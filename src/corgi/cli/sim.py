@@ -44,7 +44,7 @@ def sim(
     queue_features: str = "",
     shrink: bool | None = None,
     background: bool | None = None,
-    backups: Annotated[bool, Parameter(negative=())] = False,
+    backups: bool | None = None,
     short: Annotated[bool, Parameter(negative=())] = False,
     mutant: str = "",
     trace: Annotated[bool, Parameter(negative=())] = False,
@@ -111,7 +111,7 @@ def sim(
     background
         --no-background omits the clients of plain topics, which makes runs of one workload faster.
     backups
-        Take cuts for backups throughout the run, and check them.
+        Include or exclude cuts for backups, which are taken throughout the run and checked.
     short
         Inject faults for 8 virtual seconds instead of 24.
     mutant
@@ -128,7 +128,7 @@ def sim(
     population = {"groups": groups, "transactions": transactions, "years": years, "classic": classic, "queues": queues}
     population |= {"sets": sets, "available": available, "shrink": shrink, "background": background}
     asked: dict[str, Any] = {"nodes": nodes, "rough": rough, **population, "short": short or None}
-    asked["backups"] = backups or None
+    asked["backups"] = backups
     asked["queue_features"] = _queue_features(queue_features)
     task = _task(faults, asked, mutant, trace=trace)
     _check(count, first, jobs)

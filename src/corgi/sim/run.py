@@ -17,6 +17,7 @@ from corgi.sim.checks.findings import NOWHERE, Focus
 from corgi.sim.clients.available_topic import AvailableTopic
 from corgi.sim.clients.available_topic import wanted as available_wanted
 from corgi.sim.clients.backups import BackupClient
+from corgi.sim.clients.backups import wanted as backups_wanted
 from corgi.sim.clients.client import Client
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.memory_topic import MemoryTopicReader, MemoryTopicWriter
@@ -77,7 +78,7 @@ class Options:
     available: bool | None = None  # a topic that accepts messages without a majority
     queue_features: tuple[str, ...] | None = None  # the features that the queue topic is combined with
     shrink: bool | None = None  # shrunken capacity limits
-    backups: bool = False  # cuts for backups
+    backups: bool | None = None  # cuts for backups
     background: bool = True  # producers and readers of plain topics
     short: bool = False  # a third of the time under faults
     minimum: bool = True  # fail a run that has too few operations to prove anything
@@ -93,7 +94,7 @@ class Options:
             flags.append(f"--nodes {self.nodes}")
         if self.rough is not None:
             flags.append("--rough" if self.rough else "--smooth")
-        for name in ("groups", "transactions", "years", "classic", "queues", "sets", "available", "shrink"):
+        for name in ("groups", "transactions", "years", "classic", "queues", "sets", "available", "shrink", "backups"):
             wanted = getattr(self, name)
             if wanted is not None:
                 flags.append(f"--{name}" if wanted else f"--no-{name}")
@@ -101,8 +102,6 @@ class Options:
             flags.append(f"--queue-features {','.join(self.queue_features) or 'none'}")
         if not self.background:
             flags.append("--no-background")
-        if self.backups:
-            flags.append("--backups")
         if self.short:
             flags.append("--short")
         return " ".join(["", *flags])
@@ -184,7 +183,8 @@ class _Run:
         shape = self._shape()
         sets = sets_wanted(self.world, options.sets) and shape.nodes != 1
         available = available_wanted(self.world, options.available)
-        if queues or sets or available or options.backups:  # they need the newest feature level
+        self.backups = backups_wanted(self.world, options.backups)
+        if queues or sets or available or self.backups:  # they need the newest feature level
             shape = replace(shape, rise_after_s=0.0)
         spread = sets and options.operator and self.world.stream("spread").random() < SPREAD_SHARE
         if spread:
@@ -275,7 +275,7 @@ class _Run:
             self.memory_topic.start()
         if self.workload.available is not None:
             self.workload.available.start()
-        if self.options.backups:
+        if self.backups:
             BackupClient(self.context, self.cluster).start()
         self.faults.start(at=1.0)
         if self.set_changes is not None:

@@ -15,12 +15,19 @@ from corgi.sim.clients.client import Client
 from corgi.sim.clients.context import RunContext
 from corgi.sim.clients.sessions import SimSession
 from corgi.sim.cluster import Cluster
+from corgi.sim.world import World
 from corgi.wire.backup_messages import READ_SLOTS_MAX, CutAccess, CutPart, ReadCut, ReadCutReply, TakeCut, TakeCutReply
 from corgi.wire.messages import WireMessage
 
+SHARE = 0.1  # of the seeds take cuts
 INTERVAL_S = 1.0
 TIMEOUT_MS = 1_000
 READ_AFTER_S = 1.5  # so that retention and compaction drop values first
+
+
+def wanted(world: World, asked: bool | None) -> bool:
+    """Return whether a run takes cuts. With ``asked`` None the seed decides."""
+    return world.stream("backups").random() < SHARE if asked is None else asked
 
 
 class BackupClient(Client):

@@ -17,9 +17,9 @@ PURGES = "purges"  # of single queues
 LOOKUPS = "lookups"  # queries about single queues, checked against the ledger
 RECREATE = "recreate"  # the topic is deleted and created again
 SETTLED = "settled"  # cleanup="settled"
-ONCE = "once"  # a second topic with deduplication, a schedule, reads by key and a receiver; only on request
+ONCE = "once"  # a second topic with deduplication, a schedule, reads by key and a receiver
 SHARES = "shares"  # a Kafka share group
-JOBS = "jobs"  # a second topic with priorities, expiry, pauses and limits; only on request
+JOBS = "jobs"  # a second topic with priorities, expiry, pauses and limits
 
 # The share of the seeds with queues that have each feature.
 FEATURES = {
@@ -32,9 +32,9 @@ FEATURES = {
     LOOKUPS: 0.5,
     RECREATE: 0.15,
     SETTLED: 0.35,
-    ONCE: 0.0,
+    ONCE: 0.3,
     SHARES: 0.4,
-    JOBS: 0.0,
+    JOBS: 0.3,
 }
 
 

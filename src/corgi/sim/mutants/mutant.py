@@ -23,6 +23,7 @@ PLAIN = Options(
     sets=False,
     available=False,
     shrink=False,
+    backups=False,
     queue_features=(),
 )
 # checks that any consensus mutant may trigger
