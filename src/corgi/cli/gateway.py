@@ -15,6 +15,10 @@ from corgi.server.address import LOOPBACK, parse_address
 if TYPE_CHECKING:
     from corgi.gateway.options import GatewayOptions
 
+# Net allocations between garbage collections. With Python's default of 700, the objects of every request that waits for
+# the cluster are scanned several times.
+GC_OBJECTS = 50_000
+
 Switch = Annotated[bool, Parameter(negative=())]
 Names = Annotated[tuple[str, ...], Parameter(negative=(), show_default=False)]
 
@@ -97,6 +101,7 @@ async def _serve(options: GatewayOptions) -> None:
 
     async with serve(options) as running:
         gc.freeze()
+        gc.set_threshold(GC_OBJECTS)
         print(running.url, flush=True)
         await asyncio.Event().wait()
 

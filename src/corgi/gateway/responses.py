@@ -7,6 +7,7 @@ from typing import Any, Generic, TypeVar
 
 import msgspec
 from litestar import Response
+from litestar.types import ASGIApp
 
 from corgi.gateway.problems import error_of, problem_of
 from corgi.gateway.streams import Stream
@@ -33,13 +34,21 @@ class Encoded(_Direct[T], Generic[T]):
     """A JSON response for the hot paths."""
 
     def __init__(self, content: object, status: int = 200) -> None:
-        self._body = msgspec.json.encode(content)
+        self._content = content
         self._status = status
 
     async def __call__(self, _scope: Any, _receive: Any, send: Any) -> None:
-        headers = [_JSON_TYPE, (b"content-length", b"%d" % len(self._body))]
-        await send({"type": "http.response.start", "status": self._status, "headers": headers})
-        await send({"type": "http.response.body", "body": self._body})
+        await send_json(send, self._content, self._status)
+
+
+class Handled(_Direct[T], Generic[T]):
+    """Passes the request to an ASGI function, which saves the framework's injection of arguments."""
+
+    def __init__(self, handler: ASGIApp) -> None:
+        self._handler = handler
+
+    def to_asgi_response(self, *_: Any, **__: Any) -> Any:
+        return self._handler
 
 
 class EventStream(_Direct[T], Generic[T]):
@@ -71,6 +80,13 @@ class EventStream(_Direct[T], Generic[T]):
             except Exception as error:  # noqa: BLE001 - the status line has been sent
                 last = event(msgspec.json.encode(problem_of(error_of(error))), name=b"problem")
         await write(last, more=False)
+
+
+async def send_json(send: Any, content: object, status: int) -> None:
+    body = msgspec.json.encode(content)
+    headers = [_JSON_TYPE, (b"content-length", b"%d" % len(body))]
+    await send({"type": "http.response.start", "status": status, "headers": headers})
+    await send({"type": "http.response.body", "body": body})
 
 
 def event(document: bytes, event_id: bytes = b"", *, name: bytes = b"") -> bytes:

@@ -12,6 +12,7 @@ from urllib.parse import parse_qsl
 import msgspec
 from litestar import post
 from litestar.params import JSONBody, SkipValidation
+from litestar.types import Receive, Scope, Send
 from msgspec import Meta
 
 from corgi.base.errors import CorgiError
@@ -19,11 +20,11 @@ from corgi.client.corgi import Corgi
 from corgi.client.messages import Receipt
 from corgi.client.timers import Timer
 from corgi.gateway.api.common import Client, Duration, PartitionNumber, TopicPath, bytes_of, seconds_of
-from corgi.gateway.bodies import GatewayRequest, decode_json, read_body
+from corgi.gateway.bodies import SLASH, GatewayRequest, decode_json, read_body
 from corgi.gateway.context import gateway_of
 from corgi.gateway.limits import BATCH_MESSAGES_MAX
 from corgi.gateway.problems import Problem, problem_of
-from corgi.gateway.responses import Encoded
+from corgi.gateway.responses import Encoded, Handled, send_json
 
 TASKS_AT_ONCE = 500  # messages with options that are published concurrently
 _ABSENT: Any = msgspec.UNSET  # a Raw field cannot be in a union, and null is a value
@@ -130,13 +131,17 @@ class BatchResult(msgspec.Struct):
 
 
 @post("/topics/{topic:str}/messages", opt={"raw_body": True, "query": Options, "idempotent": True})
-async def publish_message(request: GatewayRequest) -> Encoded[Published]:
+async def publish_message() -> Handled[Published]:
     """Publish a message
 
     The request body is the value, whatever its type. JSON is checked for syntax. The response is sent once the message
     is durable.
     """
-    scope = request.scope  # this is the hot path, so it reads its own parameters
+    return Handled(_publish_message)
+
+
+async def _publish_message(scope: Scope, receive: Receive, send: Send) -> None:
+    """This is the hot path, so it reads its own parameters."""
     mq = (await gateway_of(scope).caller(scope)).mq
     arguments = _query_arguments(scope["query_string"]) if scope["query_string"] else {}
     is_json = False
@@ -147,10 +152,11 @@ async def publish_message(request: GatewayRequest) -> Encoded[Published]:
             arguments["dedup_id"] = value.decode("latin-1")
         elif name == b"content-encoding" and value != b"identity":
             raise CorgiError("unsupported-media-type", "the body must not be compressed")
-    body = await read_body(scope, request.receive)
+    body = await read_body(scope, receive)
     if is_json:
         decode_json(body, msgspec.Raw)
-    return Encoded(_published(await mq.publish(request.path_params["topic"], body, **arguments)), 201)
+    topic = scope["path_params"]["topic"].replace(SLASH, "/")
+    await send_json(send, _published(await mq.publish(topic, body, **arguments)), 201)
 
 
 @post("/topics/{topic:str}/batch", opt={"partial": True, "idempotent": True, "flat_body": _TextBatch})
