@@ -554,6 +554,9 @@ def reply(
     return StatusReply("c", NodeId(number), "corgi", 1.0, voting, peers, (group,), {})
 
 
+MONITORING_GUIDE = Path(__file__).resolve().parents[2] / "docs/guides/operations/monitoring.md"
+
+
 @pytest.mark.parametrize(
     ("replies", "problem"),
     [
@@ -570,6 +573,8 @@ def test_what_is_wrong_is_named(replies: list[StatusReply], problem: str) -> Non
     told = survey("c", [node(1), node(2)], replies)
     assert not told["healthy"]
     assert any(problem in words for words in told["problems"])
+    assert [one["text"] for one in told["findings"] if one["severity"] == "problem"] == told["problems"]
+    assert all(f"`{one['code']}`" in MONITORING_GUIDE.read_text() for one in told["findings"])
 
 
 def after_a_power_loss(number: int, topics: int) -> StatusReply:

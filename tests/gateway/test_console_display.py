@@ -6,6 +6,7 @@ import pytest
 
 from corgi import Message
 from corgi.client.groups import GroupDescription, GroupUnit
+from corgi.gateway.console.findings import of_cluster
 from corgi.gateway.console.formats import client_name
 from corgi.gateway.console.lag import GroupLag, Oldest
 from corgi.gateway.console.payloads import HEX_BYTES_MAX, Task, payload, preview, task_of
@@ -72,3 +73,14 @@ def test_the_trend_of_a_backlog_of_1000_messages(
         first = [Oldest("a", 0, oldest(at), oldest(at) * 1000, b"k")] if described(at).lag else []
         lag.record(100.0 + at, described(at), first)
     assert lag.trend.label == label
+
+
+def test_a_remedy_is_chosen_by_the_code_of_a_finding() -> None:
+    findings = [
+        {"code": "link-down", "severity": "problem", "text": "any wording: of a later release"},
+        {"code": "certificate-expiring", "severity": "warning", "text": "node 1 is unreachable soon: renew it"},
+    ]
+    assert [one[:3] for one in of_cluster({"findings": findings, "paused": False})] == [
+        ("bad", "Any wording: of a later release", "Check the network and the firewall between the two nodes."),
+        ("warn", "Node 1 is unreachable soon", "Renew it"),
+    ]

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
 from corgi.base import levels
 from corgi.base.errors import CorgiError
@@ -28,6 +28,13 @@ LINKS_S = 1.0  # to connect to nodes that were not given as seeds
 PLAN_S = 3.0  # the plan needs a majority; the rest of the report does not
 POLL_S = 0.02
 SPOOL = ("messages", "bytes", "full", "dropped_messages", "unreadable_bytes")
+
+
+class Finding(NamedTuple):
+    """A problem or warning. The ``code`` is stable, and the ``text`` is not."""
+
+    code: str
+    text: str
 
 
 class Cluster(Protocol):
@@ -61,19 +68,30 @@ def survey(
     problems = _problems(reports) + _group_problems(reports, groups, replies)
     level = survey_level(nodes, replies)
     if level["level"] == levels.FIRST and all(row["noted"] == levels.NEWEST for row in level["nodes"]):
-        problems.append(f"the cluster is starting: feature level {levels.NEWEST} is being activated")
+        problems.append(
+            Finding("starting", f"the cluster is starting: feature level {levels.NEWEST} is being activated")
+        )
     problems += [
-        f"nodes {', '.join(map(str, group['differing']))} diverged in Paxos group {group['group']}: "
-        "keep their data folders and report this bug"
+        Finding(
+            "replicas-diverged",
+            f"nodes {', '.join(map(str, group['differing']))} diverged in Paxos group {group['group']}: "
+            "keep their data folders and report this bug",
+        )
         for group in groups
         if group["differing"]
     ]
+    warnings = [warning for reply in replies for warning in _queue_warnings(reply) + _tls_warnings(reply)]
+    warnings += _restore_warnings(replies)
     return {
         "cluster": cluster,
         "healthy": not problems,
-        "problems": problems,
-        "warnings": [warning for reply in replies for warning in _queue_warnings(reply) + _tls_warnings(reply)]
-        + _restore_warnings(replies),
+        "problems": [one.text for one in problems],
+        "warnings": [one.text for one in warnings],
+        "findings": [
+            {"code": one.code, "severity": severity, "text": one.text}
+            for severity, found in (("problem", problems), ("warning", warnings))
+            for one in found
+        ],
         "nodes": reports,
         "groups": groups,
         "moves": msgspec.to_builtins(plan.moves) if plan else [],
@@ -223,50 +241,74 @@ def _damage(reply: StatusReply | None) -> dict[str, Any]:
     }
 
 
-def _problems(nodes: list[dict[str, Any]]) -> list[str]:
-    problems: list[str] = []
+def _problems(nodes: list[dict[str, Any]]) -> list[Finding]:
+    problems: list[Finding] = []
     for node in nodes:
         name = f"node {node['node']}"
         if not node["reachable"]:
-            problems.append(f"{name} at {node['address']} is unreachable")
+            problems.append(Finding("node-unreachable", f"{name} at {node['address']} is unreachable"))
             continue
         if node["values_to_come"]:
-            problems.append(f"{name} is incomplete: it is still fetching {node['values_to_come']} values from peers")
+            problems.append(
+                Finding(
+                    "node-incomplete",
+                    f"{name} is incomplete: it is still fetching {node['values_to_come']} values from peers",
+                )
+            )
         if not node["voting"]:
-            problems.append(f"{name} does not vote{_recovery_scope(node)}: it is recovering")
+            problems.append(
+                Finding("node-recovering", f"{name} does not vote{_recovery_scope(node)}: it is recovering")
+            )
         if node["memory_log_bytes_held"]:
             problems.append(
-                f"{name} cannot free {format_bytes(node['memory_log_bytes_held'])} of its log, and the amount grows, "
-                "because it lost data of topics with durability memory. Before its disk fills up, start the missing "
-                "nodes, or restart this node once with --accept-loss memory"
+                Finding(
+                    "memory-log-held",
+                    f"{name} cannot free {format_bytes(node['memory_log_bytes_held'])} of its log, and the amount "
+                    "grows, because it lost data of topics with durability memory. Before its disk fills up, start the "
+                    "missing nodes, or restart this node once with --accept-loss memory",
+                )
             )
         if node["disk_full"]:
-            problems.append(f"the disk of {name} is full: shorten retention, delete topics, or add disk space")
+            problems.append(
+                Finding("disk-full", f"the disk of {name} is full: shorten retention, delete topics, or add disk space")
+            )
         problems += _spool_problems(name, node["spool"])
         if tables := round(node["counters"].get("queue_retry_tables_full", 0)):
             problems.append(
-                f"{name} has {plural(tables, 'full retry table')}, so attempts of further messages are not counted: "
-                "fix the failing handlers, or purge or reset their queues. The node's log names the consumer groups"
+                Finding(
+                    "retry-table-full",
+                    f"{name} has {plural(tables, 'full retry table')}, so attempts of further messages are not "
+                    "counted: fix the failing handlers, or purge or reset their queues. The node's log names the "
+                    "consumer groups",
+                )
             )
         damage = node["damage"]
         if damage["lost"]:
-            problems.append(f"{name} cannot read {damage['lost']} values, and no other node can")
+            problems.append(
+                Finding("values-lost", f"{name} cannot read {damage['lost']} values, and no other node can")
+            )
         for lost in damage["lost_ranges"]:
             where = f"topic {lost['topic_id']} partition {lost['partition']}"
-            problems.append(f"{name} lost offsets {lost['first']} to {lost['last']} of {where}")
+            problems.append(
+                Finding("offsets-lost", f"{name} lost offsets {lost['first']} to {lost['last']} of {where}")
+            )
         if node["lag"] > LAG_SLOTS_MAX:
-            problems.append(f"{name} lags by {node['lag']} slots in a Paxos group")
+            problems.append(Finding("node-lagging", f"{name} lags by {node['lag']} slots in a Paxos group"))
         cut = [str(peer["node"]) for peer in node["peers"] if not peer["connected"]]
         gone = {str(other["node"]) for other in nodes if not other["reachable"]}
-        problems.extend(f"{name} has no connection to node {peer}" for peer in cut if peer not in gone)
+        problems += [
+            Finding("link-down", f"{name} has no connection to node {peer}") for peer in cut if peer not in gone
+        ]
     return problems
 
 
-def _group_problems(nodes: list[dict[str, Any]], groups: list[dict[str, Any]], replies: list[StatusReply]) -> list[str]:
+def _group_problems(
+    nodes: list[dict[str, Any]], groups: list[dict[str, Any]], replies: list[StatusReply]
+) -> list[Finding]:
     def highest(name: str) -> int:
         return round(max((reply.counters.get(name, 0) for reply in replies), default=0))
 
-    problems: list[str] = []
+    problems: list[Finding] = []
     end = len(groups) - highest("groups_further")
     memory = groups[end - highest("memory_groups") : end]
     if not highest("memory_topics"):  # unused memory groups are not a problem
@@ -276,19 +318,22 @@ def _group_problems(nodes: list[dict[str, Any]], groups: list[dict[str, Any]], r
     sets = [set(group["replicas"]) for group in memory]
     if any(found & doubtful and 2 * len(found & (reachable - doubtful)) <= len(found) for found in sets):
         problems.append(
-            "topics with durability memory are unavailable: too few nodes are sure of their votes. Start the missing "
-            "nodes, or accept the loss by restarting each recovering node once with --accept-loss memory"
+            Finding(
+                "memory-topics-unavailable",
+                "topics with durability memory are unavailable: too few nodes are sure of their votes. Start the "
+                "missing nodes, or accept the loss by restarting each recovering node once with --accept-loss memory",
+            )
         )
     leaderless = [str(group["group"]) for group in groups if group["leader"] not in reachable]
     if leaderless:
-        problems.append(f"no leader is known for Paxos group {', '.join(leaderless)}")
+        problems.append(Finding("no-leader", f"no leader is known for Paxos group {', '.join(leaderless)}"))
     short = [str(group["group"]) for group in groups if group["missing"] and len(group["replicas"]) < len(nodes)]
     if short:  # for a Paxos group on all nodes, the unreachable nodes are already reported
-        problems.append(f"a replica is missing in Paxos group {', '.join(short)}")
+        problems.append(Finding("replica-missing", f"a replica is missing in Paxos group {', '.join(short)}"))
     return problems + _without_majority([group for group in groups if len(group["replicas"]) < len(nodes)], reachable)
 
 
-def _without_majority(groups: list[dict[str, Any]], reachable: set[int]) -> list[str]:
+def _without_majority(groups: list[dict[str, Any]], reachable: set[int]) -> list[Finding]:
     """Describe which unreachable nodes must return for which Paxos groups to regain a majority."""
     needs: dict[tuple[int, str], list[str]] = {}
     for group in groups:
@@ -296,51 +341,69 @@ def _without_majority(groups: list[dict[str, Any]], reachable: set[int]) -> list
         if (count := len(away) - (len(group["replicas"]) - 1) // 2) > 0:
             needs.setdefault((count, ", ".join(away)), []).append(str(group["group"]))
     return [
-        f"Paxos group {', '.join(numbers)} has no majority and is unavailable: start {count} of the nodes {away}"
+        Finding(
+            "no-majority",
+            f"Paxos group {', '.join(numbers)} has no majority and is unavailable: start {count} of the nodes {away}",
+        )
         for (count, away), numbers in needs.items()
     ]
 
 
-def _restore_warnings(replies: Iterable[StatusReply]) -> list[str]:
+def _restore_warnings(replies: Iterable[StatusReply]) -> list[Finding]:
     paused = any(reply.counters.get("restore_paused_groups") for reply in replies)
-    return ["retention and timers are paused after a restore: corgi backup resume"] if paused else []
+    text = "retention and timers are paused after a restore: corgi backup resume"
+    return [Finding("paused-after-restore", text)] if paused else []
 
 
-def _tls_warnings(reply: StatusReply) -> list[str]:
+def _tls_warnings(reply: StatusReply) -> list[Finding]:
     warnings = []
     left_s = reply.counters.get("tls_expires_at_s", math.inf) - time.time()
     if left_s < CERTIFICATE_WARNING_S:
         when = f"expires in {format_duration(left_s)}" if left_s > 0 else "has expired"
-        warnings.append(f"the certificate of node {reply.node} {when}: corgi cluster tls renew")
+        warnings.append(
+            Finding("certificate-expiring", f"the certificate of node {reply.node} {when}: corgi cluster tls renew")
+        )
     if reply.counters.get("tls_files_rejected"):
-        warnings.append(f"node {reply.node} rejected its changed certificate files: see corgi cluster tls")
+        warnings.append(
+            Finding(
+                "certificate-rejected",
+                f"node {reply.node} rejected its changed certificate files: see corgi cluster tls",
+            )
+        )
     return warnings
 
 
-def _queue_warnings(reply: StatusReply) -> list[str]:
+def _queue_warnings(reply: StatusReply) -> list[Finding]:
     """Report the problems in queue topics since the node started."""
     warnings = []
     if lost := round(reply.counters.get("queue_messages_lost_to_retention", 0)):
         warnings.append(
-            f"retention on node {reply.node} has deleted {plural(lost, 'unhandled message')}: add workers, raise the "
-            "retention, or set queue_dead_letters=true. The node's log names the topics"
+            Finding(
+                "unhandled-messages-deleted",
+                f"retention on node {reply.node} has deleted {plural(lost, 'unhandled message')}: add workers, raise "
+                "the retention, or set queue_dead_letters=true. The node's log names the topics",
+            )
         )
     if rebuilds := round(reply.counters.get("queue_state_rebuilds", 0)):
         warnings.append(
-            f"node {reply.node} has rebuilt queue state after {plural(rebuilds, 'internal error')}: "
-            "please report the queue-state-rebuilt lines of its log"
+            Finding(
+                "queue-state-rebuilt",
+                f"node {reply.node} has rebuilt queue state after {plural(rebuilds, 'internal error')}: "
+                "please report the queue-state-rebuilt lines of its log",
+            )
         )
     return warnings
 
 
-def _spool_problems(name: str, spool: dict[str, int]) -> list[str]:
+def _spool_problems(name: str, spool: dict[str, int]) -> list[Finding]:
     size, unreadable = format_bytes(spool["bytes"]), format_bytes(spool["unreadable_bytes"])
     texts = {
         "bytes": f"holds {plural(spool['messages'], 'message')} ({size}) until there is a majority",
         "full": "is full: restore a majority, add disk space, or raise spool_bytes",
         "unreadable_bytes": f"had {unreadable} of torn or corrupt data: see the node's log",
     }
-    return [f"the spool of {name} {text}" for key, text in texts.items() if spool[key]]
+    codes = {"bytes": "spool-in-use", "full": "spool-full", "unreadable_bytes": "spool-damaged"}
+    return [Finding(codes[key], f"the spool of {name} {text}") for key, text in texts.items() if spool[key]]
 
 
 def _recovery_scope(node: dict[str, Any]) -> str:

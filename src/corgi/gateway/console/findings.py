@@ -11,18 +11,19 @@ from corgi.gateway.console.letter_index import Source
 
 LATE_S = 30.0  # a smaller lag is not a finding
 PER_KIND_MAX = 5
-# For the problems of ``client.health`` that do not name their remedy.
+# By the code of a finding of ``client.health``. The texts of the others name their remedy, usually after a colon.
 _REMEDIES = {
-    "is unreachable": "Start the node. If its machine is gone for good, replace it with corgi node replace.",
-    "still fetching": "Wait until it has finished before you stop another node.",
-    "it is recovering": "Keep the other nodes running until it has recovered.",
-    "no other node can": "Restore these messages from a backup, or have consumers resume after them.",
-    "lost offsets": "Restore these messages from a backup, or have consumers resume after them.",
-    "slots in a Paxos": "Check the node's disk and network.",
-    "has no connection": "Check the network and the firewall between the two nodes.",
-    "no leader is known": "A leader is elected as soon as a majority of the replicas is running.",
-    "replica is missing": "Start the missing node, or drain it so that its replicas are rebuilt elsewhere.",
-    "until there is a majority": "Start the missing nodes. The messages are then stored in their topics.",
+    "starting": "Wait a few seconds.",
+    "node-unreachable": "Start the node. If its machine is lost, replace it with corgi node replace.",
+    "node-incomplete": "Wait until it has finished before you stop another node.",
+    "node-recovering": "Keep the other nodes running until it has recovered.",
+    "node-lagging": "Check the node's disk and network.",
+    "link-down": "Check the network and the firewall between the two nodes.",
+    "values-lost": "Restore these messages from a backup, or have consumers resume after them.",
+    "offsets-lost": "Restore these messages from a backup, or have consumers resume after them.",
+    "no-leader": "A leader is elected as soon as a majority of the replicas is running.",
+    "replica-missing": "Start the missing node, or drain it so that its replicas are rebuilt elsewhere.",
+    "spool-in-use": "Start the missing nodes. The messages are then stored in their topics.",
 }
 
 
@@ -53,12 +54,12 @@ def outage(report: Mapping[str, Any] | None) -> Finding | None:
 def of_cluster(report: Mapping[str, Any]) -> list[Finding]:
     """Return the problems and warnings of a health report."""
     found = []
-    for tone, texts in (("bad", report["problems"]), ("warn", report["warnings"])):
-        for text in texts:
-            remedy = next((remedy for part, remedy in _REMEDIES.items() if part in text), "")
-            if not remedy:
-                text, _, remedy = text.partition(": ")
-            found.append(Finding(tone, _capitalized(text), _capitalized(remedy), "/cluster"))
+    for one in report["findings"]:
+        text, remedy = one["text"], _REMEDIES.get(one["code"])
+        if remedy is None:
+            text, _, remedy = text.partition(": ")
+        tone = "bad" if one["severity"] == "problem" else "warn"
+        found.append(Finding(tone, _capitalized(text), _capitalized(remedy), "/cluster"))
     if report["paused"]:
         remedy = "Missing replicas are not replaced until you run corgi cluster resume."
         found.append(Finding("warn", "Replica moves are paused", remedy, "/cluster"))
