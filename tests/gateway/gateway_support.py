@@ -55,6 +55,17 @@ def problem(response: httpx.Response) -> tuple[int, str]:
     return response.status_code, body["code"]
 
 
+async def pages_of(http: httpx.AsyncClient, path: str, auth: Any = None, **parameters: Any) -> list[Any]:
+    """Return the items of all pages of a list."""
+    items: list[Any] = []
+    while parameters.get("after", "") is not None:
+        page = (await http.get(path, params=parameters, auth=auth)).raise_for_status().json()
+        assert len(page["items"]) <= parameters["limit"]
+        items += page["items"]
+        parameters["after"] = page["next"]
+    return items
+
+
 class Event(NamedTuple):
     """A server-sent event. ``id`` is the last ID that the stream has set."""
 

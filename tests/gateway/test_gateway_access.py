@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator, Awaitable
 import httpx
 import pytest
 import pytest_asyncio
-from gateway_support import Site, events_of, gateway_for, problem
+from gateway_support import Site, events_of, gateway_for, pages_of, problem
 from websockets.asyncio.client import connect
 
 import corgi
@@ -113,3 +113,18 @@ async def test_revocation_ends_every_kind_of_stream(site: Site, revoked: str) ->
     status = 401 if revoked == "token" else 403
     assert [one["status"] for one in problems] == [status] * 3
     assert problem(await site.http.get("/v1/topics/jobs/messages", headers=bearer(token)))[0] == status
+
+
+async def test_quotas_are_changed_by_administrators_and_audited(site: Site) -> None:
+    await site.http.post("/v1/users", json={"name": "metered"}, auth=ADMIN)
+    for change in ({"connections": 3, "bytes_per_s": 1_000_000}, {"bytes_per_s": 0}):
+        assert (await site.http.patch("/v1/users/metered/quotas", json=change, auth=ADMIN)).status_code == 200
+    user = (await site.http.get("/v1/users/metered", auth=ADMIN)).json()
+    assert (user["connections"], user["bytes_per_s"]) == (3, None)
+    own = bearer(await new_token(site, user="metered"))
+    assert problem(await site.http.patch("/v1/users/metered/quotas", json={"connections": 9}, headers=own))[0] == 403
+    assert problem(await site.http.get("/v1/audit", headers=own))[0] == 403
+    entries = await pages_of(site.http, "/v1/audit", ADMIN, limit=2)
+    oldest = await site.mq.users.audit(1_000)  # an entry is written after its reply, so more may have followed
+    assert [one["time_ms"] for one in entries] == [one.time_ms for one in oldest[-len(entries) :]]
+    assert any("metered" in one["subject"] for one in entries)

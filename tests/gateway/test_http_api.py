@@ -12,7 +12,7 @@ from urllib.parse import quote
 import httpx
 import pytest
 import pytest_asyncio
-from gateway_support import Site, embedded_site, events_of, gateway_for, problem
+from gateway_support import Site, embedded_site, events_of, gateway_for, pages_of, problem
 from websockets.asyncio.client import connect
 
 from corgi.gateway.limits import BODY_BYTES_MAX, JSON_DEPTH_MAX
@@ -159,7 +159,7 @@ async def test_an_ack_through_another_gateway_frees_the_queue(site: Site, other:
     assert (first["value"], second["value"], second["attempt"]) == ("1", "2", 1)
     partial = await site.http.post(f"{topic}/settle", json={"ack": ["junk", second["receipt"]]})
     assert (partial.status_code, partial.json()["settled"]) == (207, 1)
-    assert (await site.http.get(f"{topic}/queues", params={"group": "app"})).json()["total"] == 0
+    assert (await site.http.get(f"{topic}/queues/longest", params={"group": "app"})).json()["total"] == 0
 
 
 async def test_failures_end_as_dead_letters_that_can_be_retried(site: Site, other: httpx.AsyncClient) -> None:
@@ -180,7 +180,7 @@ async def test_failures_end_as_dead_letters_that_can_be_retried(site: Site, othe
         ("poison", HOSTILE),
         ("bad", "rejected"),
     ]
-    (trace,) = (await site.http.get(f"{topic}/traces", params={"at": "0-0"})).json()
+    (trace,) = (await site.http.get(f"{topic}/traces", params={"at": "0-0"})).json()["items"]
     assert {"failed", "dead"} <= {event["kind"] for event in trace["events"]}
     resolution = {"action": "retry", "ids": [second["items"][0]["id"]]}
     assert (await site.http.post(f"{topic}/dead-letters/resolve", params=group, json=resolution)).json()[
@@ -278,12 +278,76 @@ async def test_a_schedule_can_be_put_listed_and_deleted(site: Site) -> None:
 async def test_pages_cover_a_list_once(site: Site) -> None:
     for _ in range(3):
         await new_topic(site)
-    names, after = [], {}
-    while after.get("after", "") is not None:
-        page = (await site.http.get("/v1/topics", params={"limit": 2, **after})).json()
-        names += [one["name"] for one in page["items"]]
-        after = {"after": page["next"]}
+    names = [one["name"] for one in await pages_of(site.http, "/v1/topics", limit=2)]
     assert names == [topic.name for topic in await site.mq.topics.list()]
     assert [one["node"] for one in (await site.http.get("/v1/nodes")).json()["items"]] == [1]
     assert (await site.http.get("/v1/status")).json()["cluster"] == site.mq.cluster
     assert "/v1/topics/{topic}/receive" in (await site.http.get("/openapi.json")).json()["paths"]
+
+
+@pytest.mark.parametrize("limit", [1, 4, 100])
+async def test_pages_cover_queues_and_traces_once(site: Site, limit: int) -> None:
+    topic, lengths = await new_topic(site, 3, queues=True), {f"key-{number}": 1 + number % 3 for number in range(11)}
+    await publish(site.http, topic, *[(key, f"{key} {at}") for key, length in lengths.items() for at in range(length)])
+    queues = await pages_of(site.http, f"{topic}/queues", group="app", limit=limit)
+    assert sorted([(one["key"], one["length"]) for one in queues]) == sorted(lengths.items())
+    values = [one["message"]["value"] for one in await pages_of(site.http, f"{topic}/traces", limit=limit)]
+    assert len(values) == len(set(values)) == sum(lengths.values())
+    traces = await pages_of(site.http, f"{topic}/traces", key="key-2", limit=limit)
+    assert [one["message"]["value"] for one in traces] == ["key-2 2", "key-2 1", "key-2 0"]
+
+
+async def test_pages_cover_timers_with_equal_due_times_although_some_are_cancelled(site: Site) -> None:
+    topic, due = await new_topic(site, delays=True), 4_000_000_000_000
+    batch = {"messages": [{"value": "x", "deliver_at": due + number % 2} for number in range(9)]}
+    ids = [one["timer"] for one in (await site.http.post(f"{topic}/batch", json=batch)).json()["results"]]
+    only = {"topic": topic.rpartition("/")[2], "limit": 2}
+    first = (await site.http.get("/v1/timers", params=only)).json()
+    await site.mq.timers.cancel(first["items"][-1]["id"])
+    timers = first["items"] + await pages_of(site.http, "/v1/timers", after=first["next"], **only)
+    assert sorted([one["id"] for one in timers]) == sorted(ids)
+    assert [one["due"] - due for one in timers] == [0] * 5 + [1] * 4
+
+
+@pytest.mark.parametrize("path", ["/v1/timers", "/v1/audit", "/v1/topics/t/traces", "/v1/topics/t/queues"])
+async def test_a_malformed_page_position_is_refused(site: Site, path: str) -> None:
+    assert problem(await site.http.get(path, params={"group": "app", "after": "1-x"})) == (400, "invalid-argument")
+
+
+async def test_limits_are_set_kept_and_removed(site: Site) -> None:
+    topic, group = await new_topic(site, 1, queues=True), {"group": "app"}
+    path = f"{topic}/queues/controls"
+    await site.http.patch(path, params=group, json={"concurrency": 2, "key_rate": "5/s"})
+    assert problem(await site.http.patch(path, params=group, json={"rate": "fast"})) == (400, "invalid-argument")
+    await site.http.patch(path, params=group, json={"key_rate": None})
+    await site.http.post(f"{topic}/queues/pause", params={**group, "key_base64": "/w=="})
+    controls = (await site.http.get(path, params=group)).json()
+    assert (controls["concurrency"], controls["key_rate"], controls["paused_keys_base64"]) == (2, None, ["/w=="])
+    await publish(site.http, topic, *[(key, "x") for key in "abc"])
+    held = await receive(site.http, topic, lease="1h")
+    while len(held) < 2:
+        held += await receive(site.http, topic, lease="1h")
+    assert (len(held), await receive(site.http, topic, wait=0)) == (2, [])
+
+
+@pytest.mark.parametrize(("outcome", "following"), [("ack", ("2", 1)), ("retry", ("1", 2))])
+async def test_a_stream_continues_after_a_settlement_that_it_missed(
+    site: Site, other: httpx.AsyncClient, monkeypatch: pytest.MonkeyPatch, outcome: str, following: tuple[str, int]
+) -> None:
+    topic, queue = await new_topic(site, queues=True), {"group": "app", "key": "a", "prefetch": 1, "lease": "1h"}
+    await publish(site.http, topic, ("a", "1"), ("a", "2"))
+    async with (
+        events_of(site.http, f"{topic}/queue/stream", params=queue) as events,
+        site.running.gateway.pool.lease() as mq,
+    ):
+        _, first = await anext(events), await anext(events)
+        receipt = first.data["receipt"]
+        with monkeypatch.context() as patch:
+            patch.setattr(mq._shell.core.queue_workers, "pushed", lambda *_: None)
+            await settle(
+                other, topic, **{outcome: [receipt if outcome == "ack" else {"receipt": receipt, "delay": "0"}]}
+            )
+            for link in list(mq._shell.core.routing.links.values()):
+                link.close()
+        message = (await anext(events)).data
+    assert (message["value"], message["attempt"]) == following

@@ -131,9 +131,8 @@ class Queues:
         )
         found = [(info, partition) for partition, reply in enumerate(replies) for info in reply.found]
         found.sort(key=lambda one: -one[0].count)
-        firsts = await self._messages(route, [(partition, info.first) for info, partition in found[:limit]])
-        longest = [_described(info, first) for (info, _), first in zip(found, firsts, strict=False) if first]
-        return QueueList(sum(reply.queues for reply in replies), tuple(longest), all(one.exact for one in replies))
+        longest = await self._describe_all(route, found[:limit])
+        return QueueList(sum(reply.queues for reply in replies), longest, all(one.exact for one in replies))
 
     async def top(self, topic: str, *, limit: int | None = None, most: int = 20) -> QueueRates:
         """List the queues that received the most messages in the last five to ten seconds.
@@ -316,6 +315,27 @@ class Queues:
                 f"{len(refused)} of {len(wanted)} messages are not stored in {topic}/{partition}, from {refused[0]} on"
             )
             raise CorgiError("offset-out-of-range", text, hint="publish them again, for example with: corgi dlq replay")
+
+    async def _page(
+        self, topic: str, group: str, limit: int, start: tuple[int, bytes]
+    ) -> tuple[Sequence[QueueDescription], tuple[int, bytes] | None]:
+        """Return the non-empty queues from a (partition, position) on, and where the next page starts, if any."""
+        route, (partition, after) = await self._route(topic), start
+        found: Sequence[tuple[QueueInfo, int]] = ()
+        while partition < route.partitions and len(found) < limit:
+            message = FindQueues(route.topic, partition, group_name(group), limit - len(found), after=after)
+            reply = await ask_for(self._shell, message, FindQueuesReply, group=int(route.groups[partition]))
+            if reply.resume is None:
+                raise CorgiError("unsupported-version", "the node cannot list queues in pages", hint="upgrade it")
+            found = [*found, *[(info, partition) for info in reply.found]]
+            partition, after = partition if reply.resume else partition + 1, reply.resume
+        return await self._describe_all(route, found), (partition, after) if partition < route.partitions else None
+
+    async def _describe_all(
+        self, route: TopicRoute, found: Sequence[tuple[QueueInfo, int]]
+    ) -> tuple[QueueDescription, ...]:
+        firsts = await self._messages(route, [(partition, info.first) for info, partition in found])
+        return tuple([_described(info, first) for (info, _), first in zip(found, firsts, strict=True) if first])
 
     async def _route(self, topic: str) -> TopicRoute:
         route = await route_of(self._shell, topic_name(topic))

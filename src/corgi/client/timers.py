@@ -25,6 +25,7 @@ from corgi.wire.delay_messages import (
     ListTimersReply,
     PublishLater,
     PublishLaterReply,
+    TimerInfo,
 )
 
 ID_BYTES = 12  # random: long enough to be unique, and short because every replica keeps it in memory
@@ -110,20 +111,27 @@ class Timers:
         if limit is not None and most not in (LIMIT_DEFAULT, limit):
             raise CorgiError("invalid-argument", "most is the former name of limit; pass only limit")
         limit = between(most, "most", 1, LISTED_MAX) if limit is None else between(limit, "limit", 1, LISTED_MAX)
-        if topic is None:
+        return (await self._list(topic, limit, None))[0]
+
+    async def _page(self, topic: str | None, limit: int, after: bytes) -> tuple[TimerList, bytes]:
+        """Return the timers that follow the position ``after``, and the next one, or b"" at the end."""
+        found, last = await self._list(topic, limit, after)
+        if last is not None and not last.position:
+            raise CorgiError("unsupported-version", "the node cannot list timers in pages", hint="upgrade the nodes")
+        return found, b"" if last is None else last.position
+
+    async def _list(self, topic: str | None, limit: int, after: bytes | None) -> tuple[TimerList, TimerInfo | None]:
+        """Return the list and, if it has reached the limit, its last entry."""
+        names = {} if topic is None else {(await route_of(self._shell, topic_name(topic))).topic: topic}
+        reply = await ask_for(self._shell, ListTimers(tuple(names) or None, limit, after=after), ListTimersReply)
+        if topic is None and reply.timers:
             names = {TopicId(one.id): one.name for one in await Topics(self._shell).list()}
-        else:
-            names = {(await route_of(self._shell, topic_name(topic))).topic: topic}
-        wanted = None if topic is None else tuple(names)
-        reply = await ask_for(self._shell, ListTimers(wanted, limit), ListTimersReply)
-        listed = [one for one in reply.timers if one.topic in names]
-        return TimerList(
-            reply.total,
-            tuple([
-                Timer(self, timer_id(name := names[one.topic], one.partition, one.id), name, one.partition, one.due_ms)
-                for one in listed
-            ]),
-        )  # fmt: skip
+        timers = [
+            Timer(self, timer_id(name := names[one.topic], one.partition, one.id), name, one.partition, one.due_ms)
+            for one in reply.timers
+            if one.topic in names
+        ]
+        return TimerList(reply.total, tuple(timers)), reply.timers[-1] if len(reply.timers) == limit else None
 
     async def cancel(self, id: str, *, topic: str | None = None) -> None:
         """Cancel a delayed message. The call may be repeated for a minute, unless the message has a `timer_id`.

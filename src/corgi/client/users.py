@@ -260,13 +260,19 @@ class Users:
 
     async def audit(self, limit: int = 100) -> builtins.list[AuditEntry]:
         """Return the last administrative changes, newest first. Only an administrator may read them."""
-        between(limit, "limit", 1, LIMIT_MAX)
+        return (await self._audit_page(between(limit, "limit", 1, LIMIT_MAX), None))[0]
+
+    async def _audit_page(self, limit: int, before: int | None) -> tuple[builtins.list[AuditEntry], int | None]:
+        """Return the entries below the offset ``before``, newest first, and that offset for the next page, if any."""
         if not (await ask_for(self._shell, u.ListUsers("*"), u.ListUsersReply)).version:
-            return []
+            return [], None
         topics = Topics(self._shell)
         start, end = (await topics.offsets(AUDIT_NAME, "earliest"))[0], (await topics.offsets(AUDIT_NAME))[0]
-        records = replay(self._shell, topics, AUDIT_NAME, max(start, end - limit), end, None, committed=False)
-        return [msgspec.json.decode(one.value or b"", type=AuditEntry) async for one in records][::-1]
+        end = end if before is None else max(min(before, end), start)
+        first = max(start, end - limit)
+        records = replay(self._shell, topics, AUDIT_NAME, first, end, None, committed=False)
+        entries = [msgspec.json.decode(one.value or b"", type=AuditEntry) async for one in records]
+        return entries[::-1], first if first > start else None
 
     async def _list(self, name: str) -> builtins.list[UserInfo]:
         reply = await ask_for(self._shell, u.ListUsers(name), u.ListUsersReply)

@@ -72,9 +72,12 @@ class Worker:
         self._expiring: asyncio.Task[None] | None = None
         name = f"{shell.process_name[:40]}-{shell.token()}"
         specs = [
-            WorkerSpec(route.topic, number, route.groups[number], terms.group, name, credit, terms.key, SESSION_MS)
+            WorkerSpec(
+                route.topic, number, route.groups[number], terms.group, name, credit, terms.key, SESSION_MS,
+                delegated=True,
+            )
             for number in (range(route.partitions) if terms.key is None else [route.keyed[terms.key]])
-        ]
+        ]  # fmt: skip
         self._partitions = [_Partition(self, spec) for spec in specs]
 
     async def attached(self, timeout_s: float) -> int:
@@ -243,6 +246,8 @@ class _Partition:
                     Receipt(spec.topic, spec.partition, offset, spec.group, spec.worker, attempt, attempts),
                 )
             at += length
+        if retried := [at for at, count in message.tries if at in self.out and count >= self.out[at].receipt.attempt]:
+            self.drop(retried)  # while this worker was not attached
         self._worker.update()
 
     def attached(self) -> None:

@@ -7,6 +7,7 @@ at a cost of one step per bucket rather than per timer.
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import Collection, Iterable, Iterator
 from heapq import heappop, heappush, heapreplace
 from struct import Struct
@@ -68,8 +69,8 @@ class FrozenTimers(NamedTuple):
         """Return the timer with a firing key that ``in_order`` has yielded."""
         return id_of(key), _timer(key, self.oversized)
 
-    def in_order(self, topics: Collection[TopicId] | None = None) -> Iterator[bytes | None]:
-        """Yield the firing keys of these topics' timers (None: all) in ascending order.
+    def in_order(self, topics: Collection[TopicId] | None = None, after: bytes = b"") -> Iterator[bytes | None]:
+        """Yield the firing keys of these topics' timers (None: all) that are above ``after``, in ascending order.
 
         None is yielded after each few microseconds of work without a result, so that the caller can pause.
         """
@@ -84,7 +85,8 @@ class FrozenTimers(NamedTuple):
             size = _HEAD_BYTES + id_bytes
             for first in range(0, len(buckets), per_pause):
                 for bucket in buckets[first : first + per_pause]:
-                    if (at := _next_record(bucket, 0, size, fields)) >= 0:
+                    start = _first_above(bucket, size, after) if after else 0
+                    if (at := _next_record(bucket, start, size, fields)) >= 0:
                         heappush(heads, (bucket[at : at + size], at, bucket))
                 yield None
         while heads:
@@ -169,6 +171,10 @@ def _timer(record: bytes, oversized: dict[bytes, Timer]) -> Timer:
         return exact
     due_high, due_low, offset_high, offset_low, topic, partition = _HEAD.unpack_from(record)
     return new(Timer, (offset_high << 32 | offset_low, due_high << 32 | due_low, topic, partition))
+
+
+def _first_above(bucket: bytes, size: int, key: bytes) -> int:
+    return size * bisect_right(range(0, len(bucket), size), key, key=lambda at: bucket[at : at + size])
 
 
 def _next_record(bucket: bytes, start: int, size: int, topics: frozenset[bytes] | None) -> int:

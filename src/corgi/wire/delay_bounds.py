@@ -39,6 +39,7 @@ def _cancel(message: d.CancelTimer) -> None:
 
 def _list(message: d.ListTimers) -> None:
     check_range("limit", message.most, 1, LISTED_MAX)
+    check_range("the length of after", len(message.after or b""), 0, 2 * ID_BYTES_MAX)
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
 
 

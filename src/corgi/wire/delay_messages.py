@@ -54,12 +54,16 @@ class CancelTimerReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class ListTimers(WireMessage, frozen=True, array_like=True, gc=False):
-    """List the next ``most`` timers of these topics (None: of all topics). The read is linearizable."""
+    """List the next ``most`` timers of these topics (None: of all topics). The read is linearizable.
+
+    ``after`` requests a page: it is empty for the first one, and otherwise the ``position`` of the last timer seen.
+    """
 
     TYPE: ClassVar[int] = 41
     topics: tuple[TopicId, ...] | None = None
     most: int = 100
     timeout_ms: int = 10_000
+    after: bytes | None = None
 
 
 class TimerInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -67,6 +71,7 @@ class TimerInfo(WireMessage, frozen=True, array_like=True, gc=False):
     topic: TopicId
     partition: int
     due_ms: int
+    position: bytes = b""  # only in pages, which are ordered by it
 
 
 class ListTimersReply(WireMessage, frozen=True, array_like=True, gc=False):

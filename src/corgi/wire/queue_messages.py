@@ -26,6 +26,8 @@ class Work(WireMessage, frozen=True, array_like=True, gc=False):
         start: The start offset of a group with no state yet, or -1 for the log start.
         session: A name shared by one client's workers, so that they are recorded in the log once.
         unordered: The client handles messages that are leased one by one (see Taken). Release 0.2.0 does not.
+        delegated: Other connections settle its messages, with ``SettleMessages.holder``. The leader then reports what
+            became of those in ``held``, in a Taken without batches.
     """
 
     TYPE: ClassVar[int] = 34
@@ -41,6 +43,7 @@ class Work(WireMessage, frozen=True, array_like=True, gc=False):
     start: Offset = Offset(-1)
     session: str = ""
     unordered: bool = False
+    delegated: bool = False
 
 
 class WorkReply(WireMessage, frozen=True, array_like=True, gc=False):
@@ -131,7 +134,10 @@ class StillWorkingReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class FindQueues(WireMessage, frozen=True, array_like=True, gc=False):
-    """Lists a partition's longest queues for a consumer group, or describes the single ``queue``."""
+    """Lists a partition's longest queues for a consumer group, or describes the single ``queue``.
+
+    With ``after``, it lists a page of all queues instead: empty for the first, and then the reply's ``resume``.
+    """
 
     TYPE: ClassVar[int] = 38
     topic: TopicId
@@ -141,6 +147,7 @@ class FindQueues(WireMessage, frozen=True, array_like=True, gc=False):
     queue: bytes | None = None
     timeout_ms: int = 10_000
     budget_ms: int = 0
+    after: bytes | None = None
 
 
 class QueueInfo(WireMessage, frozen=True, array_like=True, gc=False):
@@ -171,6 +178,7 @@ class FindQueuesReply(WireMessage, frozen=True, array_like=True, gc=False):
     queues: int = 0
     found: tuple[QueueInfo, ...] = ()
     exact: bool = True
+    resume: bytes | None = None  # only in a page; empty in the last one
 
 
 class FindHotQueues(WireMessage, frozen=True, array_like=True, gc=False):

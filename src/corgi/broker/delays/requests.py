@@ -148,11 +148,11 @@ class DelayRequests(Service):
             if found.errors:
                 reply(client, correlation, d.ListTimersReply(found.error, meaning(found.error)))
                 return
-            first = islice(merge(*[some.first for some in found.all()], key=_due_ms), message.most)
+            first = islice(merge(*[some.first for some in found.all()], key=_order), message.most)
             total = sum(some.total for some in found.all())
             reply(client, correlation, d.ListTimersReply(OK, "", total, tuple(first)))
 
-        query = TimerQuery(message.most, message.topics)
+        query = TimerQuery(message.most, message.topics, message.after)
         self._queries.ask_all(client, TIMERS, query, timeout_s(message.timeout_ms), answered)
 
 
@@ -161,6 +161,7 @@ class TimerQuery(msgspec.Struct, frozen=True, array_like=True, gc=False):
 
     limit: int
     topics: tuple[TopicId, ...] | None
+    after: bytes | None = None
 
 
 class TimerPage(msgspec.Struct, frozen=True, array_like=True, gc=False):
@@ -177,18 +178,19 @@ def _timers(group: PaxosGroup, asked: TimerQuery) -> Iterator[TimerPage | None]:
     if asked.topics is not None:
         topics &= set(asked.topics)
     first: list[d.TimerInfo] = []
-    for key in timers.in_order(topics):
+    for key in timers.in_order(topics, asked.after or b""):
         if key is not None:
             id_, timer = timers.decode(key)
-            first.append(d.TimerInfo(id_, timer.topic, timer.partition, timer.due_ms))
+            position = b"" if asked.after is None else key
+            first.append(d.TimerInfo(id_, timer.topic, timer.partition, timer.due_ms, position))
             if len(first) >= asked.limit:
                 break
         yield None
     yield TimerPage(sum(timers.counts[topic] for topic in topics), tuple(first))
 
 
-def _due_ms(one: d.TimerInfo) -> int:
-    return one.due_ms
+def _order(one: d.TimerInfo) -> tuple[bytes, int]:
+    return one.position, one.due_ms
 
 
 class TimerStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
+from hashlib import blake2b
 
 from corgi.base.errors import BY_NUMBER, NOT_LEADER, OK, TIMEOUT
 from corgi.base.limits import MIB
@@ -41,7 +42,9 @@ class Inspection(Service):
         def reply(error: int, text: str, listing: Listing = _NOTHING) -> None:
             if not client.closed:
                 text = text or (BY_NUMBER[error].meaning if error else "")
-                client.reply(correlation, FindQueuesReply(error, text, listing.total, listing.found, listing.exact))
+                resume = None if message.after is None else _sealed(listing.resume, self._host.options.incarnation)
+                answer = FindQueuesReply(error, text, listing.total, listing.found, listing.exact, resume)
+                client.reply(correlation, answer)
 
         def failed(part: Partition, error: Exception) -> None:
             part.fail(error)
@@ -70,10 +73,12 @@ class Inspection(Service):
             return message.budget_ms > 0 and (clock.now() - began) * 1000 >= message.budget_ms
 
         lister = Lister(index, settled, end, worker_of)
-        if message.queue is None:
-            steps = lister.longest(message.most, out_of_time)
-        else:
+        if message.queue is not None:
             steps = lister.one(message.queue, message.most)
+        elif message.after is not None:
+            steps = lister.page(_unsealed(message.after, self._host.options.incarnation), message.most)
+        else:
+            steps = lister.longest(message.most, out_of_time)
         while not part.ended and clock.now() < deadline:
             try:
                 next(steps)
@@ -82,3 +87,21 @@ class Inspection(Service):
                 return
             yield STEP_COST
         reply(NOT_LEADER if part.ended else TIMEOUT, "", _NOTHING)
+
+
+def _sealed(key_hash: int, secret: bytes) -> bytes:
+    """Encrypt a page's position, because a key's hash would reveal the index's seed. The end, -1, becomes b""."""
+    if key_hash < 0:
+        return b""
+    tag = blake2b(key_hash.to_bytes(8), key=secret, digest_size=8, person=b"tag").digest()
+    return tag + (key_hash ^ _pad(tag, secret)).to_bytes(8)
+
+
+def _unsealed(position: bytes, secret: bytes) -> int:
+    """Return the hash at which a page starts. Each node orders hashes differently, so another's position gives 0."""
+    key_hash = int.from_bytes(position[8:16]) ^ _pad(position[:8], secret)
+    return key_hash if _sealed(key_hash, secret) == position else 0
+
+
+def _pad(tag: bytes, secret: bytes) -> int:
+    return int.from_bytes(blake2b(tag, key=secret, digest_size=8, person=b"pad").digest())

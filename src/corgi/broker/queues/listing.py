@@ -24,6 +24,7 @@ class Listing(NamedTuple):
     total: int
     found: tuple[QueueInfo, ...]
     exact: bool = True
+    resume: int = -1  # of a page: the hash at which the next one starts, or -1 at the end
 
 
 class Lister:
@@ -68,6 +69,22 @@ class Lister:
             if offsets := (yield from self._next_offsets(name, 1)):
                 found.append(self._info(name, length, offsets))
         return Listing(round(counter.keys / fraction), tuple(found), fraction == 1)
+
+    def page(self, from_hash: int, limit: int) -> Generator[None, None, Listing]:
+        """Describe the next ``limit`` queues in hash order, which does not change as queues grow and shrink."""
+        lengths: Counter[int] = Counter()
+        for hashes, counts in open_counts(self._index, self._settled, self._first, self._end):
+            wanted = hashes >= from_hash
+            lengths.update(dict(zip(*[one[wanted][: limit + 2].tolist() for one in (hashes, counts)], strict=True)))
+            if len(lengths) > limit:  # only the last count can be incomplete
+                break
+            yield
+        names, found = sorted(lengths), []
+        for name in names[:limit]:
+            if offsets := (yield from self._next_offsets(name, 1)):
+                found.append(self._info(name, lengths[name], offsets))
+                yield
+        return Listing(len(found), tuple(found), resume=names[limit] if len(names) > limit else -1)
 
     def _candidates(self, from_hash: int, limit: int) -> list[int]:
         counts: Counter[int] = Counter()

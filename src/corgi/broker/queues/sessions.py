@@ -92,7 +92,10 @@ class WorkerSessions(Service):
             raise CorgiError("invalid-argument", text, hint="use mq.run or mq.receiver, which take from all queues")
         queue = None if message.queue is None else index.hash_of(message.queue)
         session = message.session or message.worker
-        attachment = Attachment(client, message.number, message.room, message.session_ms, session, message.unordered)
+        delegated = message.held if message.delegated else ()
+        attachment = Attachment(
+            client, message.number, message.room, message.session_ms, session, message.unordered, delegated
+        )
         work = self._led.consumers_of(part, message.group)
         worker = self._welcome(work, message, queue, attachment)
         self._workers.setdefault(client, {})[message.number] = worker
@@ -330,10 +333,21 @@ class WorkerSessions(Service):
         for worker in [worker for worker, at in self._reconfirm_at.items() if now >= at]:
             if worker.ended or (worker.ready and not worker.at.dispatch.blocked):  # else its claims are still open
                 del self._reconfirm_at[worker]
+                self._report_settlements(worker)
                 self._reconfirm(worker)
         for worker in [worker for worker, until in self._lost.items() if now >= until][:EXPIRIES_AT_ONCE]:
             del self._lost[worker]
             self._expire(worker)
+
+    def _report_settlements(self, worker: Worker) -> None:
+        """Notify a worker of what others have settled for it. It misses a settlement while it is not attached."""
+        held = worker.attachment.delegated
+        if held and worker.ready and not (worker.ended or worker.client.closed):
+            settled = self._led.settled(worker.at.part, worker.at.name)
+            done = tuple(filter(settled.has, held))
+            tries = tuple([(offset, tried.attempts) for offset in held if (tried := settled.tries.get(offset))])
+            if done or tries:
+                worker.client.push(q.Taken(worker.attachment.number, (), tries, settled=done), ())
 
     @staticmethod
     def _reconfirm(worker: Worker) -> None:

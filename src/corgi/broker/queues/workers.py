@@ -34,6 +34,7 @@ class Attachment(NamedTuple):
     timeout_ms: int
     session: str  # the name in the log, which the workers of one client may share
     unordered: bool  # it handles messages that are leased one by one
+    delegated: tuple[Offset, ...] = ()  # the messages that it holds, if other connections settle them
 
 
 class Worker:

@@ -59,6 +59,7 @@ class WorkerSpec(NamedTuple):
     queue: bytes | None
     session_ms: int
     start: Offset = Offset(-1)  # of a consumer group that is new in this partition
+    delegated: bool = False  # other connections settle its messages
 
     @property
     def where(self) -> Where:
@@ -289,7 +290,7 @@ class QueueWorkers:
         message = Work(
             number, spec.topic, spec.partition, spec.group, spec.worker, max(spec.room, self._room_min), spec.queue,
             tuple(work.listener.held()), spec.session_ms, spec.start, f"{self._session}-{spec.session_ms}",
-            unordered=True,
+            unordered=True, delegated=spec.delegated,
         )  # fmt: skip
 
         def on_answer(ask: PendingRequest, answer: Answer, _: memoryview) -> None:

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterable
+from collections.abc import Coroutine, Iterable, Sequence
 from datetime import datetime
-from itertools import count
+from heapq import merge
+from itertools import count, islice
 from typing import Any, TypeVar, cast
 
 from msgspec.structs import replace
@@ -59,6 +60,57 @@ class Traces:
             return [await self._at(route, *at, include_deleted=include_deleted)]
         if timer is not None:
             return await self._timer(route, timer, limit)
+        requests = self._requests(route, key, header, since, until, limit)
+        traces = await self._messages(route, requests, limit)
+        if include_timers:
+            found = await _bounded(self._timers(route, replace(request, timers=True)) for request in requests)
+            timers = [trace for some in found for trace in some]
+            traces += sorted(timers, key=lambda trace: trace.events[0].timestamp)[-limit:]
+        return traces
+
+    async def page(
+        self,
+        topic: str,
+        before: Sequence[int] | None,
+        *,
+        key: bytes | None,
+        header: tuple[str, str] | None,
+        since: Duration,
+        limit: int,
+    ) -> tuple[list[MessageTrace], list[int] | None]:
+        """Return the newest matches below the offset that ``before`` gives for each partition, newest first.
+
+        The second result is ``before`` for the next page, or None after the last.
+        """
+        route = await route_of(self._shell, topic_name(topic))
+        requests = self._requests(route, key, header, since, None, limit)
+        if before is not None:
+            limits = {partition: offset for partition, offset in enumerate(before) if offset}
+            requests = [replace(one, before=limits[one.partition]) for one in requests if one.partition in limits]
+        replies = await _bounded(self._search(route, request) for request in requests)
+        columns = [
+            [(timestamp, request.partition, offset) for offset, timestamp in reply.found]
+            for request, reply in zip(requests, replies, strict=True)
+        ]
+        newest = list(islice(merge(*columns, reverse=True), limit))  # each partition stays in offset order
+        taken, following = set(newest), [0] * route.partitions
+        for column in filter(None, columns):
+            if left := [offset + 1 for *place, offset in column if (*place, offset) not in taken]:
+                following[column[0][1]] = left[0]
+            elif len(column) == limit:
+                following[column[0][1]] = column[-1][2]
+        return await self._traces_of(route, newest), following if any(following) else None
+
+    def _requests(
+        self,
+        route: TopicRoute,
+        key: str | bytes | None,
+        header: tuple[str, str | bytes] | None,
+        since: Duration | datetime,
+        until: Duration | datetime | None,
+        limit: int,
+    ) -> list[FindMessages]:
+        """Return a request for each partition that can have matches."""
         request = FindMessages(
             route.topic,
             0,
@@ -69,13 +121,7 @@ class Traces:
             -1 if until is None else self._time_ms(until, "until"),
         )
         partitions = range(route.partitions) if request.key is None else [route.keyed[request.key]]
-        requests = [replace(request, partition=partition) for partition in partitions]
-        traces = await self._messages(route, requests, limit)
-        if include_timers:
-            found = await _bounded(self._timers(route, replace(request, timers=True)) for request in requests)
-            timers = [trace for some in found for trace in some]
-            traces += sorted(timers, key=lambda trace: trace.events[0].timestamp)[-limit:]
-        return traces
+        return [replace(request, partition=partition) for partition in partitions]
 
     async def _at(self, route: TopicRoute, partition: int, offset: int, *, include_deleted: bool) -> MessageTrace:
         _check_partition(route, partition)
@@ -106,7 +152,10 @@ class Traces:
         ranked: list[tuple[int, int, Offset]] = []
         for request, reply in zip(requests, replies, strict=True):
             ranked += [(timestamp, request.partition, offset) for offset, timestamp in reply.found]
-        newest = sorted(ranked)[-limit:]
+        return await self._traces_of(route, sorted(ranked)[-limit:])
+
+    async def _traces_of(self, route: TopicRoute, newest: list[tuple[int, int, Offset]]) -> list[MessageTrace]:
+        """Return the traces of those (timestamp, partition, offset) that are still stored, in the same order."""
         offsets: dict[int, list[Offset]] = {}
         for _, partition, offset in newest:
             offsets.setdefault(partition, []).append(offset)

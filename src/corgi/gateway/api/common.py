@@ -56,6 +56,19 @@ def page_of(items: Iterable[T], name: Callable[[T], str], after: str | None, lim
     return Page(chosen, name(chosen[-1]) if first + limit < len(ordered) else None)
 
 
+def numbers_in(after: str, count: int) -> list[int]:
+    """Parse an ``after`` parameter that consists of numbers and hyphens. Raises "invalid-argument"."""
+    parts = after.split("-")
+    if len(parts) != count or not all(part.isascii() and part.isdigit() and len(part) < 20 for part in parts):
+        raise bad_after(after)
+    return [min(int(part), 2**63 - 1) for part in parts]
+
+
+def bad_after(after: str | None) -> CorgiError:
+    hint = "give the next field of the previous page"
+    return CorgiError("invalid-argument", f"after cannot be {after!r:.100}", hint=hint)
+
+
 def seconds_of(text: str, name: str, maximum: float = 10 * 365 * 86_400) -> float:
     """Parse a duration such as "1m30s", or a number of seconds. Zero is valid. Raises "invalid-argument"."""
     value = seconds_in(f"{text}s" if text[-1:].isdigit() and text.replace(".", "").isdigit() else text, name)

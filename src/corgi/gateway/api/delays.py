@@ -9,7 +9,7 @@ from litestar import delete, get, put
 from litestar.params import JSONBody, PathParameter, QueryParameter
 
 from corgi.client.schedules import Missed, Schedule
-from corgi.gateway.api.common import After, Client, Limit, Page, TopicPath, bytes_of, page_of
+from corgi.gateway.api.common import After, Client, Limit, Page, TopicPath, bad_after, bytes_of, page_of
 
 SCHEDULES_MAX = 10_000  # the SDK lists no more
 SchedulePath = Annotated[str, PathParameter(description="The schedule's name.", max_length=249)]
@@ -33,15 +33,17 @@ class PendingTimer(msgspec.Struct):
 
 
 class PendingTimers(msgspec.Struct):
-    """The timers that are due first.
+    """Part of the pending timers.
 
     Attributes:
         total: The number of all pending timers.
-        items: The first of them, in order.
+        items: The timers, in the order of their due times.
+        next: The `after` parameter for the next page, or null on the last page.
     """
 
     total: int
     items: list[PendingTimer]
+    next: str | None
 
 
 class NewSchedule(msgspec.Struct, forbid_unknown_fields=True):
@@ -87,10 +89,15 @@ class ActiveSchedule(msgspec.Struct):
 
 
 @get("/timers")
-async def list_timers(mq: Client, topic: OnlyTopic = None, limit: Limit = 100) -> PendingTimers:
-    """List the timers that are due first"""
-    found = await mq.timers.list(topic, limit=limit)
-    return PendingTimers(found.total, [PendingTimer(one.id, one.topic, one.partition, one.due) for one in found.next])
+async def list_timers(mq: Client, topic: OnlyTopic = None, after: After = None, limit: Limit = 100) -> PendingTimers:
+    """List pending timers"""
+    try:
+        position = bytes.fromhex(after or "")
+    except ValueError:
+        raise bad_after(after) from None
+    found, position = await mq.timers._page(topic, limit, position)
+    items = [PendingTimer(one.id, one.topic, one.partition, one.due) for one in found.next]
+    return PendingTimers(found.total, items, position.hex() or None)
 
 
 @delete("/timers/{timer:str}")

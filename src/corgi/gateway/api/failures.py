@@ -15,6 +15,7 @@ from corgi.base.errors import CorgiError
 from corgi.client.consume.redrive import Letter, error_of, unwrapped
 from corgi.client.inspection import Inspector
 from corgi.client.trace.model import TraceEvent
+from corgi.client.trace.search import Traces
 from corgi.gateway.api.common import (
     DURATION_PATTERN,
     After,
@@ -26,6 +27,7 @@ from corgi.gateway.api.common import (
     Page,
     TopicPath,
     bytes_of,
+    numbers_in,
     seconds_of,
 )
 from corgi.gateway.limits import BODY_BYTES_MAX, PAGE_ITEMS_MAX
@@ -134,26 +136,32 @@ async def find_traces(
     key_base64: KeyBase64 = None,
     header: Annotated[str | None, QueryParameter(description="`NAME:TEXT`: a header that contains the text.")] = None,
     since: Annotated[str, QueryParameter(description="How far back to search.", pattern=DURATION_PATTERN)] = "1h",
+    after: After = None,
     limit: Limit = 20,
-) -> list[Trace]:
+) -> Page[Trace]:
     """Find messages and their histories
 
-    Returns the newest matches, oldest first.
+    Returns the newest matches first.
     """
     name, _, text = (header or "").partition(":")
+    before = None if after is None else numbers_in(after, after.count("-") + 1)
     try:
         async with asyncio.timeout(3 * mq._shell.options.request_timeout_s):
-            found = await mq.trace(
-                topic,
-                at=None if at is None else _position(at, "at"),
-                key=bytes_of(key, key_base64, "key"),
-                header=None if header is None else (name, text),
-                since=seconds_of(since, "since"),
-                limit=limit,
-            )
+            if at is not None:
+                found, before = await mq.trace(topic, at=_position(at, "at")), None
+            else:
+                found, before = await Traces(mq._shell).page(
+                    topic,
+                    before,
+                    key=bytes_of(key, key_base64, "key"),
+                    header=None if header is None else (name, text),
+                    since=seconds_of(since, "since"),
+                    limit=limit,
+                )
     except TimeoutError:
         raise CorgiError("timeout", "the search took too long", hint="give a shorter time in since") from None
-    return [Trace(to_json(one.message, StoredMessage), list(one.events)) for one in found]
+    items = [Trace(to_json(one.message, StoredMessage), list(one.events)) for one in found]
+    return Page(items, None if before is None else "-".join(map(str, before)))
 
 
 def _id_of(letter: Letter) -> str:

@@ -2,14 +2,35 @@
 
 from __future__ import annotations
 
-import msgspec
-from litestar import get, post
+import re
+from typing import Annotated, Any
 
-from corgi.client.queue_controls import QueueStats
+import msgspec
+from litestar import get, patch, post
+from litestar.params import JSONBody
+from msgspec import UNSET, Meta, UnsetType
+
+from corgi.base.queue_controls import CONCURRENCY_MAX
+from corgi.client.queue_controls import QueueControls, QueueStats
 from corgi.client.queues import QueueDescription
-from corgi.gateway.api.common import Client, Group, Key, KeyBase64, Limit, TopicPath, bytes_of, required_key
+from corgi.gateway.api.common import (
+    After,
+    Client,
+    Group,
+    Key,
+    KeyBase64,
+    Limit,
+    Page,
+    TopicPath,
+    bad_after,
+    bytes_of,
+    required_key,
+)
 from corgi.gateway.messages import StoredMessage, text_or_base64, to_json
 from corgi.wire.queue_bounds import HOT_MAX
+
+_POSITION = re.compile(r"([0-9]{1,9})-((?:[0-9a-f]{2}){0,32})")
+_Concurrency = Annotated[int, Meta(ge=1, le=CONCURRENCY_MAX)]
 
 
 class Queue(msgspec.Struct):
@@ -74,8 +95,62 @@ class Purged(msgspec.Struct):
     purged: int
 
 
+class LimitsChange(msgspec.Struct, forbid_unknown_fields=True):
+    """A change of a consumer group's limits. An omitted limit stays as it is, and null restores its default.
+
+    Attributes:
+        key_concurrency: How many messages of one key may be in flight. More than 1 gives up their order.
+        key_rate: The rate at which each key's messages are delivered, such as `10/s` or `3/5m`.
+        concurrency: How many messages the whole group may have in flight.
+        rate: The rate at which the whole group receives messages.
+    """
+
+    key_concurrency: _Concurrency | UnsetType | None = UNSET
+    key_rate: str | UnsetType | None = UNSET
+    concurrency: _Concurrency | UnsetType | None = UNSET
+    rate: str | UnsetType | None = UNSET
+
+
+class Controls(msgspec.Struct):
+    """A consumer group's pauses and limits. Null means no limit.
+
+    Attributes:
+        paused: Whether the whole group is paused.
+        paused_keys: The keys that are paused on their own, if they are text.
+        paused_keys_base64: The other paused keys.
+        key_concurrency: How many messages of one key may be in flight.
+        key_rate: The rate at which each key's messages are delivered.
+        concurrency: How many messages the whole group may have in flight.
+        rate: The rate at which the whole group receives messages.
+    """
+
+    paused: bool
+    paused_keys: list[str]
+    paused_keys_base64: list[str]
+    key_concurrency: int
+    key_rate: str | None
+    concurrency: int | None
+    rate: str | None
+
+
 @get("/topics/{topic:str}/queues")
-async def list_queues(mq: Client, topic: TopicPath, group: Group, limit: Limit = 20) -> LongestQueues:
+async def list_queues(
+    mq: Client, topic: TopicPath, group: Group, after: After = None, limit: Limit = 100
+) -> Page[Queue]:
+    """List the queues with unsettled messages
+
+    The order is arbitrary. After a change of leader, the queues of one partition can be listed again. In a topic with
+    priorities, a key is listed once for each of its priorities.
+    """
+    start = _POSITION.fullmatch(after or "0-")
+    if start is None:
+        raise bad_after(after)
+    found, following = await mq.queues._page(topic, group, limit, (int(start[1]), bytes.fromhex(start[2])))
+    return Page([_queue(one) for one in found], None if following is None else f"{following[0]}-{following[1].hex()}")
+
+
+@get("/topics/{topic:str}/queues/longest")
+async def list_longest_queues(mq: Client, topic: TopicPath, group: Group, limit: Limit = 20) -> LongestQueues:
     """List the longest queues"""
     found = await mq.queues.list(topic, group=group, limit=limit)
     return LongestQueues(found.total, found.exact, [_queue(one) for one in found.longest])
@@ -144,12 +219,34 @@ async def resume_queues(
     await mq.queues.resume(topic, group=group, key=bytes_of(key, key_base64, "key"))
 
 
+@get("/topics/{topic:str}/queues/controls")
+async def get_controls(mq: Client, topic: TopicPath, group: Group) -> Controls:
+    """Show a consumer group's pauses and limits"""
+    return _controls(await mq.queues.controls(topic, group=group))
+
+
+@patch("/topics/{topic:str}/queues/controls")
+async def set_limits(mq: Client, topic: TopicPath, group: Group, data: JSONBody[LimitsChange]) -> Controls:
+    """Set a consumer group's rate and concurrency limits"""
+    limits: dict[str, Any] = msgspec.to_builtins(data)
+    return _controls(await mq.queues.configure(topic, group=group, **limits))
+
+
+def _controls(one: QueueControls) -> Controls:
+    keys = [text_or_base64(key) for key in one.paused_keys]
+    texts, encoded = ([key[side] for key in keys] for side in (0, 1))
+    return Controls(
+        one.paused, [key for key in texts if key is not None], [key for key in encoded if key is not None],
+        one.key_concurrency, one.key_rate, one.concurrency, one.rate,
+    )  # fmt: skip
+
+
 def _queue(one: QueueDescription) -> Queue:
     text, encoded = text_or_base64(one.key)
     return Queue(text, encoded, one.partition, one.length, one.oldest_ms, one.attempts, one.not_before_ms, one.worker)
 
 
 HANDLERS = (
-    list_queues, list_busy_queues, describe_queue, peek_queue, purge_queue,
-    count_messages, purge_queues, pause_queues, resume_queues,
+    list_queues, list_longest_queues, list_busy_queues, describe_queue, peek_queue, purge_queue,
+    count_messages, purge_queues, pause_queues, resume_queues, get_controls, set_limits,
 )  # fmt: skip

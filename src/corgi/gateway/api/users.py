@@ -5,14 +5,26 @@ from __future__ import annotations
 from typing import Annotated, Any
 
 import msgspec
-from litestar import delete, get, post, put
+from litestar import delete, get, patch, post, put
 from litestar.params import JSONBody, PathParameter, QueryParameter
 
-from corgi.client.users import Denial, TokenInfo, UserInfo
-from corgi.gateway.api.common import After, Client, Duration, Limit, Name, Page, bytes_of, page_of, seconds_of
+from corgi.client.users import AuditEntry, Denial, TokenInfo, UserInfo
+from corgi.gateway.api.common import (
+    After,
+    Client,
+    Duration,
+    Limit,
+    Name,
+    Page,
+    bytes_of,
+    numbers_in,
+    page_of,
+    seconds_of,
+)
 from corgi.gateway.messages import text_or_base64
 
 UserPath = Annotated[str, PathParameter(description="The user's name.", max_length=249)]
+_Quota = Annotated[int, msgspec.Meta(ge=0, le=2**53)]
 
 
 class Roles(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
@@ -53,6 +65,18 @@ class NewPassword(msgspec.Struct, forbid_unknown_fields=True):
     """
 
     password: str
+
+
+class Quotas(msgspec.Struct, forbid_unknown_fields=True):
+    """A change of a user's quotas on each node. An omitted quota stays as it is, and 0 removes it.
+
+    Attributes:
+        connections: The maximum number of connections. Each password or token in use on a gateway counts as one.
+        bytes_per_s: The maximum traffic, in both directions together.
+    """
+
+    connections: _Quota | None = None
+    bytes_per_s: _Quota | None = None
 
 
 class NewToken(msgspec.Struct, forbid_unknown_fields=True):
@@ -136,6 +160,12 @@ async def add_user(mq: Client, data: JSONBody[NewUser]) -> UserInfo:
     return await mq.users.add(data.name, password=data.password, **_roles(data))
 
 
+@get("/users/{user:str}")
+async def describe_user(mq: Client, user: UserPath) -> UserInfo:
+    """Describe a user"""
+    return await mq.users.describe(user)
+
+
 @delete("/users/{user:str}")
 async def remove_user(mq: Client, user: UserPath) -> None:
     """Remove a user and its tokens"""
@@ -158,6 +188,19 @@ async def revoke_roles(mq: Client, user: UserPath, data: JSONBody[Roles]) -> Use
 async def set_password(mq: Client, user: UserPath, data: JSONBody[NewPassword]) -> None:
     """Change a password"""
     await mq.users.set_password(user, data.password)
+
+
+@patch("/users/{user:str}/quotas")
+async def set_quotas(mq: Client, user: UserPath, data: JSONBody[Quotas]) -> UserInfo:
+    """Change a user's quotas"""
+    return await mq.users.set_quota(user, connections=data.connections, bytes_per_s=data.bytes_per_s)
+
+
+@get("/audit")
+async def list_audit_entries(mq: Client, after: After = None, limit: Limit = 100) -> Page[AuditEntry]:
+    """List administrative changes, newest first"""
+    entries, before = await mq.users._audit_page(limit, None if after is None else numbers_in(after, 1)[0])
+    return Page(entries, None if before is None else str(before))
 
 
 @get("/denials")
@@ -211,6 +254,6 @@ def _issued(token: TokenInfo, secret: str | None = None) -> IssuedToken:
 
 
 HANDLERS = (
-    whoami, list_users, add_user, remove_user, grant_roles, revoke_roles, set_password, list_denials,
-    list_tokens, create_token, revoke_token,
+    whoami, list_users, add_user, describe_user, remove_user, grant_roles, revoke_roles, set_password, set_quotas,
+    list_audit_entries, list_denials, list_tokens, create_token, revoke_token,
 )  # fmt: skip
