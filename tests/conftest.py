@@ -9,11 +9,15 @@ import importlib.util
 import os
 import signal
 import sys
+from pathlib import Path
 
 import pytest
 from hypothesis import HealthCheck, settings
 
+from effort import PROFILE
 from long_tests import LONG
+
+YOUNG_OBJECTS = 20_000  # allocations between garbage collections; Python's default is 700
 
 _PLACES = {name: place for place, name in enumerate(LONG)}
 
@@ -25,7 +29,7 @@ settings.register_profile(
     "ci", max_examples=100, deadline=None, print_blob=True, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.register_profile("deep", parent=settings.get_profile("ci"), max_examples=5_000)
-settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "default"))
+settings.load_profile(PROFILE)
 
 # A shell that starts the tests in the background lets SIGINT be ignored, also by the commands that they interrupt.
 if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
@@ -35,6 +39,16 @@ if signal.getsignal(signal.SIGINT) is signal.SIG_IGN:
 # containers often do, each of them would compile Corgi anew: half a second before it begins.
 os.environ.pop("PYTHONDONTWRITEBYTECODE", None)
 sys.dont_write_bytecode = False
+
+
+def pytest_collection() -> None:
+    """Do not collect garbage while importing the tests: almost everything that they allocate stays."""
+    gc.disable()
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not even import the long modules if they are deselected."""
+    return True if config.option.markexpr == "not long" and collection_path.stem in _PLACES else None
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
@@ -50,6 +64,8 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
 def pytest_collection_finish() -> None:
     """All modules and tests stay until the end: the collector of garbage need not walk through them again and again."""
     gc.freeze()
+    gc.set_threshold(YOUNG_OBJECTS)
+    gc.enable()
 
 
 # Our own plugin is registered here, not by its entry point (see addopts in pyproject.toml).

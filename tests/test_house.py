@@ -35,9 +35,17 @@ REGISTRY_HOSTS = [
 NAMES_A_REGISTRY = re.compile("|".join(map(re.escape, REGISTRY_HOSTS)), re.IGNORECASE)
 NAMES_A_MACHINE = re.compile(r"(?<![\w.~/<>-])/(?:work|root|home/\w[\w.-]*)(?![\w.-])")
 
+# Cheap filters, which spare most files the parser and the slow patterns.
+MACHINE_FOLDERS = ["/" + name for name in ("work", "root", "home/")]
+DOCUMENTED = re.compile(r'r?"""\w')
+MAY_SLEEP = re.compile(r"time\.sleep|from time ")
+MAY_NAME_A_TEST_MODULE = re.compile(r"test_(?<!def test_)(?<!\wtest_)")
+
 
 def complaints_about_module(text: str) -> Iterator[str]:
     """A module says what it is for."""
+    if DOCUMENTED.match(text):
+        return
     try:
         tree = ast.parse(text)
     except SyntaxError as error:
@@ -49,6 +57,8 @@ def complaints_about_module(text: str) -> Iterator[str]:
 
 def complaints_about_test(text: str) -> Iterator[str]:
     """A test waits for an event, not for a while."""
+    if not MAY_SLEEP.search(text):
+        return
     try:
         tree = ast.parse(text)
     except SyntaxError as error:
@@ -64,6 +74,8 @@ def complaints_about_test(text: str) -> Iterator[str]:
 
 def complaints_about_imports(text: str) -> Iterator[str]:
     """Shared helpers live in support modules: nothing imports a test module."""
+    if not MAY_NAME_A_TEST_MODULE.search(text):
+        return
     for node in ast.walk(ast.parse(text)):
         if isinstance(node, ast.Import | ast.ImportFrom):
             package = getattr(node, "module", None) or ""
@@ -74,6 +86,9 @@ def complaints_about_imports(text: str) -> Iterator[str]:
 
 def complaints_about_text(text: str) -> Iterator[str]:
     """No file knows the machine or the registry of the one who wrote it."""
+    lower = text.lower()
+    if not any(part in lower for part in (*REGISTRY_HOSTS, *MACHINE_FOLDERS)):
+        return
     for number, line in enumerate(text.splitlines(), start=1):
         if found := NAMES_A_REGISTRY.search(line):
             yield f"line {number} names the registry {found.group()}"

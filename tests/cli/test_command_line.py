@@ -59,26 +59,38 @@ def test_help_and_version_are_quick_because_they_load_little(word: str) -> None:
     assert not loaded & {"asyncio", "cyclopts", "email", "logging", "msgspec", "platform", "rich", "uvloop", "zipfile"}
 
 
-def loaded_by(program: str, *words: str) -> set[str]:
-    """The modules that there are when it has ended."""
-    line = [sys.executable, "-c", f"import sys; {program}; sys.exit(' '.join(sys.modules))", *words]
-    return set(subprocess.run(line, capture_output=True, text=True, check=False).stderr.split())
+HELP_OF_EACH = """
+import json, sys
+from cyclopts import App
+
+App(name="x", result_action="return_value")(["--help"])
+known, loaded = set(sys.modules), {}
+from corgi.cli.main import main
+
+for command in sys.argv[1:]:
+    assert main([command, "--help"]) == 0
+    loaded[command] = list(sys.modules.keys() - known)
+    known.update(sys.modules)
+print(json.dumps(loaded), file=sys.stderr)
+"""
 
 
 @pytest.fixture(scope="module")
-def of_help() -> set[str]:
-    """Whatever cyclopts needs to show any help."""
-    return loaded_by("from cyclopts import App; App(name='x', result_action='return_value')(['--help'])")
+def loaded_by_help() -> dict[str, list[str]]:
+    """The modules that each command's help is the first to load. `server` comes last, because it may load more."""
+    line = [sys.executable, "-c", HELP_OF_EACH, *sorted(COMMANDS, key=lambda command: command == "server")]
+    loaded: dict[str, list[str]] = json.loads(subprocess.run(line, capture_output=True, check=True).stderr)
+    return loaded
 
 
 @pytest.mark.parametrize("command", COMMANDS)
-def test_the_help_of_a_command_loads_nothing_that_only_running_it_needs(command: str, of_help: set[str]) -> None:
-    loaded = loaded_by("from corgi.cli.main import main; main(sys.argv[1:])", command, "--help")
-    assert "cyclopts" in loaded
+def test_the_help_of_a_command_loads_nothing_that_only_running_it_needs(
+    command: str, loaded_by_help: dict[str, list[str]]
+) -> None:
     heavy = {"asyncio", "logging", "msgspec", "ssl", "subprocess", "uvloop", "corgi.wire.messages"}
     if command == "server":
         heavy.remove("msgspec")  # its flags are generated from the configuration's struct
-    assert not (loaded - of_help) & heavy
+    assert not heavy.intersection(loaded_by_help[command])
 
 
 def test_the_release_is_that_of_the_package() -> None:

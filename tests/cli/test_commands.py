@@ -174,6 +174,7 @@ def test_a_topic_that_cannot_be(strict: Shell, words: tuple[str, ...], exit_code
     assert "hint: " in err
 
 
+@pytest.mark.long
 def test_flights_are_published_by_column_and_read_back(corgi: Shell) -> None:
     corgi("topic", "create", "flights", "--partitions", "4")
     told = corgi.json("pub", "flights", str(FLIGHTS), "--key-column", "tailnum", "--compression", "lz4")
@@ -249,6 +250,7 @@ def test_an_interrupted_pub_tells_what_is_stored(corgi: Shell) -> None:
         assert process.stderr.read() == b"published 3 messages, 0 have no acknowledgement\n"
 
 
+@pytest.mark.long
 def test_a_pub_that_is_interrupted_in_full_flight_counts_everything_that_is_stored(corgi: Shell) -> None:
     corgi("topic", "create", "t")
     feed = "import sys\nwhile True: sys.stdout.write('line\\n' * 1000)"
@@ -282,6 +284,7 @@ def test_a_line_that_fails_ends_pub_while_no_other_comes(corgi: Shell) -> None:
         assert b"[unknown-partition]" in process.stderr.read()
 
 
+@pytest.mark.long
 def test_at_a_terminal_a_person_is_told_what_is_waited_for(corgi: Shell) -> None:
     corgi("topic", "create", "t")
 
@@ -319,6 +322,7 @@ def test_at_a_terminal_a_person_is_told_what_is_waited_for(corgi: Shell) -> None
         os.close(reading)
 
 
+@pytest.mark.long
 def test_the_busiest_queues_are_shown_until_it_is_interrupted(corgi: Shell) -> None:
     corgi("topic", "create", "inbox", "--queues")
     assert corgi.json("queue", "top", "inbox", "--once") == {"total": 0.0, "queues": []}

@@ -170,6 +170,7 @@ asyncio.run(main(*sys.argv[1:]))
 """
 
 
+@pytest.mark.long
 async def test_a_message_that_kills_its_consumers_takes_no_other_to_the_dead_letters(
     mq: corgi.Corgi, name: str, servers: str
 ) -> None:

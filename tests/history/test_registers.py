@@ -2,6 +2,7 @@
 
 from itertools import permutations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -86,8 +87,9 @@ def test_many_equal_doubts_are_no_trouble_and_too_many_kinds_are_told() -> None:
     assert verify_register(kinds, configurations_max=1000).undecided
 
 
-def test_a_search_that_would_take_for_ever_gives_up() -> None:
+def test_a_search_that_would_take_for_ever_gives_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Its configurations are never too many at a time, but it would look at them again and again."""
+    monkeypatch.setattr("corgi.history.registers.STEPS_MAX", 100_000)
     doubts = [Call("p", "r", "write", None, n % 8, UNKNOWN, 0, 1) for n in range(24)]
     reads = [Call("q", "r", "read", n % 8, None, OK, 2 + n, 2.5 + n) for n in range(24)]
     assert verify_register([*doubts, *reads]).undecided

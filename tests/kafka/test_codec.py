@@ -6,6 +6,7 @@ import importlib
 import io
 import struct
 import types
+from functools import cache
 from typing import Annotated, Any, Union, get_args, get_origin, get_type_hints
 
 import msgspec
@@ -22,12 +23,13 @@ from corgi.kafka import primitives
 from corgi.kafka.codec import Body, Fixed, Int32, NullSince, Since, Tag, Uuid, read_body, write_body
 from corgi.kafka.primitives import Reader, put_uvarint
 from corgi.kafka.table import APIS
+from effort import cases
 
 HOT = {"Produce", "Fetch"}  # by hand; tests/kafka/test_hot_apis.py
 KNOWN_ERRORS = [-1, 0, 1, 3, 15, 22, 35, 79]
 
 
-def cases() -> list[Any]:
+def messages() -> list[Any]:
     found = []
     for key, api in sorted(APIS.items()):
         if api.name in HOT:
@@ -39,7 +41,7 @@ def cases() -> list[Any]:
                 if kind is not None:
                     flexible = version >= api.flexible
                     name = f"{api.name}-{side}-v{version}"
-                    found.append(pytest.param(kind, load(key, version), (key, side), version, flexible, id=name))
+                    found.append(pytest.param(kind, load, (key, side), version, flexible, id=name))
     return found
 
 
@@ -79,6 +81,7 @@ def numbers(form: struct.Struct, name: str) -> st.SearchStrategy[Any]:
     return st.integers(least, most)
 
 
+@cache
 def instances(kind: type[Body], version: int) -> st.SearchStrategy[Any]:
     hints = get_type_hints(kind, include_extras=True)
     fields = [info.name for info in msgspec.structs.fields(kind)]
@@ -91,11 +94,13 @@ def written(body: Body, version: int, flexible: bool) -> bytes:
     return bytes(out)
 
 
-@pytest.mark.parametrize(("kind", "kio", "message", "version", "flexible"), cases())
+@pytest.mark.parametrize(("kind", "load", "message", "version", "flexible"), messages())
 def test_kio_and_kafka_python_read_and_write_the_same_bytes(
-    kind: type[Body], kio: Any, message: tuple[int, str], version: int, flexible: bool
+    kind: type[Body], load: Any, message: tuple[int, str], version: int, flexible: bool
 ) -> None:
-    @settings(max_examples=15)
+    kio = load(message[0], version)
+
+    @settings(max_examples=cases(15))
     @given(instances(kind, version))
     def agree(body: Body) -> None:
         ours = written(body, version, flexible)

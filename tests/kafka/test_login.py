@@ -16,6 +16,7 @@ from corgi.auth.credentials import MECHANISMS, PLAIN, SCRAM_SHA_256, SCRAM_SHA_5
 from corgi.auth.security import Security
 from corgi.kafka.errors import Code
 from corgi.kafka.login import FAILURE_DELAY_S, GOODBYE_S, REQUESTS_MAX
+from effort import cases
 
 API_VERSIONS, HANDSHAKE, AUTHENTICATE, METADATA = 18, 17, 36, 3
 ASKING, OPEN = "asking", "open"
@@ -229,7 +230,7 @@ REQUESTS = st.tuples(KEYS, st.integers(-1, 5), st.binary(max_size=40))
 FUZZED = a_world()
 
 
-@settings(max_examples=150)
+@settings(max_examples=cases(150))
 @given(st.lists(REQUESTS | st.binary(max_size=40), max_size=6), st.sampled_from(MECHANISMS), st.integers(0, 1))
 def test_whatever_comes_nobody_comes_in_and_nothing_breaks(
     requests: list[tuple[int, int, bytes] | bytes], mechanism: str, version: int

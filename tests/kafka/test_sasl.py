@@ -28,6 +28,7 @@ from corgi.auth.sasl import NAME_BYTES_MAX, TOKEN_BYTES_MAX, Authenticated, Chal
 from corgi.auth.security import Security, User
 from corgi.base.directory import EMPTY
 from corgi.base.errors import CorgiError
+from effort import cases
 
 SECURITY = Policy(Security([user("alice"), user("bob"), user("with,comma=")]), EMPTY)
 BOTH = [SCRAM_SHA_256, SCRAM_SHA_512]
@@ -198,7 +199,7 @@ SCRAM_PIECES = st.sampled_from(
 ODD = st.binary(max_size=60) | st.lists(SCRAM_PIECES, max_size=14).map(b"".join)
 
 
-@settings(max_examples=300)
+@settings(max_examples=cases(300))
 @given(st.sampled_from(MECHANISMS), st.lists(ODD, min_size=1, max_size=3))
 def test_any_tokens_are_refused_or_answered_and_nobody_comes_in(mechanism: str, tokens: list[bytes]) -> None:
     exchange = begin(mechanism, Policy(Security([user("alice")]), EMPTY).credential, SaslRuntime("N"))
@@ -206,7 +207,7 @@ def test_any_tokens_are_refused_or_answered_and_nobody_comes_in(mechanism: str, 
         assert isinstance(put(exchange, token), Challenge | Refused)
 
 
-@settings(max_examples=30)
+@settings(max_examples=cases(30))
 @given(
     st.text(st.characters(codec="utf-8", exclude_categories=["Cs", "Cc"]), min_size=1, max_size=30),
     st.sampled_from(BOTH),

@@ -11,6 +11,7 @@ from log_world import SEGMENT_BYTES, Fields, Log, accept, fields, state
 from corgi.base.ports import FaultyRecord, Hole, LogRecord, RecordKind
 from corgi.log.record import BATCH_HEADER_BYTES, RECORD_HEADER_BYTES, decode_batch_header, segment_seed
 from corgi.log.writer import BATCH_BYTES_MAX, LAZY_BYTES_MAX, LAZY_SYNC_S, WriteBatch
+from effort import cases
 
 SECTOR = 512
 SURE, FLEETING = 1, 2  # groups
@@ -197,7 +198,7 @@ def test_headers_of_lazy_batches_that_are_lost_leave_lazy_holes() -> None:
 
 
 @given(data=st.data())
-@settings(max_examples=100, deadline=None)
+@settings(max_examples=cases(100), deadline=None)
 def test_a_lazy_batch_torn_anywhere_puts_nothing_else_in_doubt(data: st.DataObject) -> None:
     """Its header may be there, and batches behind it, and sectors in the middle of it not."""
     log = begun()
@@ -402,13 +403,13 @@ class LazyLife(RuleBasedStateMachine):
 
 
 LazyLife.TestCase.settings = settings(
-    max_examples=100, stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+    max_examples=cases(100), stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 TestLazyLife = LazyLife.TestCase
 
 
 @given(lost=st.sets(st.integers(0, 9)), sizes=st.lists(st.sampled_from([0, 30, 440, 700]), min_size=10, max_size=10))
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=cases(150), deadline=None)
 def test_any_lazy_batches_may_be_lost_and_the_others_stand(lost: set[int], sizes: list[int]) -> None:
     log = Log(states=lambda: [state(0)], segment_bytes=SEGMENT_BYTES)
     log.prepare()

@@ -11,6 +11,7 @@ from log_world import SEGMENT_BYTES, Fields, Log, accept, fields, state
 from corgi.base.ports import FaultyRecord, Hole, LogRecord, RecordKind
 from corgi.log.record import RECORD_HEADER_BYTES
 from corgi.log.writer import WriteBatch
+from effort import cases
 
 SECTOR = 512
 SIZES = st.one_of(st.integers(0, 64), st.integers(0, 1500), st.sampled_from([4096, 8000]))
@@ -99,7 +100,7 @@ class LogLife(RuleBasedStateMachine):
 
 
 LogLife.TestCase.settings = settings(
-    max_examples=60, stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+    max_examples=cases(60), stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 TestLogLife = LogLife.TestCase
 
@@ -133,7 +134,7 @@ def lost(intact: list[LogRecord], items: list[LogRecord | Hole]) -> list[LogReco
 
 
 @given(sizes=st.lists(SIZES, min_size=2, max_size=30), data=st.data())
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=cases(150), deadline=None)
 def test_a_flip_below_the_last_batch_harms_one_record_and_is_told(sizes: list[int], data: st.DataObject) -> None:
     log, batches = a_log([*sizes, 100])
     log.journal.append(accept(1000))
@@ -148,7 +149,7 @@ def test_a_flip_below_the_last_batch_harms_one_record_and_is_told(sizes: list[in
 
 
 @given(sizes=st.lists(SIZES, min_size=1, max_size=20), garbage=st.binary(max_size=200), data=st.data())
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=cases(150), deadline=None)
 def test_garbage_is_never_taken_for_records(sizes: list[int], garbage: bytes, data: st.DataObject) -> None:
     log, _ = a_log(sizes)
     intact = log.scan()[0]
@@ -164,7 +165,7 @@ def test_garbage_is_never_taken_for_records(sizes: list[int], garbage: bytes, da
 
 
 @given(sizes=st.lists(SIZES, min_size=5, max_size=40), data=st.data())
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=cases(150), deadline=None)
 def test_a_log_goes_on_behind_any_damage(sizes: list[int], data: st.DataObject) -> None:
     """Delete, truncate, empty or spoil any segments; what is written then is found by the next scan."""
     log, _ = a_log(sizes)

@@ -8,6 +8,7 @@ from log_world import IDENTITY, SEGMENT_BYTES, Log, accept, state
 
 from corgi.base.ports import FaultyRecord, Hole, LogRecord
 from corgi.log.scrub import WINDOW_BYTES, scrub_segment
+from effort import cases
 
 
 def a_log(size: int = 900, count: int = 60) -> Log:
@@ -48,7 +49,7 @@ def test_a_sound_segment_has_nothing_to_tell() -> None:
 
 
 @given(data=st.data())
-@settings(max_examples=200, deadline=None)
+@settings(max_examples=cases(200), deadline=None)
 def test_it_finds_what_a_scan_finds(data: st.DataObject) -> None:
     log = a_log(data.draw(st.sampled_from([0, 5, 900])), 90)
     number = data.draw(st.integers(1, max(1, log.journal.segment - 1)))

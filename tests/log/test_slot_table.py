@@ -10,6 +10,7 @@ from corgi.base.errors import InvariantError
 from corgi.base.ids import Position, Slot
 from corgi.log.slots import SlotTable
 from corgi.log.space import Space
+from effort import cases
 
 
 @given(st.lists(st.tuples(st.integers(1, 300), st.integers(-1, 2**62), st.integers(0, 2**32 - 1))))
@@ -66,7 +67,7 @@ class Model:
         return found
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(cases(20)))
 def test_what_lives_where(seed: int) -> None:
     """Random lives of slots; now and then old blocks shrink, and the whole is loaded into another table."""
     random = Random(seed)

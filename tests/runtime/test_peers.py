@@ -100,6 +100,7 @@ async def test_every_pair_has_data_and_beat_links_and_messages_keep_their_order(
         assert machines[3].events.beats == [(1, BEATS)]
 
 
+@pytest.mark.long
 async def test_a_node_keeps_its_links_to_the_most_nodes_that_a_cluster_has() -> None:
     raise_file_limit()
     last, others = NODES_MAX, range(1, NODES_MAX)

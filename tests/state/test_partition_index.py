@@ -14,6 +14,7 @@ from corgi.base.ids import LeaderEpoch, Offset, Slot, TopicId
 from corgi.state import blocks, index
 from corgi.state.blocks import BLOCK_BATCHES, ENTRY_BYTES
 from corgi.state.index import Change, Entry, PartitionLog
+from effort import cases
 
 
 @pytest.fixture
@@ -161,7 +162,7 @@ def test_a_log_start_is_exact_and_forgets_whole_batches(seed: int) -> None:
 
 
 @pytest.mark.usefixtures("small_blocks")
-@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=200)
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture], max_examples=cases(200))
 @given(st.integers(0, 2**32))
 def test_compaction_leaves_holes(seed: int) -> None:
     """Against a list: batches appended, replaced, removed and trimmed in any order."""

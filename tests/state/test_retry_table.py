@@ -8,9 +8,10 @@ import pytest
 
 from corgi.state import retry_table
 from corgi.state.retry_table import NO_RETRIES, Try
+from effort import cases
 
 
-@pytest.mark.parametrize("seed", range(20))
+@pytest.mark.parametrize("seed", range(cases(20)))
 def test_it_behaves_like_a_dictionary_and_old_versions_never_change(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     chance = random.Random(seed)
     monkeypatch.setattr(retry_table, "PAGE_ENTRIES", chance.choice([1, 2, 8]))

@@ -74,6 +74,7 @@ async def test_a_quota_slows_a_kafka_client(secured: Secured) -> None:
     assert time.monotonic() - began >= 0.4  # the first was 50,000 bytes over the burst
 
 
+@pytest.mark.long
 async def test_the_gateway_uses_tls_and_never_lends_its_certificate(secured: Secured) -> None:
     await secured.admin.users.add("billing", password="pw", publish="invoices")
     options = GatewayOptions(secured.cluster.servers, cluster_tls=secured.identity("billing"))

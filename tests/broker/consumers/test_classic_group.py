@@ -22,6 +22,7 @@ from corgi.broker.consumers.protocol import (
 )
 from corgi.broker.consumers.records import StoredClassic, decode_record
 from corgi.state.consumer_groups import GROUP_BYTES_MAX
+from effort import cases
 
 SESSION_S, REBALANCE_S, DELAY_S = 10.0, 60.0, 0.25
 
@@ -468,7 +469,7 @@ REJOINED_WITHOUT_INSTANCE = [
 ]  # fmt: skip
 
 
-@settings(max_examples=200)
+@settings(max_examples=cases(200))
 @given(STEPS())
 @example(REJOINED_WITHOUT_INSTANCE)
 def test_of_one_generation_all_know_the_same_leader_and_everybody_is_answered(

@@ -28,6 +28,7 @@ from corgi.broker.consumers.consumer_members import (
     ConsumerHeartbeatResult,
 )
 from corgi.wire import group_messages as g
+from effort import cases
 
 FENCED = ("unknown-member", "member-epoch-over")
 
@@ -308,7 +309,7 @@ def _join(world: World, node: NodeId, done: Any) -> None:
     world.cluster.nodes[node].services.classic.join(Asking(world, node), GROUP, request, told)
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(cases(4)))
 def test_whatever_happens_no_partition_is_in_two_hands(seed: int) -> None:
     """Every second member is one of Corgi's own; what is committed stays so."""
     world, chance = a_world(), random.Random(seed)

@@ -18,6 +18,7 @@ from corgi.broker.queues.queue_state import Queue
 from corgi.broker.queues.rate_shares import shares_of
 from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled, Settlement, settle
+from effort import cases
 
 KEYS = (None, b"a", b"b", b"c")
 
@@ -117,7 +118,7 @@ class Model:
         self.dispatch.step()
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(cases(60)))
 def test_limits_hold_and_nothing_is_left(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ready_queues, "UNPACKED_MIN", seed % 2 * 500)
     model = Model(random.Random(seed))

@@ -17,6 +17,7 @@ from corgi.broker.queues.queue_state import Queue
 from corgi.broker.queues.scanner import KNOWN_MAX
 from corgi.state.index import PartitionLog
 from corgi.state.settled import Settled, Settlement, ranges_of, settle
+from effort import cases
 
 WALL_MS = 1_700_000_000_000
 
@@ -273,7 +274,7 @@ def reopen_one(partition: Partition, chance: random.Random) -> None:
             partition.dispatch.rescan(offset)
 
 
-@pytest.mark.parametrize("seed", range(60))
+@pytest.mark.parametrize("seed", range(cases(60)))
 def test_every_message_is_given_out_in_the_order_of_its_queue(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     chance = random.Random(seed)
     for name in ("KNOWN_MAX", "SKIP_MAX", "SCAN_STEP", "STEP_QUEUES", "UNPACKED_MIN", "READY_MIN"):

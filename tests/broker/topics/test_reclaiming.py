@@ -27,6 +27,7 @@ from corgi.state.settled import PIECE, SettledKey, Settlement, encode_settlement
 from corgi.state.snapshot import Capture, Restorer
 from corgi.state.transaction_rules import encode_marker, encode_transaction_open
 from corgi.wire.messages import AlterTopic, CreateTopic
+from effort import cases
 from memory_cluster import Cluster
 
 TOPIC = TopicId(16)
@@ -183,6 +184,7 @@ def test_a_batch_is_rewritten_only_when_that_frees_enough() -> None:
     assert world.stored() == [0, 6, 7, 8, 9, 10], "the share counts the records that are left"
 
 
+@pytest.mark.long
 def test_batches_may_cross_the_pieces_of_a_settled_set() -> None:
     world = World()
     world.publish(*[20_000] * 7, 1)
@@ -303,7 +305,7 @@ def test_a_full_disk_still_drops_whole_batches(monkeypatch: pytest.MonkeyPatch) 
     assert world.stored() == [0, 20]
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", range(cases(3)))
 def test_random_settlements_with_restarts_lose_nothing_and_leave_nothing(seed: int) -> None:
     chance = random.Random(seed)
     world = World(cleanup_groups="a,b", min_cleanable_dirty_ratio="0")

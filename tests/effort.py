@@ -1,0 +1,11 @@
+"""How many random cases a test tries: few in `make check`, and all in `make test`."""
+
+import os
+
+PROFILE = os.environ.get("HYPOTHESIS_PROFILE", "default")
+QUICK_DIVISOR = 5
+
+
+def cases(count: int) -> int:
+    """Return ``count``, or a fifth of it under the `quick` profile."""
+    return max(1, count // QUICK_DIVISOR) if PROFILE == "quick" else count
