@@ -437,6 +437,7 @@ def test_a_reader_is_woken_when_the_claim_that_blocked_it_is_withdrawn() -> None
     assert partition.take(reader, 1) == [0]
 
 
+@pytest.mark.long
 def test_equally_busy_queues_stay_together_in_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     """A queue that finds the others in flight gets a long run. If that added up, no read would serve two queues."""
     monkeypatch.setattr(dispatcher, "RUN_AHEAD", 400)
