@@ -11,6 +11,7 @@ from corgi.base.compiled_codec import encoder
 from corgi.broker.key_index import memtable, merging
 from corgi.broker.key_index.indexer import Indexer
 from corgi.broker.queues import dispatcher, led_partitions, queue_files
+from corgi.broker.queues.overtaken import OvertakenGroups
 from corgi.state import settled
 from corgi.wire.group_messages import DeleteGroup, ResetGroup
 from corgi.wire.messages import DeleteRecords, DeleteTopic, Produce
@@ -57,6 +58,20 @@ def test_retention_that_overtakes_a_worker_is_reported_and_forgotten() -> None:
     world.publish(b"star", b"new")
     assert sorted(world.client.taken[-2:]) == [60, 61]
     assert world.counted("queue_state_rebuilds") == 0
+
+
+def test_a_new_leader_reports_the_deletion_that_its_predecessor_did_not(monkeypatch: pytest.MonkeyPatch) -> None:
+    world = World()
+    world.publish(b"anna", b"ben", b"carl")
+    world.work(1)
+    world.done(0)
+    with monkeypatch.context() as patch:
+        patch.setattr(OvertakenGroups, "_report", lambda *_: None)  # as if the leader died first
+        world.ask(DeleteRecords(((TOPIC, 0, 3),)))
+    new_leader(world)
+    assert world.counted("queue_messages_lost_to_retention") == 2
+    assert len(world.logged("unhandled-messages-deleted")) == 1
+    assert world.settled().floor == 3
 
 
 def test_a_queue_does_not_wait_for_the_retry_of_a_deleted_message() -> None:

@@ -29,7 +29,14 @@ class OvertakenGroups(Service):
         self._warned_at: dict[tuple[str, int], float] = {}
 
     def leader_changed(self, group: PaxosGroup) -> None:
-        group.machine.settled.changed.overtaken.clear()  # replayed history, which an earlier leader has reported
+        """Report the deletions that no settlement has recorded: the previous leader may have died before it did."""
+        machine = group.machine
+        machine.settled.changed.overtaken.clear()
+        if group.replica.leading:
+            for key, settled in list(machine.settled.items()):
+                log = machine.partitions.get((key.topic, key.partition))
+                if log is not None and settled.next_open(settled.floor) < log.start:
+                    self._report(group, Overtaken(key, settled, settled.floor, log.start))
 
     def applied(self, group: PaxosGroup) -> None:
         overtaken = group.machine.settled.changed.overtaken
