@@ -7,7 +7,10 @@ from typing import Any
 
 import pytest
 
+from corgi.sim.checks.queue_ledger import PartitionRecord
+from corgi.sim.clients.queue_context import SHARE_GROUP
 from corgi.sim.clients.share_members import CUT_OFF_S, ShareGroup
+from corgi.state.settled import TRIES_MAX
 
 
 @pytest.fixture
@@ -16,7 +19,9 @@ def group() -> Any:
     found: list[str] = []
     world = SimpleNamespace(now=10.0, stream=lambda _: None)
     cluster = SimpleNamespace(count=lambda _: None)
+    record = PartitionRecord()
     topic = SimpleNamespace(
+        record=lambda _: record,
         context=SimpleNamespace(connections=SimpleNamespace(cluster=cluster)),
         world=world,
         term=lambda _: SimpleNamespace(ballot=1),
@@ -48,3 +53,15 @@ def test_a_member_that_leaves_lets_go_also_of_what_it_had_before_a_connection_br
     group.left(one)
     group.given(two, b"k", 1, 10.1)
     assert not group.found
+
+
+@pytest.mark.parametrize(("logged", "found"), [({1}, ["share-in-two-hands"]), (set(), [])])
+def test_a_new_leader_may_ignore_only_a_lock_that_a_full_table_omitted(
+    group: Any, logged: set[int], found: list[str]
+) -> None:
+    record = group.topic.record(0)
+    record.retries_max, record.settled[SHARE_GROUP] = TRIES_MAX, SimpleNamespace(tries=logged)
+    group.given(member("one"), b"k", 1, 10.0)
+    group.topic.term = lambda _: SimpleNamespace(ballot=2)
+    group.given(member("two"), b"k", 1, 10.0)
+    assert group.found == found

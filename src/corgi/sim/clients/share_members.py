@@ -48,6 +48,7 @@ class Held(NamedTuple):
     offset: int
     until: float
     ballot: int
+    omitted: bool  # from a full retry table, so that only that leader knows it
 
 
 class ShareGroup:
@@ -81,17 +82,19 @@ class ShareGroup:
         where = f"partition {queue[0]} queue {key.decode()}"
         if held is not None and held.member != member.identity:
             until = held.until if held.ballot == ballot else held.until - SKEW_S
-            # A full retry table omits new locks, so that only the leader that granted them knows them.
-            omitted = held.ballot != ballot and self.topic.record(member.partition).retries_max >= settled.TRIES_MAX
+            forgotten = held.omitted and held.ballot != ballot
             expired = self.topic.is_done(SHARE_GROUP, member.partition, held.offset)
-            if now < until and not (omitted or expired):
+            if now < until and not (forgotten or expired):
                 text = f"{where}: {member.identity} has {offset} while {held.member} has {held.offset}"
                 self.topic.unless_clocks_are_wrong("share-in-two-hands", text)
         if offset <= self._done.get(queue, -1):
             self.context.violate(
                 "share-again", f"{where}: {offset} was delivered after {self._done[queue]} was accepted"
             )
-        self._held[queue] = Held(member.identity, offset, asked_at + LOCK_S, ballot)
+        record = self.topic.record(member.partition)
+        logged = SHARE_GROUP in record.settled and offset in record.settled[SHARE_GROUP].tries
+        omitted = not logged and record.retries_max >= settled.TRIES_MAX
+        self._held[queue] = Held(member.identity, offset, asked_at + LOCK_S, ballot, omitted)
         self.context.connections.cluster.count("share_messages_taken")
 
     def verify(self, history: QueueHistory) -> list[Violation]:
