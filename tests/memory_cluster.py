@@ -67,6 +67,9 @@ class MemoryWal:
     def read(self, position: Position, length: int, done: Callable[[bytes | CorgiError], None]) -> None:
         self.reads.append((position, length, done))
 
+    def read_cached(self, position: Position, length: int) -> bytes | None:
+        return None
+
     def read_many(
         self, places: Sequence[tuple[Position, int]], done: Callable[[list[bytes | CorgiError]], None]
     ) -> None:

@@ -166,7 +166,9 @@ class OneNode:
         self.timekeeper = SimpleNamespace(settled_ms=self.wall_ms)
         self.origin = make_origin(self.options.node, 1)
         self.slots: dict[tuple[int, int], bytes] = {}
-        self.values = SimpleNamespace(read=self.read_value, in_memory=self.value_in_memory)
+        self.values = SimpleNamespace(
+            read=self.read_value, read_cached=lambda _group, _slot: None, in_memory=self.value_in_memory
+        )
         self.snapshots = SimpleNamespace(gauges=dict)
         self.cold: set[tuple[int, int]] = set()
         self.reads: list[tuple[tuple[int, int], Callable[[bytes | CorgiError], None]]] = []

@@ -167,3 +167,17 @@ def test_why_a_value_cannot_be_read_waits_for_who_asked(monkeypatch: pytest.Monk
     assert values.bytes_held == 0
     assert values.get(GROUP, Slot(1), waiter, urgent=False, held=False) is lost
     assert not values._reads
+
+
+def test_page_cache_reads_are_immediate_cached_and_limited_per_iteration(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(values_module, "CACHED_READ_BYTES", SIZE)
+    monkeypatch.setattr(values_module, "CACHED_TURN_BYTES", 4 * SIZE)
+    disk, waiter = cold_disk(4), Waiter()
+    values = Values(disk.read, disk.length, lambda _, slot: disk.values[slot])
+    for slot in (1, 2, 1):
+        assert get(values, slot, waiter) == disk.values[Slot(slot)]
+    assert (values.cold_reads, values.cold_hits, values.bytes_held) == (2, 1, 2 * SIZE)
+    assert get(values, 3, waiter) is None
+    assert len(disk.reads) == 1
+    values.admit()
+    assert get(values, 4, waiter) == disk.values[Slot(4)]

@@ -34,12 +34,15 @@ class Memory:
     def __init__(self) -> None:
         self.answer: Answer = lambda length: length
         self.asked: list[int] = []
+        self.windows_cached = False
 
     def preadv(self, fd: int, buffers: Sequence[memoryview], offset: int, flags: int) -> int:
         assert flags == page_cache.NOWAIT
         assert threading.current_thread() is threading.main_thread()
-        self.asked.append(offset)
         (buffer,) = buffers
+        if len(buffer) == 1:  # the probe of a read-ahead window
+            return int(self.windows_cached)
+        self.asked.append(offset)
         found = os.pread(fd, self.answer(len(buffer)), offset)
         buffer[: len(found)] = found
         return len(found)
@@ -199,6 +202,32 @@ async def test_what_follows_is_fetched_by_a_thread_before_it_is_wanted(
     async with asyncio.timeout(20):  # what was not in memory any more is fetched again
         while await fetched.get() != (1, SEGMENT_BYTES // 4):
             pass
+
+
+async def test_a_cached_window_costs_no_thread_switch(
+    reads: Reads, memory: Memory, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await read(reads, 0)
+    monkeypatch.setattr(reads_module, "AHEAD_BYTES", SEGMENT_BYTES // 4)
+    monkeypatch.setattr(reads, "_submit", lambda *_: pytest.fail("a thread was used"))
+    memory.windows_cached = True
+    assert reads.read_cached(Position(AT + 100), 50) == CONTENT[100:150]
+    assert (reads.reads, reads.bytes) == (2, 60)
+
+
+async def test_an_immediate_read_misses_if_the_file_is_unopened_uncached_truncated_or_freed(
+    reads: Reads, memory: Memory, tmp_path: Path
+) -> None:
+    assert reads.read_cached(AT, 10) is None
+    await read(reads, 0)
+    assert reads.read_cached(AT, 10) == CONTENT[:10]
+    memory.answer = failing(errno.EAGAIN)
+    assert reads.read_cached(AT, 10) is None
+    memory.answer = lambda length: length
+    os.truncate(segment_path(tmp_path, 1), 100)
+    assert reads.read_cached(AT, 101) is None
+    reads.freed([1])
+    assert reads.read_cached(AT, 10) is None
 
 
 async def test_a_freed_segment_is_not_kept_open_by_the_loop(reads: Reads, memory: Memory, tmp_path: Path) -> None:

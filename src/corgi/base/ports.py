@@ -134,6 +134,10 @@ class Wal(Protocol):
         """Read ``length`` payload bytes at ``position`` without blocking. ``done`` later receives them or an error."""
         ...
 
+    def read_cached(self, position: Position, length: int) -> Buffer | None:
+        """Return the bytes now if that needs no disk access, else None."""
+        ...
+
     def read_many(
         self, places: Sequence[tuple[Position, int]], done: Callable[[list[bytes | CorgiError]], None]
     ) -> None:

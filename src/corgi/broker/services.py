@@ -130,7 +130,7 @@ class Services:
         self.compaction = Compaction(node, node.values.read)
         self.reclaiming = Reclaiming(node, node.values.read)
         self.liveness = LivenessChecks(node, node.detector, node.heartbeat_soon)
-        self.delivering = DeliveryService(node, node.values.read)
+        self.delivering = DeliveryService(node, node.values.read, node.values.read_cached)
         self.produces = Produces(node, self.router)
         self.spools = Spools(node, self.router)
         self.fetches = Fetches(node, self.router, self.barriers, self.delivering.polls)

@@ -74,5 +74,8 @@ ReadValue = Callable[[GroupId, Slot, Callable[[bytes | CorgiError], None]], Buff
 Otherwise it returns None and calls the callback later, never before it returns.
 """
 
+ReadCachedValue = Callable[[GroupId, Slot], Buffer | None]
+"""Returns a stored value if it can be read and verified without waiting for the disk, else None."""
+
 ValueLength = Callable[[GroupId, Slot], int]
 """Returns the length of a value without reading it, or 0 if unknown."""

@@ -1,4 +1,6 @@
-"""Provides values to readers, immediately from memory or through bounded disk reads.
+"""Provides values to readers, immediately from memory or the page cache, or through bounded disk reads.
+
+Up to CACHED_TURN_BYTES per iteration are read from the page cache at once, so a fetch is answered in one pass.
 
 Concurrent requests for a value share one disk read. COLD_BYTES_MAX bounds the values that are being read or have not
 yet been taken by their readers; further readers wait in FIFO order. Values then stay in a small cache for the next
@@ -18,8 +20,15 @@ from typing import Protocol
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
 from corgi.base.ids import GroupId, Slot
-from corgi.delivery.limits import AHEAD_BYTES, AHEAD_TOTAL_BYTES, COLD_BYTES_MAX, COLD_CACHE_BYTES
-from corgi.delivery.ports import ReadValue, ValueLength
+from corgi.delivery.limits import (
+    AHEAD_BYTES,
+    AHEAD_TOTAL_BYTES,
+    CACHED_READ_BYTES,
+    CACHED_TURN_BYTES,
+    COLD_BYTES_MAX,
+    COLD_CACHE_BYTES,
+)
+from corgi.delivery.ports import ReadCachedValue, ReadValue, ValueLength
 
 _Key = tuple[GroupId, Slot]
 
@@ -47,22 +56,28 @@ class Values:
     __slots__ = (
         "_cache",
         "_cache_bytes",
+        "_cached_allowance",
         "_length",
         "_queue",
         "_read",
+        "_read_cached",
         "_reading_bytes",
         "_reads",
         "cold_hits",
         "cold_reads",
     )
 
-    def __init__(self, read: ReadValue, length: ValueLength) -> None:
+    def __init__(
+        self, read: ReadValue, length: ValueLength, read_cached: ReadCachedValue = lambda _group, _slot: None
+    ) -> None:
         self._read = read
+        self._read_cached = read_cached
+        self._cached_allowance = CACHED_TURN_BYTES
         self._length = length
         self._reads: dict[_Key, _Read] = {}
         self._reading_bytes = 0
         self._queue: dict[Waiter, None] = {}
-        self._cache: OrderedDict[_Key, bytes] = OrderedDict()
+        self._cache: OrderedDict[_Key, Buffer] = OrderedDict()
         self._cache_bytes = 0
         self.cold_reads = 0
         self.cold_hits = 0
@@ -89,6 +104,11 @@ class Values:
             if not urgent and self._reading_bytes >= COLD_BYTES_MAX:
                 self._queue[waiter] = None
                 return None
+        if not urgent and self._cached_allowance > 0 and (found := self._read_cached(group, slot)) is not None:
+            self._cached_allowance -= len(found) + CACHED_READ_BYTES
+            self.cold_reads += 1
+            self._keep(key, found)
+            return found
         value = self._read(group, slot, partial(self._arrived, key))
         if value is None:
             self._started(key).waiters[waiter] = held
@@ -107,10 +127,16 @@ class Values:
             self._started(key)
 
     def admit(self) -> None:
-        """Wake the longest-queued reader if there is capacity.
+        """Renew the page cache allowance and wake a queued reader.
 
         Called in every iteration, because a woken reader may never retry.
         """
+        self._cached_allowance = CACHED_TURN_BYTES
+        if self._queue:
+            self._wake_next()
+
+    def _wake_next(self) -> None:
+        """Wake the longest-queued reader if there is capacity."""
         if self._queue and self._reading_bytes < COLD_BYTES_MAX:
             waiter = next(iter(self._queue))
             del self._queue[waiter]
@@ -163,9 +189,12 @@ class Values:
         del self._reads[key]
         self._reading_bytes -= read.size
         if isinstance(result, bytes):
-            self._cache[key] = result
-            self._cache_bytes += len(result)
-            while self._cache_bytes > COLD_CACHE_BYTES:
-                _, oldest = self._cache.popitem(last=False)
-                self._cache_bytes -= len(oldest)
-        self.admit()
+            self._keep(key, result)
+        self._wake_next()
+
+    def _keep(self, key: _Key, value: Buffer) -> None:
+        self._cache[key] = value
+        self._cache_bytes += len(value)
+        while self._cache_bytes > COLD_CACHE_BYTES:
+            _, oldest = self._cache.popitem(last=False)
+            self._cache_bytes -= len(oldest)

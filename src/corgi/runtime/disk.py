@@ -268,6 +268,10 @@ class DiskLog:
         """Read a payload without blocking the loop. Fails with "closed" or "record-damaged"."""
         self._reads.read(position, length, done)
 
+    def read_cached(self, position: Position, length: int) -> bytearray | None:
+        """Return a payload now if it is in the page cache, else None."""
+        return self._reads.read_cached(position, length)
+
     def read_many(
         self, places: Sequence[tuple[Position, int]], done: Callable[[list[bytes | CorgiError]], None]
     ) -> None:

@@ -10,10 +10,10 @@ import os
 from collections.abc import Container, Iterable
 from pathlib import Path
 
-from corgi.base.limits import KIB
+from corgi.base.limits import MIB
 from corgi.runtime.segments import segment_path
 
-LENGTH_MAX = 256 * KIB  # per read; a longer one is worth a thread switch
+LENGTH_MAX = 4 * MIB  # per read: about 1 ms with its checksum
 OPEN_MAX = 16  # files kept open
 
 NOWAIT: int = getattr(os, "RWF_NOWAIT", 0)  # 0 if the platform lacks it
@@ -26,23 +26,22 @@ class CachedSegments:
         self._folder = folder
         self._freed = freed
         self._files: dict[int, int] = {}  # segment number to descriptor, evicted in FIFO order
-        self._room = memoryview(bytearray(LENGTH_MAX))
         self.usable = NOWAIT != 0
 
-    def read(self, number: int, offset: int, length: int) -> bytes | None:
+    def read(self, number: int, offset: int, length: int) -> bytearray | None:
         """Return the bytes if they are all in the page cache, else None."""
         fd = self._files.get(number)
         if fd is None or length > LENGTH_MAX:
             return None
-        room = self._room[:length]
+        data = bytearray(length)
         try:
-            found = os.preadv(fd, (room,), offset, NOWAIT)
+            found = os.preadv(fd, (data,), offset, NOWAIT)
         except BlockingIOError:
             return None
         except OSError:  # this file system does not support RWF_NOWAIT
             self.close()
             return None
-        return room.tobytes() if found == length else None
+        return data if found == length else None
 
     def open(self, number: int) -> None:
         """Open a segment that a thread has just read, so that the open does not block."""

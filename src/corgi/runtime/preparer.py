@@ -33,7 +33,7 @@ logger = logging.getLogger("corgi.disk")
 class FillOptions:
     """Settings of the zero filler. Sizes are in bytes and times in seconds."""
 
-    ahead_bytes: int = 32 * MIB  # how far to fill ahead of the writer; 0 disables filling
+    ahead_bytes: int = 4 * MIB  # how far to fill ahead of the writer; 0 disables filling
     chunk_bytes: int = 256 * KIB  # per write and sync; bounds the delay that it adds to a log sync
     margin_bytes: int = 1 * MIB  # gap left in front of the writer
     pause_s: float = 0.05  # between chunks while the log is being written

@@ -2,7 +2,8 @@
 
 Data in the page cache is read on the loop, a bounded amount per iteration. Two threads read the rest, each with a
 bounded number of open files. Sequential reads trigger kernel read-ahead, because backlogs are read in write order.
-Results are delivered on the loop.
+Results are delivered on the loop. Values are copied out of the page cache instead of being mapped or sent with
+sendfile, so the bytes that pass the checksum are the bytes that are sent (ADR 30).
 """
 
 from __future__ import annotations
@@ -77,6 +78,14 @@ class Reads:
             self._reading_cached = True
             self._loop.call_soon(self._read_cached)
 
+    def read_cached(self, position: Position, length: int) -> bytearray | None:
+        """Return the bytes now if they are all in the page cache, else None. The caller limits the work."""
+        data = self._from_cache(position, length)
+        if data is not None:
+            self.reads += 1
+            self.bytes += length
+        return data
+
     def read_many(self, places: Sequence[Extent], done: Callable[[list[bytes | CorgiError]], None]) -> None:
         """Read several ranges, merging nearby ones. The results are in the order of ``places``."""
         found: list[bytes | CorgiError] = []
@@ -117,18 +126,24 @@ class Reads:
             while self._wanted and reads < TURN_READS and self.bytes < until:
                 position, length, done = self._wanted.popleft()
                 reads += 1
-                data = self._cached.read(*divmod(position, self._segment_bytes), length)
-                window = position // AHEAD_BYTES + 1
+                data = self._from_cache(position, length)
                 if data is None:
-                    self._ahead.discard(window)  # the next window may have been evicted too
                     self._read_in_thread(position, length, done)
                 else:
-                    self._fetch(window)
-                    self._answer(done, data)
+                    self._answer(done, bytes(data))
         finally:  # even if a ``done`` callback raises
             self._reading_cached = bool(self._wanted)
             if self._reading_cached:
                 self._loop.call_soon(self._read_cached)
+
+    def _from_cache(self, position: Position, length: int) -> bytearray | None:
+        data = self._cached.read(*divmod(position, self._segment_bytes), length)
+        window = position // AHEAD_BYTES + 1
+        if data is None:
+            self._ahead.discard(window)  # the next window may have been evicted too
+        elif window not in self._ahead:
+            self._fetch(window)
+        return data
 
     def _read_in_thread(self, position: Position, length: int, done: Done) -> None:
         def read(result: bytes | CorgiError) -> None:
@@ -138,13 +153,13 @@ class Reads:
         self._submit(lambda files: self._perform(files, position, length), read)
 
     def _fetch(self, window: int) -> None:
-        """Request read-ahead of a window, once. This uses a thread, because even the request may block."""
-        if window in self._ahead:
-            return
+        """Request read-ahead of a window, unless its end is cached. The request may block, so a thread makes it."""
         if len(self._ahead) >= AHEAD_WINDOWS:
             self._ahead.clear()
         self._ahead.add(window)
         number, offset = divmod(window * AHEAD_BYTES, self._segment_bytes)
+        if self._cached.read(number, offset + AHEAD_BYTES - 1, 1) is not None:
+            return
 
         def fetch(files: _Files) -> bytes:
             with suppress(OSError):  # the window may be past the end of the log

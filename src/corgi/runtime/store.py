@@ -22,13 +22,14 @@ DeliverLocal = Callable[..., None]  # delivers an event to the node
 class NodeWal:
     """The node's ``Wal`` port: a ``DiskLog`` whose callbacks run as driver events."""
 
-    __slots__ = ("_disk", "_own", "append", "free", "segment_bytes", "segments", "unsynced_age")
+    __slots__ = ("_disk", "_own", "append", "free", "read_cached", "segment_bytes", "segments", "unsynced_age")
 
     def __init__(self, disk: DiskLog, own: DeliverLocal) -> None:
         self._disk = disk
         self._own = own
         self.append = disk.append
         self.free = disk.free
+        self.read_cached = disk.read_cached
         self.segments = disk.segments
         self.segment_bytes = disk.segment_bytes
         self.unsynced_age = disk.unsynced_age

@@ -245,6 +245,14 @@ class SimWal:
             answer = bytes(file[offset : offset + length])
         self.world.at(self.disk.sync_time(self.world.now), self.process.call, done, answer)
 
+    def read_cached(self, position: Position, length: int) -> bytes | None:
+        """Return the bytes now for a fixed half of the positions, so that readers mix both kinds of read."""
+        segment, offset = divmod(position, self.disk.segment_bytes)
+        file = self.disk.segments.get(segment)
+        if file is None or offset + length > len(file) or position.bit_count() % 2:
+            return None
+        return bytes(file[offset : offset + length])
+
     def read_many(
         self, places: Sequence[tuple[Position, int]], done: Callable[[list[bytes | CorgiError]], None]
     ) -> None:

@@ -31,6 +31,9 @@ class Disk:
     def read(self, position: Position, length: int, done: Callable[[bytes | CorgiError], None]) -> None:
         done(self.bytes[position][:length])
 
+    def read_cached(self, position: Position, length: int) -> bytes | None:
+        return self.bytes[position][:length]
+
     def read_many(
         self, places: Sequence[tuple[Position, int]], done: Callable[[list[bytes | CorgiError]], None]
     ) -> None:
@@ -309,3 +312,15 @@ def test_a_vote_that_was_written_again_is_read_where_it_is_whole(again: bool) ->
     assert story.values.is_being_written(G, S) == (not again)
     if again:
         assert story.read() == CHOSEN
+
+
+def test_a_damaged_value_in_the_page_cache_is_left_to_the_read_that_repairs_it() -> None:
+    story = Story()
+    story.placed(CHOSEN)
+    story.chosen(CHOSEN)
+    assert story.values.read_cached(G, S) == CHOSEN
+    (position,) = story.disk.bytes
+    story.disk.bytes[position] = CHOSEN[:-1] + b"\xff"
+    assert story.values.read_cached(G, S) is None
+    assert story.values.read(G, S, lambda _: pytest.fail("a damaged value was returned")) is None
+    assert story.wanted

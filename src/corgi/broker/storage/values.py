@@ -339,6 +339,23 @@ class Values:
         self._wal.read(position, length, lambda found: done(self._checked(group, slot, position, found)))
         return None
 
+    def read_cached(self, group: GroupId, slot: Slot) -> Buffer | None:
+        """Return a verified value from the page cache, or None if the caller must use ``read``.
+
+        That includes values in memory, and damaged ones, which ``read`` then reports and repairs.
+        """
+        if self.in_memory(group, slot) is not None or slot in self.faulty[group]:
+            return None
+        table = self.tables[group]
+        position = table.position(slot)
+        value = self._wal.read_cached(position, table.length(slot)) if self.space.holds(position) else None
+        if value is not None:
+            try:
+                check_value(value)
+            except CorgiError:
+                return None
+        return value
+
     def read_many(
         self, group: GroupId, slots: Sequence[Slot], done: Callable[[list[Buffer | CorgiError]], None]
     ) -> None:
