@@ -19,6 +19,7 @@ LONG = (
     "test_user_directory",
     "test_directory_file",
     "test_deployment_files",
+    "test_alert_rules",
     "test_kafka_failover",
     "test_failover",
     "test_demo",

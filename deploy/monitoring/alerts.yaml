@@ -11,12 +11,12 @@ groups:
           summary: "The node does not answer scrapes."
           description: "Run corgi status, and start the node."
       - alert: CorgiGroupWithoutLeader
-        expr: max by (job, group) (corgi_group_leading) == 0
+        expr: max by (job, group) (corgi_group_available) == 0
         for: 1m
         labels:
           severity: critical
         annotations:
-          summary: "Paxos group {{ $labels.group }} has no leader, so its writes fail."
+          summary: "Paxos group {{ $labels.group }} has no leader with a majority, so its writes fail."
           description: "Start a majority of its nodes; see corgi status."
       - alert: CorgiDiskFull
         expr: corgi_log_full == 1

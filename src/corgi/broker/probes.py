@@ -43,6 +43,11 @@ def unsafe_to_stop_reasons(node: Node) -> list[str]:
     return stop_blockers({node.options.node}, {group.id: group.replica.replicas for group in groups}, trouble)
 
 
+def groups_served(node: Node) -> dict[GroupId, bool]:
+    """Return for each group in use whether this node leads it and reaches a majority. A cut-off leader stays leader."""
+    return {group.id: group.replica.leading and _has_majority(node, [group]) for group in _groups_in_use(node)}
+
+
 def _groups_in_use(node: Node) -> list[Group]:
     """Return the groups in which this node votes. Memory groups count only if there is a memory topic."""
     is_memory = node.options.is_memory

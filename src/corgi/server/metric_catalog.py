@@ -59,6 +59,9 @@ SECTIONS: dict[str, dict[str, MetricInfo]] = {
     },
     "Paxos groups": {
         "group_leading": MetricInfo("1 if this node leads the Paxos group.", _GROUP),
+        "group_available": MetricInfo(
+            "1 if this node leads the Paxos group and reaches a majority. Absent for unused memory groups.", _GROUP
+        ),
         "group_chosen_slot": MetricInfo("The slot up to which the Paxos group's log is chosen.", _GROUP),
         "group_open_slots": MetricInfo("Slots that are proposed but not yet chosen.", _GROUP),
         "group_pending_commands": MetricInfo("Commands from this node that await their outcome.", _GROUP),

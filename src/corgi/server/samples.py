@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 
 from corgi.broker.consumers.lags import lags
+from corgi.broker.probes import groups_served
 from corgi.broker.status import memory_gauges, placement_gauges
 from corgi.runtime.drive import Driver
 from corgi.server.metrics import Sample
@@ -66,6 +67,8 @@ def _node(driver: Driver) -> Iterator[Sample]:
 
 
 def _groups(driver: Driver) -> Iterator[Sample]:
+    for number, served in groups_served(driver.node).items():
+        yield Sample("group_available", float(served), (("group", str(number)),))
     for group in driver.node.groups:
         replica, label = group.replica, (("group", str(group.id)),)
         yield Sample("group_pending_commands", len(group.proposals), label)

@@ -1,0 +1,158 @@
+"""The alert rules and the dashboard, evaluated by promtool on scrapes of a real cluster."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shutil
+import ssl
+import subprocess
+import urllib.request
+from pathlib import Path
+from typing import NamedTuple
+
+import pytest
+import yaml
+
+import corgi
+from corgi.bench.tls import TlsCluster
+from corgi.server.local import LocalOptions
+from corgi.server.local_node import LocalNode
+from corgi.server.ports import reserve_free
+
+MONITORING = Path(__file__).parents[2] / "deploy" / "monitoring"
+GROUPS = 2
+MINUTES = 70  # longer than any alert's `for`
+PATIENCE_S = 60.0
+SAMPLE = re.compile(r"^(corgi_\w+)(?:\{(.*)\})? (\S+)$", re.MULTILINE)
+
+Scrapes = dict[int, str]  # by node; a stopped node has none
+
+
+class Outage(NamedTuple):
+    healthy: Scrapes
+    one_down: Scrapes
+    two_down: Scrapes
+
+
+class MonitoredCluster(TlsCluster):
+    """Three nodes with TLS and metrics listeners."""
+
+    def ports_known(self) -> None:
+        super().ports_known()
+        self._reserved.append(reserve_free(len(self.nodes)))
+        self._metrics_ports = dict(enumerate(self._reserved[-1].ports, 1))
+
+    def program(self, node: LocalNode) -> tuple[str, ...]:
+        return (*super().program(node), f"--metrics-listen=127.0.0.1:{self._metrics_ports[node.node]}")
+
+    def scrape(self, node: int) -> str:
+        https = urllib.request.HTTPSHandler(context=ssl.create_default_context(cafile=self.ca))
+        opener = urllib.request.build_opener(urllib.request.ProxyHandler({}), https)
+        with opener.open(f"https://127.0.0.1:{self._metrics_ports[node]}/metrics", timeout=PATIENCE_S) as response:
+            return str(response.read().decode())
+
+    async def scrapes_with(self, **totals: int) -> Scrapes:
+        """Scrape the running nodes until these metrics have these sums."""
+        async with asyncio.timeout(PATIENCE_S):
+            while True:
+                found = {node.node: self.scrape(node.node) for node in self.nodes if node.process.poll() is None}
+                if all(total("".join(found.values()), name) == wanted for name, wanted in totals.items()):
+                    return found
+                await asyncio.sleep(0.1)
+
+
+def total(text: str, name: str) -> float:
+    return sum(float(value) for found, _, value in SAMPLE.findall(text) if found == f"corgi_{name}")
+
+
+def promtool(*arguments: object, stdin: str = "") -> None:
+    words = ["promtool", *map(str, arguments)]
+    done = subprocess.run(words, input=stdin, capture_output=True, text=True, check=False)
+    assert done.returncode == 0, done.stdout + done.stderr
+
+
+async def record(cluster: MonitoredCluster) -> Outage:
+    async with corgi.connect(cluster.url) as mq:
+        await mq.topics.create("orders", partitions=1)
+        for value in (b"one", b"two"):
+            await mq.publish("orders", value)
+        async with mq.subscribe("orders", group="billing", start="earliest") as messages:
+            (await anext(aiter(messages))).ack()
+        groups = len((await mq.status())[0].groups)
+    healthy = await cluster.scrapes_with(
+        voting=3, peer_connected=6, group_available=GROUPS, groups_under_replicated=0, consumer_lag=1
+    )
+    cluster.kill(3)
+    one_down = await cluster.scrapes_with(peer_connected=2, group_available=GROUPS, groups_under_replicated=groups)
+    cluster.kill(2)
+    return Outage(healthy, one_down, await cluster.scrapes_with(peer_connected=0))
+
+
+@pytest.fixture(scope="module")
+def outage(tmp_path_factory: pytest.TempPathFactory) -> Outage:
+    if shutil.which("promtool") is None:
+        pytest.skip("needs promtool")
+    with MonitoredCluster(
+        LocalOptions(tmp_path_factory.mktemp("cluster"), groups=GROUPS, suspicion_ms=1000)
+    ) as cluster:
+        return asyncio.run(record(cluster))
+
+
+def evaluate(folder: Path, scrapes: Scrapes, expected: dict[str, dict[str, float]]) -> None:
+    """Repeat the scrapes once a minute, and check the final results of expressions, given as labels and values."""
+    series = {f'up{{job="corgi",instance="{node}"}}': str(int(node in scrapes)) for node in (1, 2, 3)}
+    for node, text in scrapes.items():
+        for name, labels, value in SAMPLE.findall(text):
+            series[f'{name}{{job="corgi",instance="{node}",{labels}}}'] = f"{float(value):f}"
+    test = {
+        "interval": "1m",
+        "input_series": [{"series": name, "values": f"{value}x{MINUTES}"} for name, value in series.items()],
+        "promql_expr_test": [
+            {
+                "expr": expression,
+                "eval_time": f"{MINUTES}m",
+                "exp_samples": [{"labels": labels, "value": value} for labels, value in samples.items()],
+            }
+            for expression, samples in expected.items()
+        ],
+    }
+    (folder / "test.yaml").write_text(
+        yaml.safe_dump({"rule_files": [str(MONITORING / "alerts.yaml")], "tests": [test]})
+    )
+    promtool("test", "rules", folder / "test.yaml")
+
+
+def check_alerts(folder: Path, scrapes: Scrapes, *names: str, ignored: str = "") -> None:
+    """Check which alerts fire. The speed of this machine's disk and clock is not judged."""
+    firing = f'group by (alertname) (ALERTS{{alertstate="firing", alertname!~"Corgi(SlowDisk|ClockSkew|{ignored})"}})'
+    evaluate(folder, scrapes, {firing: {f'{{alertname="Corgi{name}"}}': 1 for name in names}})
+
+
+def test_a_scrape_is_well_formed_and_has_every_monitored_metric(outage: Outage) -> None:
+    for text in outage.healthy.values():
+        promtool("check", "metrics", stdin=text)
+    named = set(re.findall(r"corgi_\w+", "".join(path.read_text() for path in MONITORING.iterdir())))
+    assert named <= {name for text in outage.healthy.values() for name, _, _ in SAMPLE.findall(text)}
+
+
+def test_every_panel_of_the_dashboard_has_data(outage: Outage, tmp_path: Path) -> None:
+    panels = json.loads((MONITORING / "dashboard.json").read_text())["panels"]
+    queries = [target["expr"].replace("$job", "corgi") for panel in panels for target in panel["targets"]]
+    evaluate(tmp_path, outage.healthy, {f"count({query}) > bool 0": {"{}": 1} for query in queries})
+
+
+def test_a_healthy_cluster_raises_no_alert(outage: Outage, tmp_path: Path) -> None:
+    check_alerts(tmp_path, outage.healthy)
+
+
+def test_a_stopped_node_raises_alerts(outage: Outage, tmp_path: Path) -> None:
+    check_alerts(tmp_path, outage.one_down, "NodeDown", "PeerUnreachable", "UnderReplicated")
+
+
+def test_a_lost_majority_raises_alerts(outage: Outage, tmp_path: Path) -> None:
+    alerts = ("NodeDown", "PeerUnreachable", "GroupWithoutLeader")
+    check_alerts(tmp_path, outage.two_down, *alerts, ignored="UnderReplicated")  # only a leader reports that
+    groups = 'count(ALERTS{alertname="CorgiGroupWithoutLeader"})'
+    evaluate(tmp_path, outage.two_down, {groups: {"{}": GROUPS}})
