@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 import os
 import signal
@@ -15,6 +16,8 @@ from typing import Any
 import pytest
 from joining_support import PATIENCE_S, wait_until
 
+import corgi
+from corgi.auth.tokens import RECOVERY_FILE
 from corgi.base.errors import CorgiError
 from corgi.cli.main import main
 from corgi.server.joining import Entry
@@ -109,3 +112,31 @@ def test_what_cannot_work_is_refused_before_anything_is_made(
         assert main(["server", "--data", str(tmp_path / "data"), *given]) == 2
     assert words in capsys.readouterr().err
     assert not (tmp_path / "data").exists()
+
+
+def test_the_processes_of_a_secure_machine_share_its_certificate(
+    tmp_path: Path, capsys: pytest.CaptureFixture[str]
+) -> None:
+    def command(*words: str) -> Any:
+        assert main([*words, f"--profile={tmp_path / 'pki' / 'admin'}", "-o", "json"]) == 0
+        return json.loads(capsys.readouterr().out)
+
+    async def publish() -> int:
+        async with corgi.connect(profile=tmp_path / "pki" / "admin") as mq:
+            await mq.topics.create("orders", partitions=1, exist_ok=True)
+            return (await mq.publish("orders", b"x")).offset
+
+    with ports_in_a_row(3) as ports:
+        machine = ("--nodes", f"127.0.0.1:{ports.ports[0]}", "--kafka-port=0", "--metrics-port=0")
+        assert main(["cluster", "init", *machine, f"--dir={tmp_path / 'pki'}"]) == 0
+        capsys.readouterr()
+        config = ("--config", str(tmp_path / "pki" / "127.0.0.1" / "corgi.toml"), "--data", str(tmp_path / "data"))
+        flags = (*config, "--processes=3", "--groups=1", "--memory-groups=0", "--bootstrap-if-empty")
+        for start in range(2):
+            with server(tmp_path / "log", *flags) as parent:
+                assert {ready(parent)["node"] for _ in range(3)} == {1, 2, 3}
+                command("cluster", "replicas", "3")
+                wait_until(lambda: not command("cluster", "plan")["moves"])
+                assert asyncio.run(publish()) == start
+                assert command("status")["groups"][0]["replicas"] == [1, 2, 3]
+    assert not list((tmp_path / "data").rglob(RECOVERY_FILE))

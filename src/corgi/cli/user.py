@@ -23,7 +23,6 @@ from corgi.auth.credentials import (
     Derivation,
     credential_of,
 )
-from corgi.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX, SECRET_BYTES, digest_of, token_text
 from corgi.base.errors import CorgiError
 from corgi.cli.connection import ClusterOption, connected, endpoint_of, run
 from corgi.cli.exit_codes import Exit
@@ -366,26 +365,17 @@ def recover(name: str, /, *, data: Path, cluster: ClusterOption = None, output: 
     data
         The data folder of the node that --cluster names.
     """
-    import secrets
-
     from corgi.auth.security import check_user_name
+    from corgi.server.recovery import recovery_token
 
     check_user_name(name)
-    token, password = token_text(secrets.token_bytes(SECRET_BYTES), RECOVERY_PREFIX), _new_password(ask=False)
-    proof = data / RECOVERY_FILE
+    password = _new_password(ask=False)
     if not (data / "node.json").is_file():
         raise CorgiError(
             "invalid-argument", f"{data} is not a readable data folder", hint="run this as the node's user"
         )
-    try:
-        proof.write_text(digest_of(token.encode()).hex())
-        proof.chmod(0o644)  # the node may run as another user; a digest is no secret
-    except OSError as error:
-        raise CorgiError("invalid-argument", f"{proof} cannot be written: {error.strerror}") from None
-    try:
+    with recovery_token(data) as token:
         user = run(_recover(cluster, token, name, password))
-    finally:
-        proof.unlink(missing_ok=True)
     _show("recovered", user, output, password)
     return Exit.OK
 

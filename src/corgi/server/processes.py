@@ -34,9 +34,9 @@ from corgi.server.config import ServerConfig, check
 from corgi.server.joining import Entry, check_newcomer, join, own_member
 from corgi.server.kafka_listeners import parse_listeners
 from corgi.server.notify import Notifier, without_notifications
+from corgi.server.recovery import recovery_token
 from corgi.server.relocation import relocated
 from corgi.server.run import KILL_AFTER_S, Ready
-from corgi.tls.options import TlsOptions
 
 PROCESSES_MAX = 64
 LOOK_S = 0.5
@@ -152,7 +152,7 @@ def _start_all(machine: Machine, children: _Children, start: Callable[[int, Mode
         own = machine.config(0)
         address = next(member.address for member in own.everyone if member.node == own.node)
         try:
-            word, seed = asyncio.run(_invite(address, len(new), own.tls)), address
+            word, seed = asyncio.run(_invite(address, len(new), own, machine.folder(0))), address
         except CorgiError as error:
             if not error.retryable:
                 raise
@@ -165,9 +165,12 @@ def _start_all(machine: Machine, children: _Children, start: Callable[[int, Mode
         start(index, Mode.CONTINUE)
 
 
-async def _invite(address: str, count: int, tls: TlsOptions) -> str:
-    async with connect(address, tls=TLS(ca=tls.ca) if tls.dials else None) as mq:
-        return await mq.nodes.invite(count=count)
+async def _invite(address: str, count: int, first: ServerConfig, data: Path) -> str:
+    """Create a join token. If a login is needed, access to the first node's data folder serves as one."""
+    tls = TLS(ca=first.tls.ca) if first.tls.dials else None
+    with contextlib.nullcontext() if first.authentication == "off" else recovery_token(data) as token:
+        async with connect(address, tls=tls, token=token) as mq:
+            return await mq.nodes.invite(count=count)
 
 
 class _Child:
