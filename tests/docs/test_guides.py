@@ -4,6 +4,9 @@ The first code block of a guide is a complete Python program. It is saved as a f
 The remaining Python blocks then run in order as one program, in which ``asyncio``, ``corgi`` and a connected client
 ``mq`` exist and ``await`` is allowed at the top level.
 
+The first run is anonymous. Everything after it runs as a user whose roles cover only the names that the page's code
+spells out, and the broker's audit must find nothing else that it would deny.
+
 Two comments in a page control the test:
 
 - ``<!-- not run -->`` on the line before a block skips the block. The first block cannot be skipped.
@@ -24,6 +27,7 @@ from typing import Any
 import pytest
 
 import corgi
+from corgi.auth.security import Security
 from corgi.client.blocking.loop_thread import LoopThread
 from corgi.testing.embedded import Broker
 
@@ -32,6 +36,9 @@ GUIDES = sorted((ROOT / "docs" / "guides").glob("*.md"))
 BLOCK = re.compile(r"^(?P<skip><!-- not run -->\n)?```(?P<language>\w*)\n(?P<code>.*?)^```$", re.MULTILINE | re.DOTALL)
 PRINTS = re.compile(r"<!-- prints: (.*?) -->")
 DEFAULT_CONNECT = re.compile(r"\b(connect|connect_sync)\(\)")
+NAME = re.compile(r'"([A-Za-z][\w.-]*)"')
+FRAMEWORKS = {"celery", "django", "dramatiq", "taskiq"}  # their topics start with their name
+ADMINISTRATION = {"ListNodes", "AlterTopic", "DeleteTopic", "DeleteRecords", "DeleteGroup", "ListDenials"}
 
 
 @pytest.fixture
@@ -39,6 +46,7 @@ async def broker() -> AsyncIterator[Broker]:
     """A broker on its own thread, so that blocking code in a page cannot stall it."""
     thread = LoopThread()
     running = Broker(kafka=True)
+    running._security = Security(native="audit", kafka="off")
     try:
         thread.call(running.start)
         yield running
@@ -47,11 +55,21 @@ async def broker() -> AsyncIterator[Broker]:
         thread.close()
 
 
-def retarget(code: str, broker: Broker) -> str:
-    """Replace the addresses of ``corgi dev`` with those of the test's broker."""
-    code = DEFAULT_CONNECT.sub(rf"\1({broker.servers!r})", code)
-    code = re.sub(r"127\.0\.0\.1:745\d(,127\.0\.0\.1:745\d)*", broker.servers, code)
+def retarget(code: str, broker: Broker, login: str = "") -> str:
+    """Replace the addresses of ``corgi dev`` with those of the test's broker. ``login`` is USER:PASSWORD@ or empty."""
+    code = DEFAULT_CONNECT.sub(rf"\1({f'corgi://{login}{broker.servers}'!r})", code)
+    servers = r"(corgi://)?127\.0\.0\.1:745\d(,127\.0\.0\.1:745\d)*"
+    code = re.sub(servers, lambda found: f"{'corgi://' if login or found[1] else ''}{login}{broker.servers}", code)
     return re.sub(r"(127\.0\.0\.1|localhost):9092", broker.kafka_servers, code)
+
+
+async def add_user(broker: Broker, page: Path, code: str) -> str:
+    """Add a user with roles for the names in the code, except for retry and dead-letter topics. Return its login."""
+    names = sorted({name for name in NAME.findall(code) if not re.search(r"\.(dead|retry)\.", name)})
+    names += [f"{page.stem}*", "workers"] if page.stem in FRAMEWORKS else []
+    async with corgi.connect(broker.servers) as mq:
+        await mq.users.add("reader", password="pw", publish=names, consume=names, groups=names, transactional_ids=names)
+    return "reader:pw@"
 
 
 async def run_file(path: Path) -> str:
@@ -82,15 +100,22 @@ async def test_the_code_of_a_guide_runs(
     assert (first["language"], first["skip"]) == ("python", None), "a guide starts with a complete Python program"
     program = tmp_path / "first_block.py"
     program.write_text(retarget(first["code"], broker), encoding="utf-8")
-    output = await run_file(program) + await run_file(program)
+    output = await run_file(program)
 
-    async with corgi.connect(broker.servers) as mq:
+    python = "".join(block["code"] for block in (first, *others) if block["language"] == "python")
+    login = await add_user(broker, page, python)
+    monkeypatch.setenv("CORGI_CLUSTER", f"corgi://{login}{broker.servers}")
+    program.write_text(retarget(first["code"], broker, login), encoding="utf-8")
+    output += await run_file(program)
+    async with corgi.connect() as mq:
         scope: dict[str, Any] = {"__name__": "guide", "asyncio": asyncio, "corgi": corgi, "mq": mq}
         for block in others:
             if block["language"] == "python" and not block["skip"]:
-                code = "\n" * text.count("\n", 0, block.start("code")) + retarget(block["code"], broker)
+                code = "\n" * text.count("\n", 0, block.start("code")) + retarget(block["code"], broker, login)
                 compiled = compile(code, str(page), "exec", flags=ast.PyCF_ALLOW_TOP_LEVEL_AWAIT, dont_inherit=True)
                 if inspect.isawaitable(result := eval(compiled, scope)):  # noqa: S307 - our own document
                     await result
+        denials = [one for one in await mq.users.denials() if one.user == "reader"]
+    assert {(one.request, one.name) for one in denials if one.request not in ADMINISTRATION} == set()
     output += capsys.readouterr().out
     assert not [expected for expected in PRINTS.findall(text) if expected not in output], output

@@ -1,17 +1,53 @@
 """The small examples, run as a reader would run them, against a broker of their own."""
 
+import contextlib
 import signal
 import subprocess
 import sys
+from collections.abc import Iterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 
+import corgi
+from corgi.client.blocking.loop_thread import LoopThread
 from corgi.client.corgi import DEFAULT_SERVERS
+from corgi.testing.embedded import Broker
 from corgi.testing.plugin import RunningBroker
 
 EXAMPLES = Path(__file__).resolve().parents[2] / "examples"
 PATIENCE_S = 60.0
+
+
+# The least that each example needs. It publishes to and consumes its topics.
+ROLES: dict[str, dict[str, Any]] = {
+    "publish.py": {"topics": ["orders"]},
+    "typed.py": {"topics": ["typed-orders"]},
+    "group.py": {"topics": ["parcels"], "groups": ["couriers"]},
+    "exactly_once.py": {"topics": ["payments", "receipts", "ledger"], "groups": ["receipts", "ledger"]},
+    "transaction.py": {"topics": ["accounts"], "transactional_ids": ["shop"]},
+    "inbox.py": {"topics": ["inbox"], "groups": ["app"]},
+    "reminders.py": {"topics": ["lapsed"]},
+    "sync.py": {"topics": ["letters"]},
+    "database.py": {"topics": ["deliveries"], "groups": ["stock"]},
+}
+
+
+@contextlib.contextmanager
+def minimal_user(example: str) -> Iterator[str]:
+    """Run a broker that requires a login, and yield the URL of a user who has only the example's roles."""
+    roles, thread, broker = dict(ROLES[example]), LoopThread(), Broker(admin_password="secret")
+    topics = roles.pop("topics")
+    with contextlib.closing(thread):
+        thread.call(broker.start)
+        try:
+            with corgi.connect_sync(broker.servers, user="admin", password="secret") as admin:
+                admin.users.add("example", password="pw", publish=topics, consume=topics, **roles)
+                yield f"corgi://example:pw@{broker.servers}"
+                assert admin.users.denials() == []
+        finally:
+            thread.call(broker.stop)
 
 
 def run(name: str, *arguments: str) -> str:
@@ -24,10 +60,10 @@ def run(name: str, *arguments: str) -> str:
     return done.stdout
 
 
-def test_publish_then_subscribe(corgi_embedded: RunningBroker) -> None:
-    told = run("publish.py", corgi_embedded.servers)
-    assert "10000 more, 0 errors" in told
-    lines = run("subscribe.py", corgi_embedded.servers, "10101").splitlines()
+def test_publish_then_subscribe() -> None:
+    with minimal_user("publish.py") as url:
+        assert "10000 more, 0 errors" in run("publish.py", url)
+        lines = run("subscribe.py", url, "10101").splitlines()
     assert len(lines) == 10_101
     mine = [line for line in lines if "customer-2" in line]
     assert [line.split("b'")[-1] for line in mine] == [f"{n} pears'" for n in range(100)]
@@ -72,12 +108,14 @@ def test_publish_then_subscribe(corgi_embedded: RunningBroker) -> None:
         ("sync.py", {"a is stored at offset 0", "read b'a'", "read b'b'", "read b'c'"}),
     ],
 )
-def test_an_example_says_what_it_does(corgi_embedded: RunningBroker, name: str, told: set[str]) -> None:
-    assert told <= set(run(name, corgi_embedded.servers).splitlines())
+def test_an_example_runs_with_minimal_roles(name: str, told: set[str]) -> None:
+    with minimal_user(name) as url:
+        assert told <= set(run(name, url).splitlines())
 
 
-def test_a_database_has_every_delivery_once(corgi_embedded: RunningBroker, tmp_path: Path) -> None:
-    told = run("database.py", f"sqlite:///{tmp_path}/stock.sqlite", corgi_embedded.servers)
+def test_a_database_has_every_delivery_once(tmp_path: Path) -> None:
+    with minimal_user("database.py") as url:
+        told = run("database.py", f"sqlite:///{tmp_path}/stock.sqlite", url)
     pieces = [sum(n % 10 for n in range(fruit, 1_000, 3)) for fruit in range(3)]
     assert told.splitlines() == [f"apple {pieces[0]}", f"fig {pieces[2]}", f"pear {pieces[1]}"]
 
