@@ -16,18 +16,26 @@ import corgi
 from corgi.auth.tokens import RECOVERY_FILE, RECOVERY_PREFIX, digest_of, token_text
 from corgi.base.directory import Edit, TokenRecord
 from corgi.base.errors import CorgiError
-from corgi.base.ids import DELAY, TRANSACTIONS, Offset
+from corgi.base.ids import CHECKPOINTS, DELAY, TRANSACTIONS, Offset
 from corgi.base.trace_records import FailedAttempt
+from corgi.broker.users import events
 from corgi.broker.users.changes import TOKEN_EDITS_MAX
 from corgi.cli.user import _recover
-from corgi.client.topics import ask_for
+from corgi.client.topics import ask_for, route_of
 from corgi.client.users import _change
 from corgi.runtime import listening, net
 from corgi.testing.embedded import Broker
 from corgi.wire import messages as m
 from corgi.wire import queue_messages as q
 from corgi.wire.frame import FRAME, encode_frame
-from corgi.wire.trace_messages import RecordTrace, RecordTraceReply
+from corgi.wire.trace_messages import (
+    FindMessages,
+    ReadEvents,
+    ReadEventsReply,
+    RecordTrace,
+    RecordTraceReply,
+    TraceMessages,
+)
 
 CANARY = "canary"
 Login = Callable[..., Awaitable[Any]]
@@ -100,8 +108,8 @@ async def test_minimal_roles_cover_retries_dead_letters_and_transactions(admin: 
     running = asyncio.ensure_future(
         reader.run(fail, "plain", group="reader", start="earliest", attempts=2, backoff="1ms")
     )
-    async with aclosing(reader.events(kinds=("dead",), start="earliest")) as events:
-        first = asyncio.ensure_future(anext(events))
+    async with aclosing(reader.events(kinds=("dead",), start="earliest")) as dead:
+        first = asyncio.ensure_future(anext(dead))
         await asyncio.wait((running, first), timeout=10, return_when=asyncio.FIRST_COMPLETED)
         first.cancel()
         await asyncio.wait((first,))
@@ -130,9 +138,9 @@ async def test_a_user_without_permission_learns_no_canary(broker: Broker, admin:
     seen: list[object] = [
         await mq.topics.list(), await mq.groups.list(), await mq.timers.list(), await mq.transactions(),
         await mq.trace("own"), await mq.tokens.list(), await mq.whoami(),
-        [one async for one in mq.replay("__checkpoints")],
+        [one async for one in mq.events(start="earliest", follow=False)],
     ]  # fmt: skip
-    for topic in (hidden, DELAY, TRANSACTIONS):
+    for topic in (hidden, CHECKPOINTS, DELAY, TRANSACTIONS):
         error = await refusal(ask_for(mq._shell, m.Fetch(0, 1, 999, ((topic, 0, Offset(0), 999),)), m.FetchReply))
         assert error.code == "permission-denied"
         seen.append(error)
@@ -145,6 +153,45 @@ async def test_a_user_without_permission_learns_no_canary(broker: Broker, admin:
     assert "own" in repr(seen[-1])
     assert CANARY not in repr(seen)
     assert CANARY in repr(await admin.trace("own"))
+
+
+async def test_events_do_not_count_the_commits_of_other_users(
+    admin: corgi.Corgi, login: Login, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    async def fail(topic: str, *offsets: int) -> None:
+        notes = [RecordTrace(f"{topic}{n}", "eve", "", ids[topic], 0, (FailedAttempt(n, 1, "no"),)) for n in offsets]
+        for note in notes:
+            await ask_for(admin._shell, note, RecordTraceReply)
+
+    async def read(**fields: Any) -> ReadEventsReply:
+        return await ask_for(mq._shell, ReadEvents(group, **fields), ReadEventsReply)
+
+    monkeypatch.setattr(events, "STEP_BYTES", 1)
+    monkeypatch.setattr(events, "REQUEST_S", 30.0)
+    ids = {"own": (await admin.topics.create("own", partitions=1)).id}
+    ids["other"] = (await admin.topics.create("other", partitions=1, colocate_with="own")).id
+    mq, [group] = await login("eve", consume="own"), (await route_of(admin._shell, "own")).groups
+    for offset in range(3):
+        await fail("other", *range(10 * offset, 10 * offset + 10))
+        await fail("own", offset)
+    whole = await read()
+    assert (len(whole.records), whole.cursor) == (3, b"")
+    assert (await refusal(mq.topics.offsets("__checkpoints"))).code == "permission-denied"
+
+    end, same = (await read(since_ms=-1, follow=True)).cursor, (await read(since_ms=-1, follow=True)).cursor
+    assert sum(left == right for left, right in zip(end, same, strict=True)) < len(end) / 3
+    waiting = asyncio.ensure_future(read(cursor=end))
+    await fail("other", 50, 51)
+    await fail("own", 3)
+    assert len((await waiting).records) == 1
+    assert len((await read(cursor=end[:-1] + bytes([end[-1] ^ 1]))).records) == 4  # ignored, so from the start
+
+    monkeypatch.setattr(events, "REPLY_BYTES", 1)
+    offsets = []
+    async for place, _ in mq.events(start="earliest", follow=False):
+        offsets.append(place.offset)
+        await fail("own", 100 + place.offset)  # after the end that the first request saw
+    assert offsets == [0, 1, 2, 3]
 
 
 async def test_a_denied_batch_does_not_fail_its_neighbours_and_acks_none_disconnects(
@@ -195,6 +242,16 @@ async def test_losing_a_right_ends_an_idle_worker(admin: corgi.Corgi, login: Log
     await handled.wait()
     await (admin.users.revoke("app", consume="jobs") if how == "revoke" else admin.users.remove("app"))
     assert (await worker).code == ("permission-denied" if how == "revoke" else "authentication-failed")
+
+
+async def test_a_denied_watch_is_logged(login: Login, caplog: pytest.LogCaptureFixture) -> None:
+    async def decide(_: object) -> None: ...
+
+    mq = await login("app", publish="orders")
+    async with mq.answer("shop", decide):
+        while "gets no checks" not in caplog.text:
+            await mq.whoami()
+    assert "the transactional name 'shop'" in caplog.text
 
 
 async def test_a_queue_token_reads_and_settles_only_its_queue(broker: Broker, admin: corgi.Corgi) -> None:
@@ -349,12 +406,23 @@ async def test_limits_last_until_the_login(monkeypatch: pytest.MonkeyPatch, then
         await writer.wait_closed()
 
 
-async def test_without_authentication_everything_stays_open() -> None:
+async def test_without_authentication_only_unpublished_messages_need_a_login() -> None:
     async with corgi.embedded() as mq:
         await mq.topics.create("inbox", partitions=1, queues=True)
-        await mq.users.add("first", password="pw")
+        await mq.users.add("first", password="pw", admin=True)
         await mq.publish("inbox", b"later", key="ann", delay="1h")
-        assert len([one async for one in mq.replay("__delay")]) == 1
+        await mq.prepare("inbox", b"unsettled", key="ann", producer="app")
+        for name, topic in (("__delay", DELAY), ("__transactions", TRANSACTIONS)):
+            for request in (
+                m.Fetch(0, 1, 999, ((topic, 0, Offset(0), 999),)),
+                m.Subscribe(1, topic, 0, Offset(0), 999),
+                FindMessages(topic, 0, 1),
+                TraceMessages(topic, 0, (Offset(0),)),
+            ):
+                assert (await refusal(ask_for(mq._shell, request, m.WireMessage))).code == "permission-denied"
+            async with corgi.connect(mq.servers, user="first", password="pw") as admin:
+                assert [one async for one in admin.replay(name)]
+        assert (await mq.timers.list()).total == 1
         token = await mq.tokens.create(topic="inbox", key="ann")
         async with corgi.connect(mq.servers, token=token.secret) as browser:
             assert (await refusal(browser.publish("inbox", b"", key="ann"))).code == "permission-denied"

@@ -6,6 +6,7 @@ which copies it. A policy never changes; the node builds a new one when the dire
 
 from __future__ import annotations
 
+import hmac
 from functools import lru_cache
 
 from corgi.auth.access import ANYBODY, Access, Kind, Operation, Rule
@@ -52,6 +53,13 @@ class Policy:
         user = self.users.get(name)
         found = None if user is None else user.credential(mechanism)
         return decoy if found is None else found
+
+    def key(self, purpose: bytes) -> bytes:
+        """Return a key that no user knows. All nodes with the same directory and files derive the same one."""
+        secret = self.directory.secret or b"".join(
+            sorted([one.server_key for user in self.users.values() for one in user.credentials.values()])
+        )
+        return hmac.digest(secret, purpose, "sha256")
 
     def kafka_mode(self, listener: str) -> Mode:
         """Return how a Kafka listener enforces the rules."""

@@ -13,7 +13,9 @@ import msgspec
 USERS_MAX = 10_000
 RULES_MAX = 20_000
 TOKENS_MAX = 20_000  # unexpired tokens
-USER_TOKENS_MAX = 15_000  # so that one user cannot keep the others from creating tokens
+USER_TOKENS_MAX = 15_000
+RESERVED_TOKENS = 2_000  # the last part of the table, so that a few users cannot keep the others from logging in
+RESERVED_USER_TOKENS_MAX = 20  # a user with this many tokens gets none from that part
 TOKEN_ID_BYTES = 8
 UNCHANGED = -1
 

@@ -75,6 +75,7 @@ from corgi.broker.trace.find_together import FindTogetherService
 from corgi.broker.trace.service import Traces
 from corgi.broker.transactions import queries as transactions
 from corgi.broker.transactions.requests import TransactionRequests
+from corgi.broker.users.events import OwnEvents
 from corgi.broker.users.service import Users
 from corgi.paxos.messages import PeerMessage
 from corgi.wire.messages import StatusReply
@@ -243,6 +244,7 @@ class Services:
             self.node_requests,
             membership,
             self.movers,
+            OwnEvents(node, self.router, self.barriers, self.delivering.polls, self.users.authority),
             self.users,
         )
 

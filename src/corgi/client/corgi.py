@@ -31,8 +31,9 @@ from corgi.client.queues import Queues
 from corgi.client.schedules import Schedules
 from corgi.client.shell import Shell
 from corgi.client.topics import ask_each_node, ask_for
-from corgi.client.trace.events import EventKind, EventStart, events
+from corgi.client.trace.events import EventKind, events
 from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
+from corgi.client.trace.records import EventStart
 from corgi.client.trace.search import Traces
 from corgi.client.transaction_api import TransactionApi
 from corgi.client.typed import Topic

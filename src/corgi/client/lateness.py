@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import aclosing
 from datetime import UTC, datetime, timedelta
 from time import time
 
@@ -13,6 +14,7 @@ from corgi.client.consume.replay import replay
 from corgi.client.groups import GroupUnit
 from corgi.client.shell import Shell
 from corgi.client.topics import Topics, info_of
+from corgi.client.trace.records import stored_records
 from corgi.state.cursors import inspect_checkpoint
 
 LOOK_BACK_S = 60.0
@@ -71,14 +73,14 @@ async def _before(
         number = int(infos[unit.topic].groups[unit.partition])
         wanted.setdefault(number, set()).add((unit.topic, unit.partition, unit.slice))
     for number, left in wanted.items():
-        async for record in replay(shell, topics, "__checkpoints", since, "latest", [number], committed=False):
-            checkpoint = inspect_checkpoint(record.key or b"", record.value)
-            if checkpoint is None or checkpoint[1] is None or checkpoint[0].group != group:
-                continue
-            place = names.get(checkpoint[0].topic, ""), checkpoint[0].partition, checkpoint[0].slice
-            if place in left:
-                left.discard(place)
-                found[place] = checkpoint[1].offset
-                if not left:
-                    break
+        async with aclosing(stored_records(shell, topics, number, since)) as pieces:
+            while left and (piece := await anext(pieces, None)):
+                for record in piece:
+                    checkpoint = inspect_checkpoint(record.key or b"", record.value)
+                    if checkpoint is None or checkpoint[1] is None or checkpoint[0].group != group:
+                        continue
+                    place = names.get(checkpoint[0].topic, ""), checkpoint[0].partition, checkpoint[0].slice
+                    if place in left:
+                        left.discard(place)
+                        found[place] = checkpoint[1].offset
     return found

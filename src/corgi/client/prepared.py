@@ -28,7 +28,7 @@ from corgi.client.core.routing import TopicRoute
 from corgi.client.messages import Receipt
 from corgi.client.publish.publishing import Key, Value, as_bytes
 from corgi.client.shell import Shell
-from corgi.client.topics import ask_for, route_of
+from corgi.client.topics import ask_for, error_in, route_of
 from corgi.client.trace.context import with_current_trace
 from corgi.wire import transaction_messages as t
 
@@ -221,7 +221,7 @@ class PreparedMessages:
         )
         if link is not None and (link, names) != self._registered:
             self._registered = (link, names)
-            link.request(t.Watch(names), (), _ignore)
+            link.request(t.Watch(names), (), _log_refusal)
             self._shell.wake()
 
     async def _decide(self) -> None:
@@ -241,5 +241,8 @@ class PreparedMessages:
                 logger.exception("could not resolve the prepared message %s", request.id)
 
 
-def _ignore(_: Answer, __: memoryview) -> None:
-    """Discard a reply that has no content."""
+def _log_refusal(answer: Answer, _: memoryview) -> None:
+    """Report a registration that was denied, because nobody awaits it."""
+    error = answer if isinstance(answer, CorgiError) else error_in(answer)
+    if error is not None and error.code == "permission-denied":
+        logger.error("this client gets no checks of prepared messages: %s", error.message)

@@ -220,8 +220,13 @@ def _create_token(directory: Directory, edit: Edit, now_ms: int) -> Directory:
         tokens = {key: one for key, one in tokens.items() if one.expires_ms > now_ms}
     if len(tokens) >= limits.TOKENS_MAX:
         raise CorgiError("directory-full", f"the cluster has {limits.TOKENS_MAX} unexpired tokens, which is the limit")
-    if crowded and sum(one.user == token.user for one in tokens.values()) >= limits.USER_TOKENS_MAX:
+    owned = sum(one.user == token.user for one in tokens.values()) if crowded else 0
+    if owned >= limits.USER_TOKENS_MAX:
         raise CorgiError("directory-full", f"a user may have at most {limits.USER_TOKENS_MAX} unexpired tokens")
+    if owned >= limits.RESERVED_USER_TOKENS_MAX and len(tokens) >= limits.TOKENS_MAX - limits.RESERVED_TOKENS:
+        few = limits.RESERVED_USER_TOKENS_MAX
+        what = f"the cluster has {len(tokens)} unexpired tokens, and keeps the rest for users with fewer than {few}"
+        raise CorgiError("directory-full", what)
     return replace(directory, tokens={**tokens, token.id: token})
 
 

@@ -8,8 +8,9 @@ from typing import Any
 
 from corgi.base import trace_records as r
 from corgi.base.errors import CorgiError
+from corgi.base.ids import CHECKPOINTS
 from corgi.wire.ranges import I64, TIMEOUT_MS_MAX, U32, check_partition, check_range, check_text
-from corgi.wire.trace_messages import FindMessages, FindTogether, RecordTrace, TraceMessages
+from corgi.wire.trace_messages import FindMessages, FindTogether, ReadEvents, RecordTrace, TraceMessages
 
 FOUND_MAX = 1_000  # messages in one search
 TRACED_MAX = 100  # offsets in one TraceMessages
@@ -83,9 +84,15 @@ def _record_trace(message: RecordTrace) -> None:
         check_commit_detail(message.commit)
 
 
+def _read_events(message: ReadEvents) -> None:
+    check_partition(CHECKPOINTS, message.partition)
+    check_range("since_ms", message.since_ms, -1, I64)
+
+
 TRACE_CHECKS: dict[type, Callable[[Any], None]] = {
     FindTogether: _find_together,
     FindMessages: _find_messages,
     TraceMessages: _trace_messages,
     RecordTrace: _record_trace,
+    ReadEvents: _read_events,
 }

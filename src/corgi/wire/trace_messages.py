@@ -9,6 +9,7 @@ from corgi.base.trace_records import CommitDetail, FailedAttempt
 from corgi.wire.messages import WireMessage
 
 HeaderFilter = tuple[str, bytes]  # a header name, and bytes that its value contains
+EventRecord = tuple[int, bytes, bytes | None]  # the timestamp, key and value of a record in `__checkpoints`
 
 
 class FindTogether(WireMessage, frozen=True, array_like=True, gc=False):
@@ -144,3 +145,27 @@ class RecordTraceReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 190
     error: int
     message: str = ""
+
+
+class ReadEvents(WireMessage, frozen=True, array_like=True, gc=False):
+    """Read the records that the user may see in one partition of `__checkpoints`.
+
+    ``cursor`` is that of the previous reply. Without a valid one, reading starts at ``since_ms``, or at the end if that
+    is -1. It then stops at the current end, unless ``follow`` is set.
+    """
+
+    TYPE: ClassVar[int] = 111
+    partition: int
+    since_ms: int = 0
+    cursor: bytes = b""
+    follow: bool = False
+
+
+class ReadEventsReply(WireMessage, frozen=True, array_like=True, gc=False):
+    """``cursor`` is empty once reading is complete."""
+
+    TYPE: ClassVar[int] = 239
+    error: int
+    message: str = ""
+    records: tuple[EventRecord, ...] = ()
+    cursor: bytes = b""

@@ -1,6 +1,9 @@
 """The directory and the guard in a cluster in memory: replication, failover, file users, and the table."""
 
+import contextlib
+import itertools
 import random
+from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
@@ -27,6 +30,7 @@ from corgi.state.snapshot import Capture, Restorer
 from corgi.wire import messages as m
 from corgi.wire import user_messages as u
 from corgi.wire.catalog import REQUESTS
+from corgi.wire.transaction_messages import Watch, WatchReply
 from memory_cluster import Cluster
 
 ADMIN = UserRecord("admin", admin=True)
@@ -214,6 +218,28 @@ def test_a_full_table_of_tokens_refuses_until_some_expire(monkeypatch: pytest.Mo
         changed(full, Change((token(b"3"),)), 2)
     assert len(changed(full, Change((token(b"3", "other"),)), 2).tokens) == 3
     assert len(changed(full, Change((token(b"3"),)), 3_600_000).tokens) == 1
+
+
+def test_greedy_users_leave_tokens_for_the_others(monkeypatch: pytest.MonkeyPatch) -> None:
+    for name, limit in {"TOKENS": 20, "USER_TOKENS": 15, "RESERVED_USER_TOKENS": 1}.items():
+        monkeypatch.setattr(limits, f"{name}_MAX", limit)
+    monkeypatch.setattr(limits, "RESERVED_TOKENS", 3)
+    directory = EMPTY
+    for user, number in itertools.product("abcdef", range(20)):
+        with contextlib.suppress(CorgiError):
+            directory = changed(directory, Change((token(f"{user}{number}".encode(), user),)), 1)
+    assert Counter(one.user for one in directory.tokens.values()) == {"a": 15, "b": 2, "c": 1, "d": 1, "e": 1}
+
+
+def test_losing_a_right_ends_a_watch_on_every_node() -> None:
+    cluster = started()
+    admin, rules = Client(cluster, 1, "admin"), tuple(map(record_of, expand("app", transactional_ids=["shop"])))
+    assert not admin.change(Edit("add-user", "app"), Edit("grant", rules=rules))
+    watchers = [Client(cluster, node, "app") for node in cluster.nodes]
+    assert [type(one.ask(Watch(("shop",)))) for one in watchers] == [WatchReply] * 3
+    assert not admin.change(Edit("revoke", rules=rules))
+    assert all(one.closed for one in watchers)
+    assert BY_NUMBER[Client(cluster, 2, "app").ask(Watch(("shop",))).error].code == "permission-denied"
 
 
 def test_settings_do_not_fail_open() -> None:

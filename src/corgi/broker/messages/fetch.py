@@ -15,6 +15,7 @@ from corgi.base.ports import ClientSession
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import INT64_MAX, REQUEST_PARTITIONS_MAX, TIMEOUT_MS_MAX, check_count, check_range
 from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.permissions import check_readable
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.delivery.limits import POLL_BYTES_MAX
@@ -42,12 +43,13 @@ class Fetches(Service):
         return {Fetch: plain(self.received)}
 
     def received(self, client: ClientSession, correlation: int, message: Fetch) -> None:
-        """Start a poll. Raises CorgiError "invalid-argument" or "overloaded"."""
+        """Start a poll. Raises CorgiError "invalid-argument", "permission-denied" or "overloaded"."""
         check_range("wait_ms", message.wait_ms, 0, TIMEOUT_MS_MAX)
         check_range("bytes_min", message.bytes_min, 0, BYTES_MAX)
         check_range("bytes_max", message.bytes_max, 1, BYTES_MAX)
         check_count("partitions", len(message.partitions), REQUEST_PARTITIONS_MAX)
-        for _, _, offset, wanted in message.partitions:
+        for topic, _, offset, wanted in message.partitions:
+            check_readable(client, topic)
             check_range("offset", offset, 0, INT64_MAX)
             check_range("bytes wanted", wanted, 1, BYTES_MAX)
         parts = [self.part(*entry, committed=message.committed) for entry in message.partitions]

@@ -14,6 +14,7 @@ from corgi.base.ports import ClientSession
 from corgi.broker.service.barriers import Barrier, Barriers
 from corgi.broker.service.bounds import INT64_MAX, UINT32_MAX, check_range
 from corgi.broker.service.host import ServiceHost
+from corgi.broker.service.permissions import check_readable
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.delivery.limits import CREDIT_MAX, SUBSCRIPTIONS_MAX
@@ -63,6 +64,7 @@ class Subscriptions(Service):
         if number in self._starting.get(client, ()):
             raise CorgiError("invalid-argument", f"subscription {number} is in use on this connection")
         try:
+            check_readable(client, message.topic)
             if self._host.stopping:
                 raise CorgiError("not-leader", "the node is stopping")
             group, log = self._router.to_read(message.topic, message.partition)

@@ -17,6 +17,7 @@ from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.barriers import Barriers
 from corgi.broker.service.bounds import timeout_s
 from corgi.broker.service.host import PaxosGroup, ServiceHost, log_in
+from corgi.broker.service.permissions import check_readable
 from corgi.broker.service.producer_names import ProducerNameLog
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
@@ -145,6 +146,7 @@ class Traces(Service):
         done: Callable[[T | CorgiError], None],
     ) -> None:
         """Run the job that ``plan`` chooses, once this replica has applied all earlier writes."""
+        check_readable(client, request.topic)
         number, log = self._router.to_read(request.topic, request.partition)
         group, patience_s = self._host.groups[number], timeout_s(request.timeout_ms)
         deadline = self._host.clock.now() + patience_s

@@ -125,7 +125,7 @@ class Check:
         return name in _SYSTEM_IDS and name not in self.topics.by_name
 
     def reads_events(self) -> bool:
-        """Return whether the caller may read `__checkpoints`, from which it receives only its own records."""
+        """Return whether the caller may send ReadEvents, and so needs the partitions of `__checkpoints`."""
         return self.caller.has_somewhere(Operation.READ, Kind.TOPIC)
 
     def sees(self, topic: TopicId, operation: Operation = Operation.DESCRIBE) -> bool:

@@ -11,11 +11,8 @@ from typing import Any
 from msgspec.structs import replace
 
 from corgi.auth.access import Kind, Operation
-from corgi.base.command import Buffer
-from corgi.base.errors import CorgiError
-from corgi.base.ids import CHECKPOINTS, META, SYSTEM_TOPIC_NAMES, TopicId
-from corgi.broker.users.check import Check, Filtered
-from corgi.state.cursors import read_checkpoint
+from corgi.base.ids import META, SYSTEM_TOPIC_NAMES
+from corgi.broker.users.check import Check
 from corgi.wire import group_messages as g
 from corgi.wire import messages as m
 from corgi.wire import trace_messages as r
@@ -23,38 +20,6 @@ from corgi.wire import transaction_messages as t
 
 _NODES_CHANGED = SYSTEM_TOPIC_NAMES[META]
 _OWN_EVENTS = frozenset({"made"})  # it belongs to the message, although it names the group whose handler published it
-
-
-def own_events(check: Check, lengths: Sequence[int], payload: memoryview) -> list[memoryview]:
-    """Return the batches of `__checkpoints` whose topic the caller may read, and whose group it may describe."""
-    kept, at = [], 0
-    for length in lengths:
-        batch = payload[at : at + length]
-        at += length
-        try:
-            key, _ = read_checkpoint(batch)
-        except CorgiError:
-            continue
-        if check.sees(TopicId(key.topic), Operation.READ) and check.sees_group(key.group):
-            kept.append(batch)
-    return kept
-
-
-def fetched_events(check: Check, request: m.Fetch, reply: m.FetchReply, buffers: Sequence[Buffer]) -> Filtered:
-    """Filter the partitions of `__checkpoints` in the reply to a Fetch."""
-    payload, at = memoryview(b"".join(buffers)), 0
-    partitions, kept = [], []
-    for wanted, (error, end, start, lengths) in zip(request.partitions, reply.partitions, strict=True):
-        part = payload[at : at + sum(lengths)]
-        at += len(part)
-        if wanted[0] == CHECKPOINTS:
-            batches = own_events(check, lengths, part)
-            partitions.append((error, end, start, tuple(map(len, batches))))
-            kept += batches
-        else:
-            partitions.append((error, end, start, lengths))
-            kept.append(part)
-    return replace(reply, partitions=tuple(partitions)), kept
 
 
 def _names(check: Check, names: Sequence[str]) -> tuple[str, ...]:

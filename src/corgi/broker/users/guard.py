@@ -9,17 +9,14 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
 
-from msgspec.structs import replace
-
 from corgi.base.command import Buffer
 from corgi.base.errors import CorgiError
-from corgi.base.ids import CHECKPOINTS, Offset
 from corgi.base.ports import ClientSession, Message
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.users import queue_tokens
 from corgi.broker.users.authority import REQUEST_BYTES, Authority, Caller
 from corgi.broker.users.check import Check, Filtered
-from corgi.broker.users.filters import FILTERS, own_events
+from corgi.broker.users.filters import FILTERS
 from corgi.broker.users.login import NativeLogin
 from corgi.broker.users.table import AUDITED, BEFORE_LOGIN, TABLE, Row
 from corgi.wire import messages as m
@@ -27,7 +24,6 @@ from corgi.wire.queue_messages import SettleMessages
 from corgi.wire.user_messages import Login, LoginReply, Throttled
 
 STRANGER_REQUESTS_MAX = 20  # before a required login
-EVENT_STREAMS_MAX = 10_000  # subscriptions to `__checkpoints` in the life of a connection
 _NOTHING = memoryview(b"")
 
 Dispatch = Callable[[ClientSession, int, Message, memoryview], None]
@@ -64,7 +60,7 @@ class Guard:
     """A ``ClientSession`` that enforces its caller's permissions. ``stranger`` is set until a required login."""
 
     __slots__ = (
-        "_audit", "_check", "_cleared", "_dispatch", "_event_streams", "_host", "_login", "_port", "_requests",
+        "_audit", "_check", "_cleared", "_dispatch", "_host", "_login", "_port", "_requests",
         "_restore", "caller", "closed", "stranger",
     )  # fmt: skip
 
@@ -81,8 +77,6 @@ class Guard:
         self._requests = 0
         self._restore: dict[int, Callable[[Any, Sequence[Buffer]], Filtered]] = {}  # by correlation id
         self._cleared: Message | None = None  # a request that has been checked, and is dispatched again
-        # The filtered subscriptions. A number is never removed: the guard cannot tell which use of it has ended.
-        self._event_streams: set[int] = set()
 
     # -- requests ------------------------------------------------------------------------------------------------------
 
@@ -108,7 +102,7 @@ class Guard:
         self, row: Row, correlation: int, message: Message, payload: memoryview
     ) -> tuple[Message, memoryview] | None:
         caller, check = self.caller, self._check
-        kind = check.request = type(message)
+        check.request = type(message)
         try:
             if caller.queue is not None:
                 message = queue_tokens.narrow(check, caller.queue, message)
@@ -125,8 +119,10 @@ class Guard:
                 self.reply(correlation, None)
                 return None
             return narrowed.message, payload if narrowed.payload is None else narrowed.payload
-        if kind is m.Subscribe or kind is SettleMessages:
-            return (message, payload) if self._may_proceed(correlation, message) else None
+        if caller.queue is not None and isinstance(message, SettleMessages):
+            own = queue_tokens.OwnMessages(caller.queue, message, lambda one: self._settle(correlation, one))
+            self._dispatch(own, correlation, own.lookup, _NOTHING)
+            return None
         return message, payload
 
     def _before_login(self, login: NativeLogin, correlation: int, message: Message) -> bool:
@@ -164,19 +160,6 @@ class Guard:
 
         self._restore[correlation] = audited
 
-    def _may_proceed(self, correlation: int, message: Message) -> bool:
-        """Prepare the two requests whose check does not end with their row."""
-        if isinstance(message, m.Subscribe) and message.topic == CHECKPOINTS and not self.caller.unfiltered:
-            if len(self._event_streams) >= EVENT_STREAMS_MAX:
-                self.fail(CorgiError("overloaded", "this connection has followed events too often; connect again"))
-                return False
-            self._event_streams.add(message.subscription)
-        elif isinstance(message, SettleMessages) and self.caller.queue is not None:
-            own = queue_tokens.OwnMessages(self.caller.queue, message, lambda one: self._settle(correlation, one))
-            self._dispatch(own, correlation, own.lookup, _NOTHING)
-            return False
-        return True
-
     def _settle(self, correlation: int, message: Message) -> None:
         if not isinstance(message, SettleMessages):
             self.reply(correlation, message)
@@ -202,23 +185,12 @@ class Guard:
 
     def push(self, message: Any, payload: Sequence[Buffer]) -> None:
         caller = self.caller
-        if self._event_streams and type(message) is m.Deliver and message.subscription in self._event_streams:
-            message, payload = self._own_events(message, payload)
-        elif not caller.unfiltered and (keep := FILTERS.get(type(message))) is not None:
+        if not caller.unfiltered and (keep := FILTERS.get(type(message))) is not None:
             message = keep(self._check, message)
         if message is not None:
             if payload and caller.bytes_per_s:
                 caller.charge(sum(map(len, payload)))
             self._port.push(message, payload)
-
-    def _own_events(self, push: m.Deliver, payload: Sequence[Buffer]) -> Filtered:
-        """Filter pushed batches of `__checkpoints`, and return the credit of the others to the subscription."""
-        kept = own_events(self._check, push.lengths, memoryview(b"".join(payload)))
-        lengths = tuple(map(len, kept))
-        if dropped := sum(push.lengths) - sum(lengths):
-            credit = m.Credit(((push.subscription, dropped),))
-            self._host.later(lambda: self._dispatch_cleared(0, credit))
-        return (replace(push, lengths=lengths, start=Offset(0)) if kept else None), kept
 
     def buffered(self) -> int:
         return self._port.buffered()

@@ -16,7 +16,6 @@ from corgi.auth.access import CLUSTER_NAME, Kind, Operation
 from corgi.base.command import Buffer
 from corgi.base.errors import BY_CODE, CorgiError
 from corgi.base.ids import CHECKPOINTS, Offset, TopicId
-from corgi.broker.users import filters
 from corgi.broker.users.check import Check, Filtered, Narrowed
 from corgi.wire import backup_messages as b
 from corgi.wire import delay_messages as d
@@ -111,29 +110,16 @@ def _without_batches(message: m.Produce | Spool, payload: memoryview, refused: d
     return Narrowed(replace(message, batches=tuple(kept)) if kept else None, memoryview(b"".join(pieces)), restore)
 
 
-def _readable(check: Check, operation: Operation, topic: TopicId) -> None:
-    if topic != CHECKPOINTS or not check.reads_events():
-        check.topic_id(operation, topic)
-
-
-def _fetch(check: Check, message: m.Fetch, _: memoryview) -> Narrowed | None:
-    for entry in message.partitions:
-        _readable(check, READ, entry[0])
-    if check.caller.unfiltered or all(entry[0] != CHECKPOINTS for entry in message.partitions):
-        return None
-    return Narrowed(message, None, lambda reply, payload: filters.fetched_events(check, message, reply, payload))
-
-
 def _subscribe(check: Check, message: m.Subscribe, _: memoryview) -> None:
-    """The guard filters the pushes of a subscription to `__checkpoints`."""
-    _readable(check, READ, message.topic)
+    check.topic_id(READ, message.topic)
     if message.group:
         check.group(READ, message.group)
 
 
-def _list_offsets(check: Check, message: m.ListOffsets, _: memoryview) -> None:
-    for entry in message.partitions:
-        _readable(check, DESCRIBE, entry[0])
+def _read_events(check: Check, _message: r.ReadEvents, _: memoryview) -> None:
+    """The handler filters the records."""
+    if not check.reads_events():
+        check.topic_id(READ, CHECKPOINTS)
 
 
 def _list_pending(check: Check, message: d.ListTimers | ListSchedules, _: memoryview) -> Narrowed | None:
@@ -276,10 +262,10 @@ TABLE: dict[type, Row] = {
     PublishOnce: on_topic(WRITE),
     ChangeSchedule: on_topic(WRITE),
     ListSchedules: _list_pending,
-    m.Fetch: _fetch,
+    m.Fetch: lambda check, message, _: check.topic_ids(READ, message.partitions),
     m.Subscribe: _subscribe,
     LookUpKey: on_topic(READ),
-    m.ListOffsets: _list_offsets,
+    m.ListOffsets: lambda check, message, _: check.topic_ids(DESCRIBE, message.partitions),
     # Topics
     m.Metadata: _metadata,
     m.CreateTopic: _create_topic,
@@ -318,6 +304,7 @@ TABLE: dict[type, Row] = {
     r.FindMessages: on_topic(READ),
     r.TraceMessages: on_topic(READ),
     r.RecordTrace: consumes,
+    r.ReadEvents: _read_events,
     # The cluster
     m.Status: on_cluster(DESCRIBE),
     DescribeTls: on_cluster(DESCRIBE),

@@ -50,8 +50,9 @@ from corgi.client.publish.job_options import Expiry
 from corgi.client.publish.publishing import DelayedPublishOptions, Item, Key, PublishOptions, Value
 from corgi.client.publish.receipts import Outcomes, PendingReceipt
 from corgi.client.timers import Timer as AsyncTimer
-from corgi.client.trace.events import EventKind, EventStart
+from corgi.client.trace.events import EventKind
 from corgi.client.trace.model import MessageTrace, TraceEvent, TracePlace
+from corgi.client.trace.records import EventStart
 from corgi.client.typed import Topic as AsyncTopic
 from corgi.client.users import Identity
 from corgi.wire.messages import StatusReply

@@ -11,19 +11,16 @@ from typing import Literal, cast, get_args
 from corgi.base import settled_by
 from corgi.base.errors import CorgiError
 from corgi.base.trace_records import DEAD, FailedAttempt
-from corgi.client.arguments import start_at, topic_name
-from corgi.client.consume.replay import replay_pieces
-from corgi.client.consume.subscription import Subscription
+from corgi.client.arguments import topic_name
 from corgi.client.messages import Message
 from corgi.client.shell import Shell
 from corgi.client.topics import Topics, info_of, route_of
 from corgi.client.trace.model import Kind, TraceEvent, TracePlace
+from corgi.client.trace.records import RECORDS, EventStart, follow_records, stored_records
 from corgi.state.settled import Settlement
 from corgi.state.trace_notes import DetailedCheckpoint, HistoryRecord, TraceNote, read_history
 
 EventKind = Literal["given", "failed", "done", "dead", "reopened", "purged"]
-EventStart = Literal["earliest", "latest"] | datetime
-_RECORDS = "__checkpoints"
 _NOTES_REMEMBERED = 10_000  # to recognise a note that was stored twice
 
 
@@ -67,8 +64,8 @@ async def _pieces(
             async for record in stored:
                 yield [record]
         return
-    async with Subscription[bytes](shell, _RECORDS, start_at(start), None, 0, None, committed=False) as coming:
-        async for piece in coming.batches():
+    async with aclosing(follow_records(shell, start)) as coming:
+        async for piece in coming:
             yield piece
 
 
@@ -77,8 +74,8 @@ async def _by_time(shell: Shell, topics: Topics, start: EventStart) -> AsyncGene
     async with AsyncExitStack() as opened:
         heads: list[tuple[int, int, int, list[Message[bytes]]]] = []  # time, partition, index in the piece, piece
         parts = []
-        for partition in range((await route_of(shell, _RECORDS)).partitions):
-            pieces = replay_pieces(shell, topics, _RECORDS, start, "latest", [partition], committed=False)
+        for partition in range((await route_of(shell, RECORDS)).partitions):
+            pieces = stored_records(shell, topics, partition, start)
             parts.append(await opened.enter_async_context(aclosing(pieces)))
             if piece := await anext(pieces, None):
                 heads.append((piece[0].timestamp, partition, 0, piece))
