@@ -4,6 +4,7 @@ import json
 import os
 import subprocess
 import sys
+from dataclasses import replace
 from pathlib import Path
 
 import msgspec
@@ -15,7 +16,7 @@ from corgi.sim import campaign as module
 from corgi.sim.campaign import Campaign, SeedOutcome, Task
 from corgi.sim.mutants import MUTANTS
 from corgi.sim.report import explain
-from corgi.sim.run import Options, run_seed
+from corgi.sim.run import Options, Result, run_seed
 from corgi.sim.world import World
 
 TASK = Task(Options())
@@ -127,14 +128,23 @@ def test_a_world_that_goes_round_in_a_circle_is_halted() -> None:
     assert world.now == 0.0
 
 
-def test_a_failure_tells_the_broken_rule_what_was_said_about_the_slot_and_how_to_repeat_it() -> None:
+@pytest.fixture(scope="module")
+def failed() -> Result:
+    """A run that fails because its quorums are too small."""
     mutant = MUTANTS["quorum-minus-one"]
     with mutant.in_force():
-        result = run_seed(3, Options(nodes=3))
-        report = explain(result, "quorum-minus-one")
+        runs = (run_seed(seed, replace(mutant.options, nodes=3)) for seed in range(1, mutant.seeds + 1))
+        return next(run for run in runs if [one.name for one in run.violations[:1]] == ["chosen-without-quorum"])
+
+
+def test_a_failure_tells_the_broken_rule_what_was_said_about_the_slot_and_how_to_repeat_it(failed: Result) -> None:
+    with MUTANTS["quorum-minus-one"].in_force():
+        report = explain(failed, "quorum-minus-one")
     lines = report.splitlines()
-    assert lines[0].startswith("seed 3: chosen-without-quorum at ")
-    assert lines[-1] == "repeat: corgi sim --seed 3 --nodes 3 --mutant quorum-minus-one --trace"
+    assert lines[0].startswith(f"seed {failed.seed}: chosen-without-quorum at ")
+    assert (
+        lines[-1] == f"repeat: corgi sim --seed {failed.seed}{failed.options.flags()} --mutant quorum-minus-one --trace"
+    )
     titles = [line for line in lines if line.startswith("-- ")]
     assert titles[0] == "-- faults and restarts"
     assert titles[1].startswith("-- messages about group ")
@@ -142,15 +152,16 @@ def test_a_failure_tells_the_broken_rule_what_was_said_about_the_slot_and_how_to
     assert len(lines) < 200
     said = lines[lines.index(titles[1]) + 1 : lines.index(titles[2])]
     assert said
-    assert all(f"group={result.focus.group}, " in line for line in said)
+    assert all(f"group={failed.focus.group}, " in line for line in said)
 
 
-def test_the_command_repeats_a_failure_and_traces_it(capsys: pytest.CaptureFixture[str]) -> None:
-    assert main(["sim", "--seed", "3", "--nodes", "3", "--mutant", "quorum-minus-one", "--trace"]) == 1
+def test_the_command_repeats_a_failure_and_traces_it(failed: Result, capsys: pytest.CaptureFixture[str]) -> None:
+    flags = ["--seed", str(failed.seed), *failed.options.flags().split(), "--mutant", "quorum-minus-one", "--trace"]
+    assert main(["sim", *flags]) == 1
     words = capsys.readouterr()
-    assert "seed 3: chosen-without-quorum at " in words.out
+    assert f"seed {failed.seed}: chosen-without-quorum at " in words.out
     assert "enabled " in words.out.splitlines()[0], "the whole transcript comes first"
-    assert words.err.endswith("failed: 3\n")
+    assert words.err.endswith(f"failed: {failed.seed}\n")
 
 
 @pytest.mark.parametrize(

@@ -2,31 +2,28 @@
 
 import pytest
 from breadth import CAMPAIGN
+from tools.mutant_seeds import caught_by, recorded
 
-from corgi.sim.mutants import MUTANTS, Mutant
+from corgi.sim.mutants import MUTANTS
 from corgi.sim.mutants.jobs import JOB_MUTANTS
-from corgi.sim.run import Result, run_seed
+from corgi.sim.run import run_seed
 
 pytestmark = pytest.mark.timeout(900)
 
 
-# Seeds that noticed what few do; when a change of the code has moved that, all others follow.
-NOTICED = {
-    "two-changes-open": 2,
-    "skip-noops": 2,
-    "no-command-deduplication": 9,
-    "half-a-promise": 19,
-    "adopt-wrong-value": 4,
-    "lower-vote-instead": 8,
-    "no-owner-fence": 12,
-    "hand-out-too-early": 12,
-    "commit-what-is-incomplete": 8,
-    "timer-early": 2,
-    "trace-index-loses-records": 4,
-}
 # What takes longer than a few seconds to notice is left to campaigns, with all that is noticed rarely.
 SLOW = {
-    *NOTICED,
+    "two-changes-open",
+    "skip-noops",
+    "no-command-deduplication",
+    "half-a-promise",
+    "adopt-wrong-value",
+    "lower-vote-instead",
+    "no-owner-fence",
+    "hand-out-too-early",
+    "commit-what-is-incomplete",
+    "timer-early",
+    "trace-index-loses-records",
     "checkpoint-before-processing",
     "commit-in-any-ballot",
     "commit-on-one-participant",
@@ -65,20 +62,10 @@ SLOW = {
 }
 
 
-def caught_by(mutant: Mutant, first: int = 1) -> Result | None:
-    """The first run that notices the mutant."""
-    with mutant.in_force():
-        for seed in dict.fromkeys((first, *range(1, mutant.seeds + 1))):
-            result = run_seed(seed, mutant.options)
-            if not result.ok:
-                return result
-    return None
-
-
 @pytest.mark.parametrize("name", [name for name in MUTANTS if CAMPAIGN or name not in SLOW])
 def test_a_mutant_is_caught(name: str) -> None:
     mutant = MUTANTS[name]
-    result = caught_by(mutant, NOTICED.get(name, 1))
+    result = caught_by(mutant, recorded().get(name, 1))
     assert result is not None, f"{mutant.rule}: nobody noticed in {mutant.seeds} seeds"
     assert result.violations[0].name in mutant.names, result.violations
 
