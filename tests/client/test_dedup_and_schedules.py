@@ -3,11 +3,17 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
+from unittest import mock
 
+import msgspec
 import pytest
 
 import corgi
+from corgi.client.core.client import Client
+from corgi.client.topics import ask, ask_for
 from corgi.state import dedup, schedules
+from corgi.wire.delay_messages import CancelTimerReply
 
 
 @pytest.fixture
@@ -64,13 +70,61 @@ async def test_a_timer_id_is_unique_while_pending_and_can_be_used_again(mq, name
         assert (await mq.get(name, "k", after=offset - 1, wait="1m")).value == b"new"
 
 
+async def requests_of(mq, call):
+    """Await a call, and return the requests that it sent."""
+    with mock.patch.object(Client, "ask", autospec=True, side_effect=Client.ask) as spy, suppress(corgi.CorgiError):
+        await call
+    return [one.args[1] for one in spy.call_args_list if one.args[0] is mq._shell.core]
+
+
+@pytest.mark.parametrize("pending", [True, False])
+async def test_a_late_copy_of_a_cancellation_spares_the_next_timer_with_that_name(mq, name, pending):
+    await mq.topics.create(name)
+    if pending:
+        await mq.publish(name, b"old", delay="1h", timer_id="a")
+    sent = await requests_of(mq, mq.timers.cancel("a", topic=name))
+    assert not (await mq.publish(name, b"new", delay="1h", timer_id="a")).duplicate
+    replies = [(await ask(mq._shell, request))[0] for request in sent]
+    assert (await mq.timers.list(name)).total == 1
+    assert not replies[-1].error
+
+
+async def test_a_repeated_cancellation_reports_that_a_named_timer_has_fired(mq, name):
+    await mq.topics.create(name, queues=True)
+    await mq.publish(name, b"old", key="k", delay="1h", timer_id="a")
+    *_, cancellation = await requests_of(mq, mq.timers.cancel("a", topic=name))
+    await mq.publish(name, b"new", key="k", delay="1ms", timer_id="a")
+    await mq.get(name, "k", wait="1m")
+    too_late = msgspec.structs.replace(cancellation, offset=cancellation.offset + 2)
+    assert await code_of(ask_for(mq._shell, too_late, CancelTimerReply)) == "timer-over"
+
+
+async def test_a_late_copy_of_a_purge_spares_later_messages_and_timers(mq, name):
+    await mq.topics.create(name, queues=True, keyless=True)
+
+    async def publish():
+        await mq.publish(name, b"")
+        await mq.publish(name, b"", delay="1h", timer_id="a")
+
+    await publish()
+    sent = await requests_of(mq, mq.queues.purge_all(name, group="app", delayed=True))
+    await publish()
+    for request in sent:
+        await ask(mq._shell, request)
+    stats = await mq.queues.stats(name, group="app")
+    assert (stats.ready, stats.delayed) == (1, 1)
+
+
 async def test_a_full_table_refuses_only_new_ids(mq, name, monkeypatch):
     await mq.topics.create(name)
     await mq.publish(name, b"", dedup_id="a")
+    timer = await mq.publish(name, b"", delay="1h", timer_id="a")
     monkeypatch.setattr(dedup, "IDS_MAX", 1)
     assert await code_of(mq.publish(name, b"", dedup_id="b")) == "too-many-dedup-ids"
     assert (await mq.publish(name, b"", dedup_id="a")).duplicate
     assert (await mq.publish(name, b"")).offset == 1
+    await timer.cancel()
+    assert (await mq.timers.list(name)).total == 0
 
 
 @pytest.mark.parametrize(

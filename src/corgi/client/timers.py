@@ -152,8 +152,11 @@ class Timers:
             raise CorgiError("unknown-partition", f"{topic} has partitions 0 to {route.partitions - 1}")
         message = CancelTimer(name, route.topic, partition)
         group = int(route.groups[partition])
-        repeated_ok = "timer-over" if is_named(name) else ""  # the cluster does not remember how a named timer ended
-        await ask_for(self._shell, message, CancelTimerReply, group=group, ok_if_repeated=repeated_ok)
+        if is_named(name):
+            find = msgspec.structs.replace(message, find=True)
+            found = await ask_for(self._shell, find, CancelTimerReply, group=group)
+            message = msgspec.structs.replace(message, offset=found.offset)
+        await ask_for(self._shell, message, CancelTimerReply, group=group)
 
     async def _cancel_named(self, topic: str, name: bytes) -> None:
         """Try each Paxos group of the topic, because the message's key may have chosen any partition."""

@@ -9,7 +9,7 @@ therefore does not start the timer again, and learns whether a cancellation came
 
 An id that the application has named (``base.origin_headers``) is not remembered, so it can be used again at once. A
 deduplication claim protects its request against retries instead, and the TIMERS_AT guard protects its successor
-against a late release.
+against a late release or cancellation.
 
 A client may send many timers for one key at once, and retries can reorder them. Each record can therefore name its
 predecessor. It is refused unless the predecessor was stored first and is not due later.

@@ -33,6 +33,7 @@ def _publish(message: d.PublishLater) -> None:
 
 def _cancel(message: d.CancelTimer) -> None:
     _id(message.id)
+    check_range("offset", message.offset, -1, 2**63 - 1)
     check_partition(message.topic, message.partition)
     check_range("timeout_ms", message.timeout_ms, 1, TIMEOUT_MS_MAX)
 

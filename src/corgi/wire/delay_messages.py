@@ -38,19 +38,26 @@ class PublishLaterReply(WireMessage, frozen=True, array_like=True, gc=False):
 
 
 class CancelTimer(WireMessage, frozen=True, array_like=True, gc=False):
-    """Cancel a timer. Fails with "timer-over" if it has fired, or was cancelled more than a minute ago."""
+    """Cancel a timer. Fails with "timer-over" if it has fired, or was cancelled more than a minute ago.
+
+    A name can be used again, so a named timer takes two requests. One with ``find`` changes nothing and returns the
+    timer's offset. The second has that ``offset``, so that a late copy of it cannot cancel a successor.
+    """
 
     TYPE: ClassVar[int] = 40
     id: bytes
     topic: TopicId
     partition: int
     timeout_ms: int = 10_000
+    find: bool = False
+    offset: int = -1
 
 
 class CancelTimerReply(WireMessage, frozen=True, array_like=True, gc=False):
     TYPE: ClassVar[int] = 168
     error: int
     message: str = ""
+    offset: int = -1
 
 
 class ListTimers(WireMessage, frozen=True, array_like=True, gc=False):

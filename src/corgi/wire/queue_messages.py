@@ -237,7 +237,8 @@ class PurgeQueues(WireMessage, frozen=True, array_like=True, gc=False):
 
     Attributes:
         timers: Cancel the topic's timers in the partition's Paxos group instead.
-        before: -1, or the value from the previous reply, so that later messages or timers stay.
+        before: The value from the previous reply; later messages or timers stay. A request with -1 only returns that
+            value, so a late copy of any request purges nothing that was published after the call.
         by: The client's name, for traces.
     """
 

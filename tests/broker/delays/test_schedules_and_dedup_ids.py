@@ -14,7 +14,7 @@ from corgi.base.records import encode_batch
 from corgi.state.fingerprint import fingerprint
 from corgi.wire.dedup_messages import PublishOnce
 from corgi.wire.messages import CreateTopic, Produce
-from corgi.wire.queue_messages import ControlQueues, PurgeQueues
+from corgi.wire.queue_messages import ControlQueues
 from corgi.wire.schedule_messages import ChangeSchedule, ListSchedules
 from memory_snapshots import node_with_snapshots
 
@@ -61,7 +61,7 @@ def test_a_purge_cancels_named_timers_and_keeps_schedules_and_dedup_ids() -> Non
     world.ask(hourly(), BATCH)
     world.ask(once(timer_name=b"remind", delay_ms=HOUR_MS), BATCH)
     world.ask(once(dedup_id=b"a", window_ms=HOUR_MS), BATCH)
-    assert [world.ask(PurgeQueues(TOPIC, 0, "app", timers=timers)).count for timers in (True, False)] == [1, 1]
+    assert [world.purge(timers=timers).count for timers in (True, False)] == [1, 1]
     assert len(world.ask(ListSchedules()).schedules) == 1
     assert world.ask(once(dedup_id=b"a", window_ms=HOUR_MS), BATCH).duplicate
     assert not world.ask(once(timer_name=b"remind", delay_ms=1), BATCH).duplicate

@@ -8,7 +8,7 @@ from corgi.base.ids import GroupId, Offset, TopicId
 from corgi.base.records import encode_batch, read_batch
 from corgi.state.settled import Settled, SettledKey
 from corgi.wire.messages import CreateTopic, Produce
-from corgi.wire.queue_messages import SettleMessages, Taken, Work
+from corgi.wire.queue_messages import PurgeQueues, SettleMessages, Taken, Work
 from memory_cluster import Cluster
 
 TOPIC = TopicId(16)
@@ -80,6 +80,11 @@ class World(Cluster):
 
     def done(self, *offsets: int) -> None:
         self.ask(SettleMessages(TOPIC, 0, "app", tuple(map(Offset, offsets))))
+
+    def purge(self, *, timers: bool = False) -> Any:
+        """Send the first two requests of a purge, and return the second reply."""
+        before = self.ask(PurgeQueues(TOPIC, 0, "app", timers)).before
+        return self.ask(PurgeQueues(TOPIC, 0, "app", timers, before))
 
     def settled(self) -> Settled:
         return self.nodes[self.leader()].groups[GROUP].machine.settled.find(SettledKey("app", TOPIC, 0)) or Settled()

@@ -300,7 +300,7 @@ def test_counts_and_purge_work_before_any_worker_and_spare_messages_in_flight(mo
     world = Jobs()
     world.put(4)
     assert world.counts() == (4, 0, 0, 0)
-    assert world.ask(PurgeQueues(TOPIC, 0, "app")).count == 4
+    assert world.purge().count == 4
     world.put(3, b"a")
     world.put(5)
     batch = encode_batch([(None, b"v", (), 0)])
@@ -311,10 +311,10 @@ def test_counts_and_purge_work_before_any_worker_and_spare_messages_in_flight(mo
     world.retry(4, 3_600_000)
     assert (world.new(), world.counts()) == ([8], (5, 2, 1, 3))
 
-    first = world.ask(PurgeQueues(TOPIC, 0, "app", timers=True))
+    first = world.purge(timers=True)
     second = world.ask(PurgeQueues(TOPIC, 0, "app", timers=True, before=first.before))
     assert (first.count, first.more, second.count, second.more) == (2, True, 1, False)
-    assert world.ask(PurgeQueues(TOPIC, 0, "app")).count == 6
+    assert world.purge().count == 6
     assert (world.left(), world.counts()) == ([7, 8], (0, 2, 0, 0))
     world.put(1, b"a")
     world.done(7, 8)

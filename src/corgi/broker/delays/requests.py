@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
+from hashlib import blake2b
 from heapq import merge
 from itertools import islice
 from typing import cast
@@ -12,9 +13,9 @@ import msgspec
 
 from corgi.base import levels
 from corgi.base.batch import ATTRIBUTE_CODEC, BatchHeader, check_batch
-from corgi.base.command import CommandKind, encode_append
+from corgi.base.command import CommandKind, encode_append, encode_data
 from corgi.base.errors import BY_CODE, BY_NUMBER, OK, UNSETTLED, CorgiError
-from corgi.base.ids import DELAY, GroupId, TopicId
+from corgi.base.ids import DELAY, GroupId, Offset, TopicId
 from corgi.base.levels import Level
 from corgi.base.limits import CLOCK_SKEW_MS_MAX
 from corgi.base.origin_headers import is_named, named_timer_id
@@ -27,11 +28,16 @@ from corgi.broker.service.queries import Queries, QueryResults
 from corgi.broker.service.router import PartitionRouter
 from corgi.broker.service.service import Handler, Service, plain
 from corgi.broker.service.validation import check_writable
+from corgi.state.commands import guard_timers_at
+from corgi.state.data_records import data_record
+from corgi.state.dedup import ID_BYTES, TOKEN_BYTES, Claim
 from corgi.state.outcomes import Outcome
 from corgi.state.timers import encode_ended, encode_timer
 from corgi.wire import delay_messages as d
 
 _OVER = BY_CODE["timer-over"].number
+_DUPLICATE = BY_CODE["duplicate"].number
+_CLAIMS_FULL = BY_CODE["too-many-dedup-ids"].number
 
 
 class _AppendCallback:
@@ -101,8 +107,9 @@ class DelayRequests(Service):
     def cancel(self, client: ClientSession, correlation: int, message: d.CancelTimer) -> None:
         """Cancel a timer. Raises CorgiError if the request is refused before anything is proposed."""
         place = self._router.to_write(message.topic, message.partition)
-        if is_named(message.id) and not message.id.startswith(named_timer_id(message.topic, b"")):
-            raise CorgiError("timer-over", "the timer belongs to another topic")
+        if is_named(message.id):
+            self._cancel_named(client, correlation, message, place.group)
+            return
 
         def applied(error: int, _detail: str) -> None:
             if error == UNSETTLED:
@@ -126,10 +133,46 @@ class DelayRequests(Service):
             else:
                 write()
 
-        if is_restricted(client) and not is_named(message.id):  # only ``message.topic`` has been authorized
+        if is_restricted(client):  # only ``message.topic`` has been authorized
             self._queries.ask_one(TIMER, place.group, message.id, timeout_s(message.timeout_ms), check_topic)
         else:
             write()
+
+    def _cancel_named(self, client: ClientSession, correlation: int, message: d.CancelTimer, group: GroupId) -> None:
+        """Cancel the timer at one offset only. A claim remembers that for a minute, for repeated requests."""
+        if not message.id.startswith(named_timer_id(message.topic, b"")):
+            raise CorgiError("timer-over", "the timer belongs to another topic")
+        self._host.require_level(self._host.groups[group].level, levels.DATA_RECORDS, "named timers")
+        wait_s = timeout_s(message.timeout_ms)
+
+        def answer(error: int, offset: int = -1) -> None:
+            reply(client, correlation, d.CancelTimerReply(error, meaning(error), offset))
+
+        def found(error: int, timer: TimerStatus | None) -> None:
+            if error or timer is None or timer.offset is None:
+                answer(error or _OVER)
+            elif message.find:
+                answer(OK, timer.offset)
+            else:
+                write(timer.offset, claim=True)
+
+        def write(offset: int, *, claim: bool) -> None:
+            def applied(outcome: Outcome) -> None:
+                if outcome.error == _CLAIMS_FULL and claim:
+                    write(offset, claim=False)
+                else:
+                    answer({_DUPLICATE: OK, UNSETTLED: _OVER}.get(outcome.error, outcome.error))
+
+            ended = encode_ended([message.id], self._host.wall_ms(), cancelled=True)
+            claim_id = blake2b(b"cancel/%d/%b" % (offset, message.id), digest_size=ID_BYTES).digest()
+            records = [data_record(Claim(claim_id, bytes(TOKEN_BYTES), 0))] if claim else []
+            body = encode_data([(DELAY, int(group), ended)], [guard_timers_at([(message.id, Offset(offset))])], records)
+            self._host.submit(group, CommandKind.DATA, body, applied, timeout_s=wait_s)
+
+        if message.find or message.offset < 0:
+            self._queries.ask_one(TIMER, group, message.id, wait_s, found)
+        else:
+            write(message.offset, claim=True)
 
     def _write(self, group: GroupId, batch: bytes, then: Callable[[int, str], None], timeout_ms: int) -> None:
         """Append a batch to `__delay`. Small batches share a command."""
@@ -194,18 +237,22 @@ def _order(one: d.TimerInfo) -> tuple[bytes, int]:
 
 
 class TimerStatus(msgspec.Struct, frozen=True, array_like=True, gc=False):
-    """The status of one timer. ``due_ms`` and ``topic`` are None if it has ended. Older nodes omit ``topic``."""
+    """The status of one timer. All but ``cancelled`` are None if it has ended. Older nodes omit the last two."""
 
     due_ms: int | None
     cancelled: bool
     topic: TopicId | None = None
+    offset: Offset | None = None
 
 
 def _timer(group: PaxosGroup, id_: bytes) -> Iterator[TimerStatus]:
     timers = group.machine.timers
     pending = timers.by_id.get(id_)
     cancelled = bool(timers.history.cancelled(id_))
-    yield TimerStatus(None, cancelled) if pending is None else TimerStatus(pending.due_ms, cancelled, pending.topic)
+    if pending is None:
+        yield TimerStatus(None, cancelled)
+    else:
+        yield TimerStatus(pending.due_ms, cancelled, pending.topic, pending.offset)
 
 
 TIMER = QueryKind(14, bytes, TimerStatus, _timer)

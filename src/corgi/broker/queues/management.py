@@ -12,9 +12,10 @@ from functools import partial
 import msgspec
 
 from corgi.base import levels, settled_by
-from corgi.base.command import CommandKind, encode_append
+from corgi.base.command import CommandKind, encode_data
 from corgi.base.errors import BY_NUMBER, NOT_LEADER, OK, UNSETTLED
 from corgi.base.ids import DELAY, Offset
+from corgi.base.origin_headers import is_named
 from corgi.base.ports import ClientSession, Message
 from corgi.base.queue_controls import check_change
 from corgi.broker.queues.led_partitions import Answer, LedPartitions
@@ -23,6 +24,7 @@ from corgi.broker.queues.sessions import index_of
 from corgi.broker.queues.settlements import SUBMIT_S
 from corgi.broker.service.host import ServiceHost
 from corgi.broker.service.service import Handler, Service, plain
+from corgi.state.commands import guard_timers_at
 from corgi.state.outcomes import Outcome
 from corgi.state.settled import Settlement
 from corgi.state.timers import encode_ended
@@ -49,8 +51,13 @@ class Management(Service):
         }
 
     def count(self, client: ClientSession, correlation: int, message: q.CountQueues) -> None:
+        answer = _answer(client, correlation, q.CountQueuesReply)
+
         def go(part: Partition) -> None:
             index_of(part)
+            self._after_barrier(part, partial(count, part), answer)
+
+        def count(part: Partition) -> None:
             log, settled, work = part.log, self._led.settled(part, message.group), part.works.get(message.group)
             in_flight = [] if work is None else work.dispatch.in_flight(log.end)
             running = [offset for offset in in_flight if offset >= log.start and not settled.has(offset)]
@@ -64,7 +71,18 @@ class Management(Service):
             counts = waiting - retrying, len(running), retrying, delayed
             _reply(client, correlation, q.CountQueuesReply(OK, "", *counts, controls))
 
-        self._led.with_partition(message.topic, message.partition, go, _answer(client, correlation, q.CountQueuesReply))
+        self._led.with_partition(message.topic, message.partition, go, answer)
+
+    def _after_barrier(self, part: Partition, then: Callable[[], None], answer: Answer) -> None:
+        """Call ``then`` once every earlier write is applied here, even if this node has lost its leadership."""
+
+        def passed(outcome: Outcome) -> None:
+            if outcome.error or part.ended:
+                answer(outcome.error or NOT_LEADER, outcome.detail)
+            else:
+                self._led.with_partition(part.log.topic, part.log.partition, lambda _: then(), answer)
+
+        self._host.submit(part.group, CommandKind.BARRIER, b"", passed, timeout_s=SUBMIT_S)
 
     def control(self, client: ClientSession, correlation: int, message: q.ControlQueues) -> None:
         """Reply once the change is in force."""
@@ -94,12 +112,17 @@ class Management(Service):
 
         def go(part: Partition) -> None:
             index_of(part)
-            if message.timers:
+            if message.before < 0:
+                self._after_barrier(part, lambda: done(0, self._end_of(part, timers=message.timers), True), answer)
+            elif message.timers:
                 self._host.steps.run(_TimerPurge(self._host, part, message.before, done, answer).find())
             else:
                 self._purge_messages(self._led.consumers_of(part, message.group), message, done, answer)
 
         self._led.with_partition(message.topic, message.partition, go, answer)
+
+    def _end_of(self, part: Partition, *, timers: bool) -> Offset:
+        return (self._host.groups[part.group].machine.partitions[DELAY, int(part.group)] if timers else part.log).end
 
     def _purge_messages(self, work: GroupConsumers, message: q.PurgeQueues, done: _Purged, answer: Answer) -> None:
         """Settle the messages that wait. Those in flight stay, so that their handlers may still retry them."""
@@ -107,7 +130,7 @@ class Management(Service):
         if work.absent:
             answer(UNSETTLED, "the workers of the previous leader have not reported their messages yet")
             return
-        before = log.end if message.before < 0 else min(message.before, log.end)
+        before = min(message.before, log.end)
         first, ranges = dispatch.settled.next_open(log.start), []
         for offset in (*dispatch.in_flight(before), before):
             if first < offset:
@@ -140,17 +163,16 @@ _Purged = Callable[[int, int, bool], None]  # the fields of a PurgeQueuesReply: 
 
 
 class _TimerPurge:
-    """Cancels a topic's timers in one Paxos group. ``before`` is an offset in `__delay`, or -1 for its end."""
+    """Cancels a topic's timers in one Paxos group. ``before`` is an offset in `__delay`."""
 
     def __init__(self, host: ServiceHost, part: Partition, before: int, done: _Purged, answer: Answer) -> None:
         self._host = host
         self._part = part
         self._done = done
         self._answer = answer
-        machine = host.groups[part.group].machine
-        self._before = machine.partitions[DELAY, int(part.group)].end if before < 0 else before
-        self._frozen = machine.timers.by_id.freeze()
-        self._ids: list[bytes] = []
+        self._before = before
+        self._frozen = host.groups[part.group].machine.timers.by_id.freeze()
+        self._timers: list[tuple[bytes, Offset]] = []
         self._more = False
         self._cancelled = 0
 
@@ -160,8 +182,8 @@ class _TimerPurge:
             if key is not None:
                 id_, timer = self._frozen.decode(key)
                 if timer.offset < self._before:
-                    self._ids.append(id_)
-            if len(self._ids) >= CANCELLED_MAX:
+                    self._timers.append((id_, timer.offset))
+            if len(self._timers) >= CANCELLED_MAX:
                 self._more = True
                 break
             if key is None or not seen % TIMERS_PER_STEP:
@@ -173,14 +195,17 @@ class _TimerPurge:
         if self._part.ended or not group.held:
             self._answer(NOT_LEADER, "another node leads the partition")
             return
-        pending, ids = group.machine.timers.by_id, list[bytes]()
-        while self._ids and not ids:
-            ids = [id_ for id_ in self._ids[:CANCELLED_TOGETHER] if id_ in pending]
-            del self._ids[:CANCELLED_TOGETHER]
-        if not ids:
+        pending, timers = group.machine.timers.by_id, list[tuple[bytes, Offset]]()
+        while self._timers and not timers:
+            timers = [timer for timer in self._timers[:CANCELLED_TOGETHER] if timer[0] in pending]
+            del self._timers[:CANCELLED_TOGETHER]
+        if not timers:
             self._done(self._cancelled, self._before, self._more)
             return
-        body = encode_append(DELAY, int(self._part.group), encode_ended(ids, self._host.wall_ms(), cancelled=True))
+        ids, named = [id_ for id_, _ in timers], [timer for timer in timers if is_named(timer[0])]
+        ended = encode_ended(ids, self._host.wall_ms(), cancelled=True)
+        guards = [guard_timers_at(named)] if named else []  # a name may have been used again
+        body = encode_data([(DELAY, int(self._part.group), ended)], guards)
         self._host.submit(self._part.group, CommandKind.DATA, body, partial(self._applied, ids), timeout_s=SUBMIT_S)
 
     def _applied(self, ids: list[bytes], outcome: Outcome) -> None:

@@ -24,7 +24,7 @@ from corgi.sim.clients.machines import Machine, Program
 from corgi.sim.clients.queue_context import REFUSED, RETRY_S, QueueContext
 from corgi.sim.clients.queue_workers import ENDS
 from corgi.wire.messages import WireMessage
-from corgi.wire.queue_messages import PurgeQueues, WorkReply
+from corgi.wire.queue_messages import WorkReply
 
 TOPIC, GROUP = "jobs", "job-workers"
 TENANT, PAUSED = b"tenant", b"paused"
@@ -44,14 +44,13 @@ class JobTopic:
         self._topic = topic
         self._world = topic.world
         self._spawn = spawn
-        self._published = self._purges = self._attachments = self._starts = self._tenant_starts = 0
+        self._published = self._attachments = self._starts = self._tenant_starts = 0
         self._forbidden: dict[bytes, str] = {}  # jobs that must not start, and the check that they would fail
         self._waiting: set[bytes] = set()
         self._running: list[bytes | None] = []  # their keys
         self._resumed_at: dict[bytes | None, float] = {}
 
     async def run(self, machine: Machine) -> None:
-        machine.asked = self._count_request
         queues, publish = Queues(machine.shell), partial(self._publish, Publisher(machine.shell))
         await _repeat(lambda: Topics(machine.shell).create(TOPIC, exist_ok=True, queues=True, priorities=3))
         self._forbidden |= dict.fromkeys(await publish(2), "job-purged")
@@ -64,6 +63,7 @@ class JobTopic:
         self._forbidden |= dict.fromkeys(await publish(2, expires=_LONG_AGO), "job-expired")
         for count, key, priority in ((8, None, 0), (6, TENANT, 0), (1, PAUSED, 1), (2, None, 2)):
             self._waiting.update(await publish(count, key=key, priority=priority))
+        await self._check_counts(queues)
         worker = self._spawn("job worker", self._work)
         for key in (None, PAUSED):
             for _ in range(POLLS_MAX):
@@ -78,11 +78,15 @@ class JobTopic:
                 await _repeat(partial(queues.resume, TOPIC, group=GROUP, key=key))
             await asyncio.sleep(JOB_S / 2)
         worker.ask_to_stop()
-        if self._waiting and self._purges == 1:  # a delayed copy of a repeated purge may take later jobs
+        if self._waiting:
             self._topic.context.violate("job-lost", f"settled without having run: {sorted(self._waiting)}")
 
-    def _count_request(self, message: WireMessage) -> None:
-        self._purges += isinstance(message, PurgeQueues)
+    async def _check_counts(self, queues: Queues) -> None:
+        """No worker has started, so every stored job is ready unless it was purged."""
+        stats = await _repeat(lambda: queues.stats(TOPIC, group=GROUP))
+        at_most = self._published - list(self._forbidden.values()).count("job-purged")
+        if not len(self._waiting) <= stats.ready <= at_most or stats.running or stats.retrying:
+            self._topic.context.violate("job-counts", f"{len(self._waiting)} to {at_most} jobs wait, but {stats}")
 
     def _count_answer(self, _message: WireMessage, answer: Answer) -> None:
         self._attachments += isinstance(answer, WorkReply) and not answer.error

@@ -19,6 +19,7 @@ from corgi.sim.mutants.mutant import PLAIN, Mutant
 
 Patch = tuple[object, str, Callable[..., Any]]
 OPTIONS = replace(PLAIN, queues=True, queue_features=(JOBS,), background=False, short=True, nodes=3, faults=("kill",))
+_ALSO = {"job-purged": ("job-counts",)}  # checks that may report a mutant before its own does
 
 
 def skip_unordered_messages() -> Patch:
@@ -43,6 +44,15 @@ def purge_nothing() -> Patch:
     return Management, "_purge_messages", lambda _self, _work, _message, done, _answer: done(0, 0, False)
 
 
+def count_settled_messages() -> Patch:
+    count = Management.count
+
+    def wrong(self: Management, client: Any, correlation: int, message: Any) -> None:
+        count(self, client, correlation, msgspec.structs.replace(message, group="a group that has settled nothing"))
+
+    return Management, "count", wrong
+
+
 def overriding(**values: Any) -> Callable[[], Patch]:
     """Return a change that makes dispatchers enforce these values instead of the stored ones."""
 
@@ -60,12 +70,13 @@ def overriding(**values: Any) -> Callable[[], Patch]:
 
 
 JOB_MUTANTS: dict[str, Mutant] = {
-    f"{check}-{suffix}": Mutant(rule, (change,), (check,), rate=0.3, options=OPTIONS)
+    f"{check}-{suffix}": Mutant(rule, (change,), (check, *_ALSO.get(check, ())), rate=0.3, options=OPTIONS)
     for check, suffix, rule, change in (
         ("job-lost", "unordered", "an unordered queue delivers every message", skip_unordered_messages),
         ("job-priority", "ignored", "the highest priority goes first", ignore_priorities),
         ("job-expired", "delivered", "an expired message is not delivered", ignore_expiry),
         ("job-purged", "delivered", "a purge settles the waiting messages", purge_nothing),
+        ("job-counts", "wrong", "the counts omit settled messages", count_settled_messages),
         ("job-paused", "group", "a paused group receives nothing", overriding(paused=False)),
         ("job-paused", "key", "a paused key delivers nothing", overriding(paused_keys=())),
         ("job-rate", "ignored", "a group stays within its rate", overriding(rate="")),
