@@ -4,13 +4,13 @@ import java.util.List;
 import java.util.Map;
 import org.apache.kafka.clients.consumer.KafkaShareConsumer;
 
-/** Takes so many messages as the only member of a share group, checks their order by key, and tells the rate. */
+/** Consumes messages as the only member of a share group, checks their order by key, and prints the rate. */
 class ShareRate {
     public static void main(String[] words) {
         int wanted = Integer.parseInt(words[2]);
         String text = "org.apache.kafka.common.serialization.StringDeserializer";
         Map<String, Object> settings = Map.of(
-                "bootstrap.servers", words[0], "group.id", "rate", "key.deserializer", text, "value.deserializer", text);
+                "bootstrap.servers", words[0], "group.id", words[1], "key.deserializer", text, "value.deserializer", text);
         Map<String, Integer> last = new HashMap<>();
         try (var consumer = new KafkaShareConsumer<String, String>(settings)) {
             consumer.subscribe(List.of(words[1]));
