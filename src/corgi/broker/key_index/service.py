@@ -34,6 +34,7 @@ UNUSED_S = 3_600.0  # the index of a compacted partition is deleted this long af
 CHECKS_AT_ONCE = 200
 MEMTABLES_POSTINGS_MAX = 1 << 20  # of all partitions together: 16 MiB
 SEARCH_STEP = 4_096
+UNUSED_LAG = 16  # an index that nothing reads catches up after this many messages, or at its next check
 _RUN_NAME = re.compile(rf"(\d+)-(\d+)-(\d+){re.escape(SUFFIX)}")
 
 
@@ -43,7 +44,7 @@ class KeyIndexes(Service):
     Attributes:
         when_dropped: Receive each index that must not be used any more.
         when_ticked: Receive the time, every TICK_S while there is an index.
-        when_appended: Receive each indexed partition that has changed.
+        when_appended: Receive each partition that has changed and is read by key.
     """
 
     def __init__(self, host: ServiceHost, delivering: DeliveryService) -> None:
@@ -51,7 +52,7 @@ class KeyIndexes(Service):
         self.when_dropped: list[Callable[[KeyIndex], None]] = []
         self.when_ticked: list[Callable[[float], None]] = []
         self.when_appended: list[Callable[[PartitionLog], None]] = []
-        self._looked_up_at: dict[PartitionLog, float] = {}  # for partitions without queues
+        self._looked_up_at: dict[PartitionLog, float] = {}
         self._host = host
         self._seed = int.from_bytes(host.options.incarnation[:8], "little")
         self._environment = Environment(
@@ -105,12 +106,15 @@ class KeyIndexes(Service):
         """Return the index of a queue partition, or None while it is paused after a failure."""
         if log in self._paused or not log.open:
             return None
-        return (self.indexers.get(log) or self._start(group, log, ())).index
+        indexer = self.indexers.get(log) or self._start(group, log, ())
+        if indexer.index.tail.end < log.end:
+            indexer.wake()
+        return indexer.index
 
     def for_lookup(self, group: GroupId, log: PartitionLog) -> KeyIndex | None:
         """Like ``of``, for any partition. One without queues is indexed from now on, until it is no longer read."""
         index = self.of(group, log)
-        if index is not None and not has_queues(log.config):
+        if index is not None:
             self._looked_up_at[log] = self._host.clock.now()
         return index
 
@@ -132,7 +136,8 @@ class KeyIndexes(Service):
     def _drop(self, indexer: Indexer, deleted: Sequence[Run]) -> None:
         index = indexer.index
         del self.indexers[index.log]
-        self._looked_up_at.pop(index.log, None)
+        if not (index.log.open and has_queues(index.log.config)):
+            self._looked_up_at.pop(index.log, None)
         indexer.close()
         index.replace(list(deleted))
         for dropped in self.when_dropped:
@@ -160,12 +165,17 @@ class KeyIndexes(Service):
         if indexer is not None and (not log.open or indexer.diverged):
             self._drop(indexer, indexer.index.runs)
             indexer = None
-        if indexer is not None:
+        if indexer is None:
+            if has_queues(log.config):
+                self.of(group, log)
+        elif log in self._looked_up_at:
             indexer.wake()
             for appended in self.when_appended:
                 appended(log)
-        elif has_queues(log.config):
-            self.of(group, log)
+        elif log.end - indexer.index.tail.end >= UNUSED_LAG:
+            indexer.wake()
+        elif indexer.index.grown is not None:
+            self._host.later(indexer.wake)  # so that the publisher's reply does not wait for indexing and dispatch
 
     # -- searching ----------------------------------------------------------------------------------------------------
 
