@@ -337,3 +337,34 @@ def test_a_new_leader_keeps_the_controls_and_the_messages_in_flight() -> None:
     assert world.new() == [3]
     world.done(1, 2, 3)
     assert world.drain(5) == [4, 5, 6]
+
+
+def test_acknowledged_messages_are_replaced_before_the_write_but_their_queues_wait_for_it() -> None:
+    world = World()
+    world.publish(b"a", b"b", b"c", b"d", b"e", b"a")
+    world.work(2)
+    assert world.client.taken == [0, 1]
+    world.filter = lambda _sender, _to, message: type(message).__name__ != "Accept"
+    for _ in range(2):  # a repeated request frees no further credit
+        assert world.request(SettleMessages(TOPIC, 0, "app", (0,))) is None
+    assert world.client.taken == [0, 1, 2]
+    world.filter = lambda *_: True
+    assert world.left() == [1, 2, 3, 4, 5]
+    assert world.client.taken == [0, 1, 2]
+
+
+def test_followers_index_single_messages_in_groups() -> None:
+    world = World()
+    world.work(1)
+
+    def lags() -> list[float]:
+        return sorted([node.services.key_indexes.gauges()["key_index_lag"] for node in world.nodes.values()])
+
+    seen = []
+    for _ in range(4):
+        world.publish(b"a")
+        seen.append(lags())
+    assert max(seen)[-1] > 1
+    assert [leader for leader, _, _ in seen] == [0] * 4
+    world.run(1.5)
+    assert lags() == [0, 0, 0]

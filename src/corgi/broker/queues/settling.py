@@ -134,7 +134,11 @@ class Settling(Service):
             why=message.reasons,
         )
 
+        worker = _acknowledging(part, client, message)
+
         def applied(outcome: Outcome) -> None:
+            if worker is not None:
+                worker.acknowledging = frozenset()
             work = part.works.get(message.group)
             if work is not None and not part.ended and outcome.error in (OK, CHECKPOINT_MOVED):
                 if message.holder:
@@ -155,6 +159,8 @@ class Settling(Service):
             raise CorgiError(
                 "record-too-large", f"the results have {len(body)} bytes; the limit is {COMMAND_BYTES_MAX}"
             )
+        if worker is not None:
+            worker.refill(message.done)
         self._host.submit(part.group, CommandKind.DATA, body, applied, timeout_s=timeout_s(message.timeout_ms))
 
     def _retries(
@@ -210,6 +216,15 @@ class Settling(Service):
             elif unsure := dispatch.failed(offset, now_ms + delay_ms, client):
                 cast("Worker", unsure).request_reattach()
         work.wake_consumers()
+
+
+def _acknowledging(part: Partition, client: ClientSession, message: SettleMessages) -> Worker | None:
+    """Return the worker that acknowledges its own messages with this request, if that is all the request does."""
+    work = part.works.get(message.group)
+    if work is None or not message.done or message.again or message.results or message.holder:
+        return None
+    taker = work.dispatch.taker_of(message.done[0])
+    return taker if isinstance(taker, Worker) and taker.client is client else None
 
 
 def _valid_entries(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import NamedTuple
 
 from corgi.base.errors import BY_CODE, NOT_LEADER
@@ -20,6 +21,7 @@ from corgi.wire.queue_messages import Taken, WorkEnded
 TAKEN_MAX = 500  # messages that a worker takes at once
 FIRST = 64  # a reader's initial credit; it grows by one for each message that the reader settles
 OUT_BYTES_MAX = 4 * MIB  # in flight at one worker, approximately; one message may be larger
+REFILLED_CREDIT_MAX = 256  # a worker with more credit has enough work for the duration of a write
 MESSAGE_COST = 1_024  # dispatching a message takes about as long as sending this many bytes
 OUTDATED = BY_CODE["unsupported-version"].number
 OUTDATED_TEXT = "messages without a key and key_concurrency need corgi 0.3 or later; upgrade this worker's SDK"
@@ -43,14 +45,15 @@ class Worker:
     Attributes:
         queue: The only queue that it reads, or None if it takes from all queues.
         out: Its messages in flight.
+        acknowledging: Those whose acknowledgement is being written. They do not count against its credit.
         begun: The orphaned messages that it has reported starting.
         ready: Its session is in the log, and this node was confirmed as the leader.
         named_at: When it became ready or was last named in a heartbeat.
     """
 
     __slots__ = (
-        "_given", "_size", "_taken", "_waiting", "at", "attachment", "begun", "client", "ended", "name", "named_at",
-        "out", "queue", "queued", "ready",
+        "_given", "_size", "_taken", "_waiting", "acknowledging", "at", "attachment", "begun", "client", "ended",
+        "name", "named_at", "out", "queue", "queued", "ready",
     )  # fmt: skip
 
     def __init__(self, at: GroupConsumers, name: str, queue: int | None, attachment: Attachment) -> None:
@@ -60,6 +63,7 @@ class Worker:
         self.attachment = attachment
         self.client = attachment.client
         self.out: dict[Offset, Queue] = {}
+        self.acknowledging: frozenset[Offset] = frozenset()
         self.begun: frozenset[Offset] = frozenset()
         self.ready = False
         self.named_at = 0.0
@@ -88,6 +92,15 @@ class Worker:
     def begins(self, offset: Offset) -> None:
         """Record that it is about to handle an orphaned message."""
         self.begun = frozenset([offset, *[one for one in self.begun if one in self.out]])
+
+    def refill(self, acknowledged: Sequence[Offset]) -> None:
+        """Replace these messages now, so that the worker has work while their acknowledgement is written.
+
+        They stay in flight until then, and with them their queues.
+        """
+        if self.queue is None and self.attachment.credit <= REFILLED_CREDIT_MAX and not self.ended:
+            self.acknowledging = frozenset(self.out.keys() & acknowledged)
+            self.at.part.wake(self)
 
     def end(self, error: int, text: str) -> None:
         """Deliver nothing more, and notify the client."""
@@ -139,6 +152,8 @@ class Worker:
         credit = min(self.attachment.credit, max(int(OUT_BYTES_MAX / self._size), 1))
         if self.queue is not None:
             credit = min(credit, FIRST + self._given - len(self.out))
+        elif self.acknowledging:
+            credit += min(len(self.out.keys() & self.acknowledging), credit)
         return credit - len(self.out)
 
     def _take(self) -> None:
