@@ -17,7 +17,7 @@ from tls_world import HOST, PATIENCE_S, first_error, make_authority, tls_cluster
 import corgi
 from corgi.base.limits import KIB, MIB
 from corgi.client.health import check_health
-from corgi.runtime import net, tls
+from corgi.runtime import listening, net, tls
 from corgi.runtime.platform import raise_file_limit
 from corgi.server.address import parse_address
 from corgi.server.metrics import MetricsServer
@@ -117,6 +117,28 @@ async def test_failed_and_silent_handshakes_leave_nothing_behind(
         assert driver.listener is not None
         await until(lambda: not (driver.tls.pending or driver.kafka.connections() or driver.listener.connections))
         assert (driver.tls.handshakes, driver.tls.failures) == (0, len(inputs))
+
+
+async def test_a_handshake_does_not_time_out_while_it_waits_for_the_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    for module, name in ((tls, "CHECK_S"), (listening, "SWEEP_S")):
+        monkeypatch.setattr(module, name, 0.01)
+    async with tls_cluster(tmp_path, 1) as cluster, contextlib.AsyncExitStack() as stack:
+        driver, address = cluster.drivers[1], parse_address(cluster.configs[1].listen)
+        with monkeypatch.context() as backlog:
+            backlog.setattr(driver.tls._queue, "_schedule", lambda: None)
+            opening = asyncio.ensure_future(asyncio.open_connection(*address, ssl=cluster.context(None)))
+            await until(lambda: any(one.queued for one in driver.tls._pending.values()))
+            backlog.setattr(tls, "HANDSHAKE_S", 0.0)
+            backlog.setattr(net, "HELLO_S", 0.0)
+            reader, silent = await asyncio.open_connection(*address)
+            stack.callback(silent.transport.abort)
+            with contextlib.suppress(ConnectionError):
+                await reader.read()  # a deadline has been enforced
+        driver.tls._queue._schedule()
+        stack.callback((await opening)[1].transport.abort)
+        await until(lambda: driver.tls.handshakes == 1)
 
 
 @pytest.mark.parametrize("port", ["listen", "kafka_listen"])

@@ -24,6 +24,8 @@ from corgi.server.local import LocalCluster, LocalOptions
 from corgi.server.machine_files import Site
 from corgi.server.provisioning import certify_cluster
 from corgi.tls.contexts import dialling_context
+from corgi.wire.frame import encode_frame
+from corgi.wire.messages import Hello
 
 BURST_S = 90.0
 POLL_S = 0.1
@@ -82,7 +84,7 @@ async def handshake_burst(cluster: TlsCluster, count: int) -> dict[str, Any]:
     """Start ``count`` handshakes at once at the first node. Return {"count", "answered", "seconds", "leader_changes"}.
 
     The connections and their first messages are prepared beforehand, so that this process does not pace the burst. A
-    node that is short of CPU leaves some unanswered, because it limits how long a handshake may wait.
+    connection counts as answered once the node has replied to its encrypted Hello.
     """
     platform.raise_file_limit()
     context, node = dialling_context(cluster.ca, "", ""), cluster.nodes[0]
@@ -96,7 +98,9 @@ async def handshake_burst(cluster: TlsCluster, count: int) -> dict[str, Any]:
         began = time.perf_counter()
         for handshake, (_reader, writer) in zip(handshakes, streams, strict=True):
             writer.write(handshake.output())
-        answered = sum([await one.finish(*stream) for one, stream in zip(handshakes, streams, strict=True)])
+        for handshake, stream in zip(handshakes, streams, strict=True):
+            await handshake.finish(*stream)
+        answered = sum([await one.is_answered(reader) for one, (reader, _) in zip(handshakes, streams, strict=True)])
         seconds = round(time.perf_counter() - began, 2)
         changes = len(await _terms(mq) - before)
         return {"count": count, "answered": answered, "seconds": seconds, "leader_changes": changes}
@@ -113,15 +117,24 @@ class _Handshake:
     def output(self) -> bytes:
         return self._outgoing.read()
 
-    async def finish(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> bool:
-        """Complete the handshake. Return False if the node closes the connection first."""
+    async def finish(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        """Complete the handshake and send a Hello, unless the node closes the connection first."""
         with contextlib.suppress(ConnectionError):
             while data := await reader.read(65536):
                 self._incoming.write(data)
-                done = self._step()
+                if self._step():
+                    self._session.write(encode_frame(1, Hello(1, 1), 1, 0))
+                    writer.write(self.output())
+                    return
                 writer.write(self.output())
-                if done:
-                    return True
+
+    async def is_answered(self, reader: asyncio.StreamReader) -> bool:
+        """Wait for the reply to the Hello. Return False if the connection ends first."""
+        with contextlib.suppress(ConnectionError):
+            while data := await reader.read(65536):
+                self._incoming.write(data)
+                with contextlib.suppress(ssl.SSLWantReadError):
+                    return bool(self._session.read())
         return False
 
     def _step(self) -> bool:

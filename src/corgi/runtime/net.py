@@ -356,5 +356,7 @@ class Listener(Listening):
         owner = connection.owner
         if isinstance(owner, ClientPort):
             owner.watch(now)
+        elif isinstance(owner, Unidentified) and self.tls.is_handshaking(connection):
+            owner.since = now  # TLS has its own deadline
         elif isinstance(owner, Unidentified) and now - owner.since > HELLO_S:
             connection.abort()

@@ -22,12 +22,35 @@ from corgi.tls.layer import TlsLayer
 from corgi.tls.options import TlsOptions
 
 CHECK_S = 1.0
-HANDSHAKE_S = 10.0  # from the accepted connection to the end of its handshake
+HANDSHAKE_S = 10.0  # for a client to start its handshake, and again to end it after the node's first step
+BACKLOG_S = 60.0  # limit for the whole handshake, including the time that its steps wait for the node
 WARNINGS_PER_CHECK = 5  # rate limit on logging failed handshakes
 WARN_OF_EXPIRY_S = 86_400.0  # interval between warnings in the log
 PEER_HOSTS_MAX = 4096
 
 logger = logging.getLogger("corgi.tls")
+
+
+class _Handshake:
+    """The pending handshake of an accepted connection. Time that it spends in the queue is not the client's fault."""
+
+    __slots__ = ("accepted_at", "answered_at", "layer", "queued")
+
+    def __init__(self, layer: TlsLayer) -> None:
+        self.layer = layer
+        self.accepted_at = asyncio.get_running_loop().time()
+        self.answered_at: float | None = None
+        self.queued = False
+
+    def advance_handshake(self) -> None:
+        self.queued = False
+        if self.answered_at is None:
+            self.answered_at = asyncio.get_running_loop().time()
+        self.layer.advance_handshake()
+
+    def is_overdue(self, now: float) -> bool:
+        late = not self.queued and now - (self.answered_at or self.accepted_at) > HANDSHAKE_S
+        return late or now - self.accepted_at > BACKLOG_S
 
 
 class NodeTls:
@@ -47,7 +70,7 @@ class NodeTls:
         self._files = None if options.mode == "off" else Reloading(paths, partial(options.load, name))
         self._queue = HandshakeQueue()
         self._peer_hosts: set[str] = set()
-        self._accepted_at: dict[TlsLayer, float] = {}  # the connections whose handshake has not ended
+        self._pending: dict[asyncio.BufferedProtocol, _Handshake] = {}  # by the connection
         self._timer: asyncio.TimerHandle | None = None
         self._warned = 0
         self._warn_of_expiry_at = 0.0
@@ -65,7 +88,11 @@ class NodeTls:
     @property
     def pending(self) -> int:
         """The number of accepted connections whose handshake has not ended."""
-        return len(self._accepted_at)
+        return len(self._pending)
+
+    def is_handshaking(self, connection: asyncio.BufferedProtocol) -> bool:
+        """Return whether an accepted connection has started its handshake, and not ended it."""
+        return connection in self._pending and self._pending[connection].layer.started
 
     def start(self) -> None:
         """Begin the periodic checks."""
@@ -92,11 +119,17 @@ class NodeTls:
         def on_failed(error: CorgiError) -> None:
             self._count_failure(layer, error.message)
 
-        layer = TlsLayer(
-            inner, self._files.value.accepting, secured=on_secured, failed=on_failed, schedule=self._schedule,
-            resolved=self._resolved,
-        )  # fmt: skip
-        self._accepted_at[layer] = asyncio.get_running_loop().time()
+        def schedule(_: TlsLayer) -> None:
+            handshake = self._pending[inner]
+            handshake.queued = True
+            self._queue.add(handshake, urgent=layer.host in self._peer_hosts)
+
+        def resolved(_: TlsLayer) -> None:
+            self._pending.pop(inner, None)
+
+        context = self._files.value.accepting
+        layer = TlsLayer(inner, context, secured=on_secured, failed=on_failed, schedule=schedule, resolved=resolved)
+        self._pending[inner] = _Handshake(layer)
         return layer
 
     def dial(
@@ -116,30 +149,25 @@ class NodeTls:
             self._peer_hosts.clear()
         self._peer_hosts.add(host)
 
-    def _schedule(self, layer: TlsLayer) -> None:
-        self._queue.add(layer, urgent=layer.host in self._peer_hosts)
-
-    def _resolved(self, layer: TlsLayer) -> None:
-        self._accepted_at.pop(layer, None)
-
     def _count_failure(self, layer: TlsLayer, why: str) -> None:
         self.failures += 1
         self._warned += 1
         if self._warned <= WARNINGS_PER_CHECK:
             logger.warning("connection from %s refused: %s [tls-failed]", layer.host, why)
 
-    def _expire(self, layer: TlsLayer) -> None:
-        now = asyncio.get_running_loop().time()
-        if now - self._accepted_at.get(layer, now) > HANDSHAKE_S and (self.required or layer.started):
-            self._count_failure(layer, f"the TLS handshake did not end within {HANDSHAKE_S:.0f} s")
-            layer.abort()
+    def _expire(self, connection: asyncio.BufferedProtocol) -> None:
+        handshake, now = self._pending.get(connection), asyncio.get_running_loop().time()
+        if handshake is not None and handshake.is_overdue(now) and (self.required or handshake.layer.started):
+            why = f"the TLS handshake did not end within {now - handshake.accepted_at:.0f} s"
+            self._count_failure(handshake.layer, why)
+            handshake.layer.abort()
 
     def _check(self) -> None:
         assert self._files is not None
         loop = asyncio.get_running_loop()
         self._timer = loop.call_later(CHECK_S, self._check)
         self._warned = 0
-        sweep(list(self._accepted_at), self._expire)
+        sweep(list(self._pending), self._expire)
         if self._files.refresh():
             if self.rejected:
                 logger.error("%s; the previous certificates stay in use", self.rejected)
