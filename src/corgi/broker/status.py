@@ -13,6 +13,7 @@ from corgi.broker.services import Services
 from corgi.broker.storage.disk_space import DiskSpace
 from corgi.broker.storage.repair import Repairs
 from corgi.broker.storage.snapshots import Snapshotter
+from corgi.broker.storage.values import Values
 from corgi.state.catalog import Catalog
 from corgi.wire.messages import GroupStatus, StatusReply
 
@@ -27,6 +28,7 @@ class StatusSource(Protocol):
     disk_space: DiskSpace
     levels: FeatureLevels
     repairs: Repairs
+    values: Values
     snapshots: Snapshotter
     identity: Identity
     services: Services
@@ -41,6 +43,7 @@ def status_reply(node: StatusSource, uptime_s: float, counters: dict[str, float]
     process = {"process_id": float(options.process_id)} if options.process_id else {}
     disk = {"disk_full": float(node.disk_space.full)}
     damage = {"values_missing": float(node.repairs.wanted), "values_lost": float(len(node.repairs.lost))}
+    damage["values_counting"] = float(node.values.counting)  # until then, values_to_come is too low
     memory = memory_gauges(node)
     needed = [group for group in groups if memory.get("memory_topics") or not options.is_memory(group.group)]
     return StatusReply(

@@ -54,7 +54,8 @@ def _trouble(reply: StatusReply, view: GroupStatus | None, newest: int, staying:
         return "is recovering"
     if counters.get("disk_full"):
         return "is out of disk space"
-    incomplete = counters.get("values_to_come", 0) > counters.get("values_moving", 0)
+    missing = counters.get("values_to_come", 0) > counters.get("values_moving", 0)
+    incomplete = missing or counters.get("values_counting")
     if view is None or view.role in ("absent", "learner") or incomplete or newest - view.applied > LAG_SLOTS_MAX:
         return CATCHING_UP
     cut_off = [peer for peer, connected, _, _ in reply.peers if peer in staying and not connected]
