@@ -3,7 +3,8 @@
     python benchmarks/secure_upgrade.py corgi_mq-0.2.0-py3-none-any.whl
 
 The argument is the old release's wheel, or the folder that contains its ``corgi`` package. One client publishes
-numbers, one at a time. Each step prints the longest wait of a publish. At the end, every number must be stored once.
+numbers, one at a time. Each step prints the longest wait of a publish. From the step that requires TLS on,
+the client is a user with minimal roles, who also consumes. At the end, every number must be stored once, and handled.
 """
 
 from __future__ import annotations
@@ -26,7 +27,8 @@ from corgi.server.local_node import close_pipes
 
 TOPIC = "numbers"
 PAUSE_S = 0.002
-STEP_S = 60.0
+STEP_S = 120.0
+PASSWORD = "for the benchmark"
 
 
 class MigratingCluster(TlsCluster):
@@ -52,6 +54,10 @@ class Load:
 
     def __init__(self) -> None:
         self.count = 0
+        self.handled: set[int] = set()
+
+    async def handle(self, message: corgi.Delivered[bytes]) -> None:
+        self.handled.add(int(message.value or b""))
 
     async def during(self, mq: corgi.Corgi, name: str, step: Callable[[], Awaitable[None]]) -> None:
         task, longest_s, first = asyncio.ensure_future(asyncio.wait_for(step(), STEP_S)), 0.0, self.count
@@ -64,13 +70,19 @@ class Load:
         await task
         print(f"{name:<28} {self.count - first:>6} messages, longest wait {longest_s * 1000:5.0f} ms", flush=True)
 
-    async def verify(self, mq: corgi.Corgi) -> None:
+    async def verify(self, mq: corgi.Corgi, worker: asyncio.Future[object]) -> None:
         last = await mq.publish(TOPIC, b"%d" % self.count)
         async with asyncio.timeout(STEP_S), mq.subscribe(TOPIC, start="earliest") as messages:
             found = [int((await anext(aiter(messages))).value) for _ in range(last.offset + 1)]
         if found != list(range(self.count + 1)):
             raise SystemExit("messages were lost, duplicated or reordered")
-        print(f"all {len(found)} messages are stored once, in order")
+        async with asyncio.timeout(STEP_S):
+            while len(self.handled) < len(found):
+                if (await asyncio.wait([worker], timeout=0.1))[0]:
+                    raise SystemExit(f"the consumer has stopped: {worker.exception()}")
+        worker.cancel()
+        await asyncio.wait([worker])
+        print(f"all {len(found)} messages are stored once, in order, and were handled")
 
 
 async def roll(cluster: MigratingCluster, mq: corgi.Corgi, configuration: str) -> None:
@@ -105,11 +117,20 @@ async def migrate(cluster: MigratingCluster) -> None:
         await load.during(mq, "raise the feature level", partial(raise_level, mq, len(cluster.nodes)))
         for line in ('tls_mode = "allow"', 'tls_mode = "prefer"'):
             await load.during(mq, line, partial(roll, cluster, mq, files + line))
-    async with corgi.connect(profile=cluster.options.folder / "pki" / "admin") as mq:
-        await load.during(mq, 'tls_mode = "require"', partial(roll, cluster, mq, files))
-        for line in ('authentication = "audit"', 'authentication = "required"'):
-            await load.during(mq, line, partial(roll, cluster, mq, f'{files}first_admin = "admin"\n{line}'))
-        await load.verify(mq)
+    async with corgi.connect(profile=cluster.options.folder / "pki" / "admin") as admin:
+        await admin.users.add("admin", admin=True)
+        await admin.users.add("app", password=PASSWORD, publish=TOPIC, consume=TOPIC)
+    async with (
+        corgi.connect(profile=cluster.options.folder / "pki" / "admin") as admin,
+        corgi.connect(cluster.url, user="app", password=PASSWORD) as app,
+    ):
+        await app.topics.describe(TOPIC)
+        worker = asyncio.ensure_future(app.run(load.handle, TOPIC, group="app", start="earliest"))
+        for line in ('tls_mode = "require"', 'authentication = "audit"', 'authentication = "required"'):
+            await load.during(app, line, partial(roll, cluster, admin, files + line))
+            if denials := await admin.users.denials():
+                raise SystemExit(f"the user's roles are not enough: {denials}")
+        await load.verify(app, worker)
 
 
 def main() -> None:
