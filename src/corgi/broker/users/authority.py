@@ -22,7 +22,7 @@ from corgi.broker.users.attempts import Attempts
 from corgi.broker.users.denials import LOGIN, Denial, Denials, RateLimitedLog
 
 BURST_S = 1.0  # a user may save up this many seconds of its byte quota
-REQUEST_BYTES = 64  # what each request counts beside its payload
+REQUEST_BYTES = 1_024  # what each request counts beside its payload, so that a quota also limits small requests
 THROTTLE_STEP_S = 0.5  # how often a throttled client hears from the node
 ATTEMPT_WAIT_S = 3.0  # how long a login step waits for its address's budget; clients give up after 5 s
 _OF_QUEUE_TOKEN = 1 << Operation.READ | 1 << Operation.DESCRIBE
