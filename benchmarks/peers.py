@@ -2,14 +2,15 @@
 
     python benchmarks/peers.py --install                         install missing packages and measure all
     python benchmarks/peers.py --peers kafka,nats --rounds 1 --seconds 2 --tests throughput,latency
-    python benchmarks/peers.py --json figures.json --write docs/reference/performance.md
+    python benchmarks/peers.py --install --write                 also update the README and the performance page
 
-All clusters run at once and the clients take turns, so the ratios hold on a noisy machine. Results are medians over the
-rounds. A broker that is not installed is skipped, with a note on how to get it. Data goes to a temporary folder. On
-exit, including Ctrl-C, all started processes are stopped and the folder is removed.
+All clusters run at once and the clients take turns, and ratios are taken within a round. A broker that is not installed
+is skipped, with a note on how to get it. Data goes to a temporary folder. On exit, including Ctrl-C, all started
+processes are stopped and the folder is removed.
 
 throughput  publish for --seconds with one acknowledged call per message, then read it all, at 100 B and 1 KiB
 latency     time from a publish to its acknowledgement, one at a time
+delivery    the same until a consumer has the message too (Corgi and Kafka)
 gap         the write outage when the leader is killed with SIGKILL, and whether anything is lost
 """
 
@@ -22,7 +23,6 @@ import os
 import platform
 import shutil
 import signal
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -33,22 +33,22 @@ from typing import Any
 
 sys.path.insert(0, str(Path(__file__).resolve().parent.parent))
 
-from benchmarks.brokers import report
-from benchmarks.brokers.cluster import Cluster, PeerError
+from benchmarks.brokers import bounds, report
+from benchmarks.brokers.cluster import TESTS, Cluster, PeerError
 from benchmarks.brokers.packages import Packages
-from benchmarks.brokers.servers.corgi import Corgi
+from benchmarks.brokers.servers.corgi import Corgi, CorgiTls
 from benchmarks.brokers.servers.kafka import Kafka
 from benchmarks.brokers.servers.nats import Nats
 from benchmarks.brokers.servers.rabbitmq import RabbitMQ
 from benchmarks.brokers.servers.redis import Redis
-from benchmarks.brokers.turns import Plan, Runs, Turns
+from benchmarks.brokers.turns import ROOT, Plan, Runs, Turns
 
 from corgi.bench.target import file_system
 
 PEERS: Mapping[str, type[Cluster]] = {"kafka": Kafka, "nats": Nats, "redis": Redis, "rabbitmq": RabbitMQ}
-TESTS = ("throughput", "latency", "gap")
-SYNCS = 100
-PACKAGES = Path(__file__).resolve().parent.parent / "build" / "peers"
+OURS: Mapping[str, type[Cluster]] = {"corgi-tls": CorgiTls, "corgi": Corgi}
+PACKAGES = ROOT / "build" / "peers"
+PAGE = Path("docs/reference/performance.md")
 
 
 def main() -> None:
@@ -60,14 +60,23 @@ def main() -> None:
         sys.exit(f"error: {error}")
     except KeyboardInterrupt:
         sys.exit("interrupted; all started processes have been stopped")
-    print(report.figures_table(document), report.meanings_table(document), report.method(document), sep="\n\n")
     if options.json:
         options.json.write_text(json.dumps(document, indent=1) + "\n", encoding="utf-8")
+    tables = (report.figures_table, report.peers_table, report.options_table, report.method)
+    print(*filter(None, (table(document) for table in tables)), sep="\n\n")
     if options.write:
-        picture = options.write.with_suffix(".svg")
-        picture.write_text(report.chart(document), encoding="utf-8")
-        text = options.write.read_text(encoding="utf-8") if options.write.exists() else ""
-        options.write.write_text(report.with_figures(text, document, picture.name), encoding="utf-8")
+        write(options.write, document)
+
+
+def write(root: Path, document: report.Document) -> None:
+    """Replace the generated parts of the README and of the performance page under ``root``, and the chart."""
+    picture = (root / PAGE).with_suffix(".svg")
+    picture.parent.mkdir(parents=True, exist_ok=True)
+    picture.write_text(report.chart(document), encoding="utf-8")
+    blocks = {root / "README.md": report.headline(document), root / PAGE: report.comparison(document, picture.name)}
+    for path, paragraphs in blocks.items():
+        text = path.read_text(encoding="utf-8") if path.exists() else ""
+        path.write_text(report.with_block(text, paragraphs), encoding="utf-8")
 
 
 def arguments() -> argparse.ArgumentParser:
@@ -76,13 +85,15 @@ def arguments() -> argparse.ArgumentParser:
     parser.add_argument("--peers", type=names_of(PEERS), default=list(PEERS), help="of " + ",".join(PEERS))
     parser.add_argument("--tests", type=names_of(TESTS), default=list(TESTS), help="of " + ",".join(TESTS))
     parser.add_argument("--rounds", type=int, default=5)
-    parser.add_argument("--seconds", type=float, default=5.0, help="publishing time per run")
-    parser.add_argument("--minutes", type=float, default=30.0, help="time limit; no round starts that would exceed it")
+    parser.add_argument("--seconds", type=float, default=2.0, help="publishing time per run")
+    parser.add_argument("--minutes", type=float, default=11.0, help="time limit; no round starts that would exceed it")
     parser.add_argument("--synced", action="store_true", help="make every broker sync to disk before it acknowledges")
     parser.add_argument("--install", action="store_true", help="install the clients, NATS and Kafka first")
     parser.add_argument("--packages", type=Path, default=PACKAGES, help="folder for installed packages")
     parser.add_argument("--json", type=Path, help="write every run's figures to this file")
-    parser.add_argument("--write", type=Path, help="write the tables into this Markdown file, with a chart next to it")
+    parser.add_argument(
+        "--write", type=Path, nargs="?", const=ROOT, metavar="CHECKOUT", help="update the README, page and chart"
+    )
     parser.add_argument("--figures", type=Path, help="report the --json file of an earlier run instead of measuring")
     return parser
 
@@ -104,15 +115,16 @@ def measure(options: argparse.Namespace) -> dict[str, Any]:
     packages = Packages(options.packages.resolve())
     if options.install:
         packages.install(options.peers)
-    load = os.getloadavg()[0]
+    load, began = os.getloadavg()[0], time.monotonic()
     with clusters_of(options, packages) as (clusters, left_out):
-        plan = Plan(options.tests, options.rounds, options.seconds, options.minutes, packages.python)
+        plan = Plan(options.tests, options.rounds, options.seconds, options.minutes, packages.python, began)
         runs = Turns(clusters, plan, tell).take()
         return {
             "date": time.strftime("%Y-%m-%d"),
             "machine": machine(load),
             "options": {name: getattr(options, name) for name in ("tests", "rounds", "seconds", "synced")},
             "peers": [entry for cluster in clusters for entry in entries(cluster, runs)],
+            "bound": runs.get(bounds.NAME, {}),
             "left_out": left_out,
         }
 
@@ -124,8 +136,8 @@ def clusters_of(options: argparse.Namespace, packages: Packages) -> Iterator[tup
     clusters: list[Cluster] = []
     left_out: dict[str, str] = {}
     try:
-        for name in ("corgi", *options.peers):
-            kind = PEERS.get(name, Corgi)
+        for name in (*OURS, *options.peers):
+            kind = {**OURS, **PEERS}[name]
             cluster = kind(folder / name, packages, synced=options.synced)
             why = cluster.missing()
             if not why:
@@ -159,6 +171,7 @@ def entries(cluster: Cluster, runs: Mapping[str, Runs]) -> Iterator[dict[str, An
             "name": way.name,
             "version": cluster.version(),
             "library": way.library,
+            "variant": way.variant,
             "acknowledged": cluster.acknowledged(),
             "settings": list(cluster.settings()),
             "runs": runs.get(way.name, {}),
@@ -178,21 +191,7 @@ def machine(load: float) -> dict[str, Any]:
         "python": platform.python_version(),
         "file_system": file_system(Path(tempfile.gettempdir())),
         "load_before": round(load, 2),
-        "sync_ms": round(sync_ms(), 2),
     }
-
-
-def sync_ms() -> float:
-    """Return the median time to append and sync 4 KiB, a lower bound for any broker that syncs."""
-    taken = []
-    with tempfile.TemporaryFile() as file:
-        for _ in range(SYNCS):
-            began = time.perf_counter()
-            file.write(bytes(4096))
-            file.flush()
-            os.fdatasync(file.fileno())
-            taken.append(time.perf_counter() - began)
-    return 1000 * statistics.median(taken)
 
 
 def tell(text: str) -> None:

@@ -20,6 +20,7 @@ NODES = 3
 START_S = 240.0  # allows for a busy machine
 STOP_S = 15.0
 POLL_S = 0.1
+TESTS = ("throughput", "latency", "delivery", "gap")
 
 
 class PeerError(Exception):
@@ -27,17 +28,23 @@ class PeerError(Exception):
 
 
 class Way(NamedTuple):
-    """One client for a cluster: its name in the report, its module in ``clients``, and its library."""
+    """One client for a cluster: its name in the report, its module in ``clients``, and its library.
+
+    A ``variant`` is one of Corgi's options, which is compared with the plain SDK instead of with other brokers.
+    """
 
     name: str
     client: str
     library: str
+    tests: Sequence[str] = ("throughput", "latency", "gap")
+    variant: bool = False
 
 
 class Cluster(ABC):
     """A broker under test. ``synced`` forces a disk sync before each acknowledgement, even if not recommended."""
 
     ways: ClassVar[Sequence[Way]]
+    warm_ups: ClassVar[int] = 0  # unrecorded passes over the load tests, for a JIT compiler
 
     def __init__(self, folder: Path, packages: Packages, *, synced: bool) -> None:
         self.folder = folder

@@ -5,6 +5,7 @@ It does no I/O and uses only the results document, which is also what ``--json``
 
 from __future__ import annotations
 
+import math
 import re
 import statistics
 from collections.abc import Callable, Mapping, Sequence
@@ -14,51 +15,109 @@ from corgi.bench.chart import Chart, draw
 
 Document = Mapping[str, Any]
 BEGIN, END = "<!-- figures of benchmarks/peers.py -->", "<!-- end of the figures -->"
+CORGI, SAME_CLIENT, KAFKA = "Corgi", "Corgi, librdkafka", "Kafka"
+NOTHING = "–"
 
 
 class Figure(NamedTuple):
-    """One table row. ``of`` aggregates the runs, and ``most`` means that higher is better."""
+    """One table row. ``higher`` means that a higher value is better, and ``of`` aggregates the rounds."""
 
     key: str
     title: str
+    unit: str
+    higher: bool = False
+    headline: bool = False
     of: Callable[[Sequence[float]], float] = statistics.median
-    most: bool = False
 
 
 FIGURES = (
-    Figure("published_100", "publish 100 B, messages/s", most=True),
-    Figure("published_1024", "publish 1 KiB, messages/s", most=True),
-    Figure("read_100", "read a backlog of 100 B, messages/s", most=True),
-    Figure("read_1024", "read a backlog of 1 KiB, messages/s", most=True),
-    Figure("p50_ms", "acknowledged, one in flight: p50, ms"),
-    Figure("p99_ms", "the same: p99, ms"),
-    Figure("published_cpu_100", "CPU s of all nodes per million published, 100 B"),
-    Figure("published_cpu_1024", "the same, 1 KiB"),
-    Figure("read_cpu_1024", "CPU s of all nodes per million read, 1 KiB"),
-    Figure("gap_ms", "no write for, leader killed (-9), ms"),
-    Figure("gap_worst_ms", "the same, the longest of the runs", max),
-    Figure("lost", "acknowledged and lost by it, messages", max),
+    Figure("published_100", "Publish rate, 100 B", "messages/s", higher=True),
+    Figure("published_1024", "Publish rate, 1 KiB", "messages/s", higher=True, headline=True),
+    Figure("read_100", "Backlog read rate, 100 B", "messages/s", higher=True),
+    Figure("read_1024", "Backlog read rate, 1 KiB", "messages/s", higher=True, headline=True),
+    Figure("published_cpu_100", "Broker CPU per published message, 100 B", "µs"),
+    Figure("published_cpu_1024", "Broker CPU per published message, 1 KiB", "µs", headline=True),
+    Figure("read_cpu_100", "Broker CPU per message read, 100 B", "µs"),
+    Figure("read_cpu_1024", "Broker CPU per message read, 1 KiB", "µs", headline=True),
+    Figure("p50_ms", "Latency of one publish, p50", "ms", headline=True),
+    Figure("p99_ms", "Latency of one publish, p99", "ms"),
+    Figure("delivery_p50_ms", "End-to-end latency of one message, p50", "ms"),
+    Figure("gap_ms", "Write gap when the leader is killed", "ms", headline=True),
 )
-SOURCES = {"gap_worst_ms": "gap_ms"}
+WORST = (
+    Figure("gap_ms", "Longest write gap", "ms", of=max),
+    Figure("lost", "Most acknowledged messages lost in a round", "messages", of=max),
+)
 
 
 def figures_table(document: Document) -> str:
-    """Return the results table: a column per client, with each row's best value in bold and no empty rows."""
-    peers = document["peers"]
-    rows = [["median of the runs", *(peer["name"] for peer in peers)]]
-    for figure in FIGURES:
+    """Return the absolute figures: a column per client, with each row's best broker in bold and no empty rows."""
+    peers, bound = _brokers(document), document["bound"]
+    rows = [["Median of the rounds", *(peer["name"] for peer in peers), "Bare bound"]]
+    for figure in (*FIGURES, *WORST):
         values = [_value(figure, peer["runs"]) for peer in peers]
         there = [value for value in values if value is not None]
         if there:
-            best = shown(max(there) if figure.most else min(there))
-            cells = ["–" if value is None else shown(value) for value in values]
-            alike = len(cells) > 1 and set(cells) == {best}
-            rows.append([figure.title, *(f"**{cell}**" if cell == best and not alike else cell for cell in cells)])
+            best = shown(max(there) if figure.higher else min(there))
+            cells = [NOTHING if value is None else shown(value) for value in (*values, _value(figure, bound))]
+            if len(set(cells) - {NOTHING}) > 1 or len(there) == 1:
+                cells[:-1] = [f"**{cell}**" if cell == best else cell for cell in cells[:-1]]
+            rows.append([f"{figure.title} ({figure.unit})", *cells])
     return aligned(rows)
 
 
-def _value(figure: Figure, runs: Mapping[str, Sequence[float]]) -> float | None:
-    values = runs.get(SOURCES.get(figure.key, figure.key))
+def peers_table(document: Document, figures: Sequence[Figure] = FIGURES) -> str:
+    """Return Corgi's ratios to the other brokers. Against Kafka, both sides use librdkafka."""
+    others = [peer["name"] for peer in _brokers(document) if peer["name"] not in (CORGI, SAME_CLIENT)]
+    pairs = {name: (SAME_CLIENT if name == KAFKA else CORGI, name) for name in others}
+    return _ratios_table(document, "Corgi ÷ other broker", pairs, figures)
+
+
+def options_table(document: Document) -> str:
+    """Return the ratios of Corgi's options to its defaults."""
+    pairs = {peer["name"]: (peer["name"], CORGI) for peer in document["peers"] if peer["variant"]}
+    return _ratios_table(document, "Corgi with an option ÷ without", pairs, FIGURES)
+
+
+def _ratios_table(
+    document: Document, corner: str, pairs: Mapping[str, tuple[str, str]], figures: Sequence[Figure]
+) -> str:
+    """Return a table with a column per (numerator, denominator), or "" if nothing can be compared."""
+    runs = {peer["name"]: peer["runs"] for peer in document["peers"]}
+    rows = [[corner, "Better", *pairs]]
+    for figure in figures:
+        cells = [ratio(*(runs.get(name, {}).get(figure.key, ()) for name in pair)) for pair in pairs.values()]
+        if set(cells) - {NOTHING}:
+            rows.append([figure.title, "higher" if figure.higher else "lower", *cells])
+    return aligned(rows) if len(rows) > 1 else ""
+
+
+def ratio(ours: Sequence[float | None], theirs: Sequence[float | None]) -> str:
+    """Format the median and the range of the ratios, each taken within one round."""
+    ratios = [one / other for one, other in zip(ours, theirs, strict=False) if one is not None and other]
+    if not ratios:
+        return NOTHING
+    median, low, high = (_two_digits(of(ratios)) for of in (statistics.median, min, max))
+    return f"{median} ({low}–{high})" if len(ratios) > 1 else median
+
+
+def _two_digits(value: float) -> str:
+    """Format a ratio with two decimals, or with two significant digits if it is below 0.1 or at least 10."""
+    if value >= 10:
+        return f"{value:.0f}"
+    return f"{value:.{1 - math.floor(math.log10(value)) if 0 < value < 0.1 else 2}f}"
+
+
+def _brokers(document: Document) -> list[Mapping[str, Any]]:
+    return [peer for peer in document["peers"] if not peer["variant"]]
+
+
+def _measured(runs: Mapping[str, Sequence[float | None]], key: str) -> list[float]:
+    return [value for value in runs.get(key, ()) if value is not None]
+
+
+def _value(figure: Figure, runs: Mapping[str, Sequence[float | None]]) -> float | None:
+    values = _measured(runs, figure.key)
     return figure.of(values) if values else None
 
 
@@ -73,7 +132,7 @@ def shown(value: float) -> str:
 def meanings_table(document: Document) -> str:
     """Return the table of versions, guarantees and settings."""
     rows = [["", "version", "client", "an acknowledged message is", "settings"]]
-    for peer in document["peers"]:
+    for peer in _brokers(document):
         settings = ", ".join(peer["settings"])
         rows.append([peer["name"], peer["version"], peer["library"], peer["acknowledged"], settings])
     return aligned(rows)
@@ -95,43 +154,53 @@ def _column(cells: Sequence[str]) -> list[str]:
 
 
 def method(document: Document) -> str:
-    """Return a paragraph that describes the date, the machine and the method."""
-    machine, options = document["machine"], document["options"]
-    rounds = max(len(peer["runs"].get(figure.key, [])) for peer in document["peers"] for figure in FIGURES)
-    others = [value for peer in document["peers"] for value in peer["runs"].get("others", [])]
-    busy = f"{statistics.median(others):.1f}, at most {max(others):.1f}" if others else "an unknown number of"
+    """Return a paragraph that describes the date, the machine and the rounds."""
+    machine, runs = document["machine"], [peer["runs"] for peer in document["peers"]]
+    loads = max(len(one.get(figure.key, ())) for one in runs for figure in FIGURES if figure.key != "gap_ms")
+    kills = max(len(one.get("gap_ms", ())) for one in runs)
+    others = [value for one in runs for value in _measured(one, "others")]
+    busy = f"{statistics.median(others):.1f} (at most {max(others):.1f})" if others else "an unknown number of"
     return (
-        f"{document['date']}, {machine['processor']}, {machine['cores']} cores, {machine['memory_gb']} GB, "
-        f"{machine['system']}, {machine['file_system']}, Python {machine['python']}; {rounds} rounds of "
-        f"{options['seconds']:g} s. Everything else kept {busy} cores busy meanwhile; "
-        f"the disk took {machine['sync_ms']:g} ms to sync 4 KiB."
+        f"Measured on {document['date']}: {machine['processor']}, {machine['cores']} cores, {machine['memory_gb']} GB, "
+        f"{machine['system']}, {machine['file_system']}, Python {machine['python']}. Rounds: {loads} with "
+        f"{document['options']['seconds']:g} s of publishing, and {kills} with a killed leader. Other processes, "
+        f"including the idle brokers, used {busy} cores."
     )
 
 
 def chart(document: Document) -> str:
     """Return an SVG chart of 1 KiB messages per second."""
-    peers = [peer for peer in document["peers"] if peer["runs"].get("published_1024")]
+    peers = [peer for peer in _brokers(document) if peer["runs"].get("published_1024")]
     series = {
-        name: [statistics.median(peer["runs"].get(key) or [0]) / 1000 for peer in peers]
+        name: [statistics.median(_measured(peer["runs"], key) or [0]) / 1000 for peer in peers]
         for name, key in (("published", "published_1024"), ("read", "read_1024"))
     }
-    names = [peer["name"].replace("Corgi, librdkafka", "Corgi (Kafka)") for peer in peers]
+    names = [peer["name"].replace(SAME_CLIENT, "Corgi (Kafka)") for peer in peers]
     title, subtitle = "Messages of 1 KiB, one client process", f"three nodes on one machine, {document['date']}"
     return draw(Chart(title, subtitle, "", "thousands per second", names, series, lines=False))
 
 
-def with_figures(text: str, document: Document, picture: str) -> str:
-    """Return ``text`` with the section between the two markers replaced, or appended if there is none."""
-    parts = [
-        BEGIN,
+def headline(document: Document) -> list[str]:
+    """Return the paragraphs for the README."""
+    return [peers_table(document, [figure for figure in FIGURES if figure.headline])]
+
+
+def comparison(document: Document, picture: str) -> list[str]:
+    """Return the paragraphs for the performance page."""
+    return [
         method(document),
+        peers_table(document),
+        options_table(document),
         figures_table(document),
         f"![Messages of 1 KiB per second]({picture})",
         meanings_table(document),
         *(f"Left out: {name}, {why}." for name, why in document["left_out"].items()),
-        END,
     ]
-    part = "\n\n".join(parts)
+
+
+def with_block(text: str, paragraphs: Sequence[str]) -> str:
+    """Return ``text`` with the section between the two markers replaced, or appended if there is none."""
+    part = "\n\n".join([BEGIN, *filter(None, paragraphs), END])
     before, found, rest = text.partition(BEGIN)
     if not found:
         return f"{text.rstrip()}\n\n{part}\n".lstrip()

@@ -8,31 +8,37 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
-from benchmarks.brokers.cluster import Cluster, Way
+from benchmarks.brokers import bounds
+from benchmarks.brokers.cluster import Cluster, PeerError, Way
+
+from corgi.base.errors import CorgiError
 
 ROOT = Path(__file__).resolve().parents[2]
 SIZES = (100, 1024)
-TURN_S = 120.0  # timeout in addition to the measured time
+LOAD_SHARE = 0.7  # of the time limit, if rounds that kill a node follow
+SINGLE_SHARE = 0.5  # of the publishing time, for tests with one message in flight
+TURN_S = 60.0  # timeout in addition to the measured time
 TOLD = 600  # characters of error output to show
 
-Runs = Mapping[str, Sequence[float]]
+Runs = Mapping[str, Sequence[float | None]]
 Tell = Callable[[str], None]
 
 
 @dataclass(frozen=True, slots=True)
 class Plan:
-    """``tests`` are throughput, latency and gap. ``minutes`` is the time limit; ``python`` holds installed clients."""
+    """``minutes`` is the time limit, counted from the monotonic time ``began``. ``python`` holds installed clients."""
 
     tests: Sequence[str]
     rounds: int
     seconds: float
     minutes: float
     python: Path
+    began: float
 
 
 class Turns:
@@ -44,58 +50,82 @@ class Turns:
         self._plan = plan
         self._tell = tell
         self._wounded: set[Cluster] = set()
-        self._runs: dict[str, dict[str, list[float]]] = defaultdict(lambda: defaultdict(list))
+        self._runs: dict[str, dict[str, list[float | None]]] = defaultdict(lambda: defaultdict(list))
 
     def take(self) -> Mapping[str, Runs]:
-        """Run all rounds. Return each client's figures, in round order."""
-        loads = [test for test in self._plan.tests if test != "gap"]
-        for cluster, way in self._ways:
-            for test in loads:  # warm up JIT compilers and caches
-                self._tell(f"warming up: {way.name}, {test}")
-                self._measure(cluster, way, test)
-        began = time.monotonic()
-        for number in range(self._plan.rounds):
-            each_s = (time.monotonic() - began) / max(number, 1)
-            if each_s * (number + 1) > 60 * self._plan.minutes:
-                self._tell(f"no time for round {number + 1}")
-                break
-            self._round(number, loads)
+        """Run all rounds. Return each client's figures in round order, with None for a run that failed.
+
+        The rounds that kill a node come last, because a restarted node is cold and leads nothing.
+        """
+        plan = self._plan
+        loads = [test for test in plan.tests if test != "gap"]
+        kills = "gap" in plan.tests
+        for cluster in self._clusters:
+            for number in range(min(cluster.warm_ups, plan.rounds)):
+                self._tell(f"warming up: {cluster.ways[0].name}, pass {number + 1}")
+                for test in loads:
+                    self._measure(cluster, cluster.ways[0], test)
+        limit_s = 60 * plan.minutes
+        if loads:
+            for number in self._rounds(plan.rounds, plan.began + limit_s * (LOAD_SHARE if kills else 1)):
+                self._record(bounds.NAME, number, bounds.measure(SIZES).items())
+                for cluster, way in self._in_turn(number):
+                    for test in loads:
+                        self._turn(number, cluster, way, test)
+        if kills:
+            for number in self._rounds(plan.rounds, plan.began + limit_s):
+                self._gap_round(number)
         return self._runs
 
-    def _round(self, number: int, loads: Sequence[str]) -> None:
-        """Run one round. Each round starts with a different client."""
-        first = number % len(self._ways)
-        ways = [*self._ways[first:], *self._ways[:first]]
-        for cluster in self._clusters:
-            self._heal(cluster)
-        for cluster, way in ways:
-            for test in loads:
-                self._turn(number, cluster, way, test)
-        if "gap" in self._plan.tests:
-            for cluster, way in ways:
-                self._heal(cluster)
-                self._turn(number, cluster, way, "gap")
-                self._wounded.add(cluster)
+    def _rounds(self, count: int, deadline: float) -> Iterator[int]:
+        """Yield round numbers, but none after the first that would probably end after ``deadline``."""
+        longest_s = 0.0
+        for number in range(count):
+            began = time.monotonic()
+            if number and began + longest_s > deadline:
+                self._tell(f"no time for round {number + 1}")
+                return
+            yield number
+            longest_s = max(longest_s, time.monotonic() - began)
 
-    def _heal(self, cluster: Cluster) -> None:
-        if cluster in self._wounded:
-            cluster.restart()
-            self._wounded.remove(cluster)
+    def _in_turn(self, number: int) -> list[tuple[Cluster, Way]]:
+        """Return the clients in the order of a round, which is reversed in every second one."""
+        return self._ways[:: -1 if number % 2 else 1]
+
+    def _gap_round(self, number: int) -> None:
+        for cluster, way in self._in_turn(number):
+            if "gap" not in way.tests:
+                continue
+            if cluster in self._wounded:
+                try:
+                    cluster.restart()
+                except (PeerError, CorgiError, TimeoutError) as error:
+                    self._tell(f"{way.name}: did not restart\n{error}")
+                    continue
+            self._wounded.add(cluster)
+            self._turn(number, cluster, way, "gap")
 
     def _turn(self, number: int, cluster: Cluster, way: Way, test: str) -> None:
-        self._tell(f"round {number + 1}: {way.name}, {test}")
-        for name, value in self._measure(cluster, way, test):
-            self._runs[way.name][name].append(value)
+        if test in way.tests:
+            self._tell(f"round {number + 1}: {way.name}, {test}")
+            self._record(way.name, number, self._measure(cluster, way, test))
+
+    def _record(self, client: str, number: int, figures: Iterable[tuple[str, float]]) -> None:
+        for name, value in figures:
+            values = self._runs[client][name]
+            values += [*[None] * (number - len(values)), value]
 
     def _measure(self, cluster: Cluster, way: Way, test: str) -> list[tuple[str, float]]:
         told: list[tuple[str, float]] = []
-        for size in SIZES if test == "throughput" else SIZES[:1]:
+        bulk = test == "throughput"
+        for size in (SIZES[1:] if way.variant else SIZES) if bulk else SIZES[:1]:
+            os.sync()  # or this run would wait for data that the previous broker left unsynced
             task = {
                 "client": way.client,
                 "test": test,
                 "addresses": cluster.addresses(way),
                 "nodes": cluster.nodes(way),
-                "seconds": self._plan.seconds,
+                "seconds": self._plan.seconds * (1 if bulk else SINGLE_SHARE),
                 "size": size,
             }
             try:

@@ -8,6 +8,7 @@ It also reads the nodes' CPU time and, in the gap test, kills the leader.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import importlib
 import json
 import os
@@ -15,7 +16,7 @@ import secrets
 import signal
 import sys
 import time
-from collections.abc import Awaitable, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 from pathlib import Path
@@ -31,9 +32,9 @@ VALUES = 5_000  # distinct values, reused in a cycle
 PATIENCE_S = 60.0
 RETRY_S = 0.02
 WARM_UP = 100
-READ_SHARE = 6  # reading a backlog may take this multiple of its publishing time
+READ_SHARE = 2  # reading a backlog may take this multiple of its publishing time
 PACE_S = 0.005
-BEFORE_S, AFTER_S, CALM_S = 2.0, 5.0, 2.0  # load before and after the kill; pause-free time needed to finish
+BEFORE_S, AFTER_S, CALM_S = 1.0, 2.0, 2.0  # load before and after the kill; pause-free time needed to finish
 PAUSE_S = 0.25  # a longer wait counts as a pause
 
 Figures = Mapping[str, float]
@@ -76,17 +77,18 @@ async def backlog(client: Client, topic: str, count: int, task: Task) -> Figures
     first = read = 0
     began = before = 0.0
     deadline = time.monotonic() + READ_SHARE * task.seconds + PATIENCE_S
-    async for batch in client.batches(topic, count):
-        read += len(batch)
-        if batch and not first:
-            first, began, before = read, time.monotonic(), processor_s(task.nodes.values())
-            deadline = began + READ_SHARE * task.seconds
-        if read >= count or time.monotonic() > deadline:
-            break
-    took_s = time.monotonic() - began
+    async with contextlib.aclosing(client.batches(topic, count)) as batches:
+        async for batch in batches:
+            read += len(batch)
+            if batch and not first:
+                first, began, before = read, time.monotonic(), processor_s(task.nodes.values())
+                deadline = began + READ_SHARE * task.seconds
+            if read >= count or time.monotonic() > deadline:
+                break
+        took_s = time.monotonic() - began
+        used_s = processor_s(task.nodes.values()) - before
     if read <= first:
         raise RuntimeError(f"only {read} of {count} messages arrived")
-    used_s = processor_s(task.nodes.values()) - before
     rest = read - first
     return {f"read_{task.size}": rest / took_s, f"read_cpu_{task.size}": used_s / rest * 1e6}
 
@@ -104,6 +106,33 @@ async def latency(client: Client, task: Task) -> Figures:
         taken.record(time.monotonic() - began)
     await client.delete(topic)
     return {"p50_ms": taken.percentile(0.5) * 1000, "p99_ms": taken.percentile(0.99) * 1000}
+
+
+async def delivery(client: Client, task: Task) -> Figures:
+    """Measure the time from a publish until it is acknowledged and a consumer has it, with one message in flight."""
+    topic = await created(client, 1)
+    values = make_values(VALUES, task.size)
+    taken = Histogram()
+    async with contextlib.aclosing(client.batches(topic, 1)) as batches:
+        await received(batches)  # the topic's first message
+        for value in values[:WARM_UP]:
+            await client.publish_one(topic, value)
+            await received(batches)
+        until = time.monotonic() + task.seconds
+        while (began := time.monotonic()) < until:
+            await client.publish_one(topic, values[taken.count % VALUES])
+            await received(batches)
+            taken.record(time.monotonic() - began)
+    await client.delete(topic)
+    return {"delivery_p50_ms": taken.percentile(0.5) * 1000}
+
+
+async def received(batches: AsyncIterator[list[bytes]]) -> None:
+    """Wait for the next message."""
+    deadline = time.monotonic() + PATIENCE_S
+    while not await anext(batches):
+        if time.monotonic() > deadline:
+            raise RuntimeError("a published message did not arrive")
 
 
 async def gap(client: Client, task: Task) -> Figures:
@@ -194,16 +223,13 @@ class Others:
 
 def processor_s(processes: Collection[int]) -> float:
     """Return the total user plus system CPU seconds of these processes."""
-    ticks = 0
-    for process in processes:
-        fields = Path(f"/proc/{process}/stat").read_text(encoding="utf-8").rpartition(")")[2].split()
-        ticks += int(fields[11]) + int(fields[12])
-    return ticks / os.sysconf("SC_CLK_TCK")
+    return sum(time.clock_gettime(~process << 3 | 2) for process in processes)  # Linux's id of a process's CPU clock
 
 
 TESTS: Mapping[str, Callable[[Client, Task], Awaitable[Figures]]] = {
     "throughput": throughput,
     "latency": latency,
+    "delivery": delivery,
     "gap": gap,
 }
 

@@ -7,21 +7,22 @@ from typing import Any
 import pytest
 from benchmarks.brokers.cluster import Cluster
 from benchmarks.brokers.packages import Packages
-from benchmarks.brokers.report import BEGIN, END, aligned, figures_table, shown, with_figures
+from benchmarks.brokers.report import BEGIN, END, aligned, figures_table, options_table, peers_table, ratio, shown
 from benchmarks.brokers.servers.kafka import Kafka
 from benchmarks.brokers.servers.nats import Nats
 from benchmarks.brokers.servers.rabbitmq import RabbitMQ
 from benchmarks.brokers.servers.redis import Redis
-from benchmarks.peers import PEERS, names_of
+from benchmarks.peers import PAGE, PEERS, names_of, write
 
 
-def peer(name: str, **runs: list[float]) -> dict[str, Any]:
+def peer(name: str, **runs: list[float | None]) -> dict[str, Any]:
     return {
         "name": name,
         "version": "1.0",
         "library": "its client",
         "acknowledged": "in memory",
         "settings": ["acks=all"],
+        "variant": name == "TLS",
         "runs": runs,
     }
 
@@ -37,13 +38,13 @@ def document() -> dict[str, Any]:
             "system": "Linux 6",
             "python": "3.11",
             "file_system": "ext4",
-            "sync_ms": 0.3,
         },
         "options": {"rounds": 3, "seconds": 5.0},
         "peers": [
             peer("Corgi", published_1024=[100_000, 90_000, 1], gap_ms=[8.0, 900.0, 9.0], others=[0.5]),
             peer("Other", published_1024=[120_000.0], p50_ms=[0.51234]),
         ],
+        "bound": {"published_1024": [500_000.0]},
         "left_out": {"redis": "there is no redis-server"},
     }
 
@@ -55,28 +56,47 @@ def cells(table: str) -> dict[str, list[str]]:
 
 def test_medians_stand_in_the_table_and_the_best_is_marked_whoever_it_is(document: dict[str, Any]) -> None:
     lines = cells(figures_table(document))
-    assert lines["publish 1 KiB, messages/s"] == ["90,000", "**120,000**"]
-    assert lines["acknowledged, one in flight: p50, ms"] == ["–", "**0.512**"]
+    assert lines["Publish rate, 1 KiB (messages/s)"] == ["90,000", "**120,000**", "500,000"]
+    assert lines["Latency of one publish, p50 (ms)"] == ["–", "**0.512**", "–"]
 
 
 def test_a_gap_is_told_with_its_longest_run(document: dict[str, Any]) -> None:
     lines = cells(figures_table(document))
-    assert lines["no write for, leader killed (-9), ms"] == ["**9**", "–"]
-    assert lines["the same, the longest of the runs"] == ["**900**", "–"]
+    assert lines["Write gap when the leader is killed (ms)"] == ["**9**", "–", "–"]
+    assert lines["Longest write gap (ms)"] == ["**900**", "–", "–"]
 
 
 def test_what_nobody_measured_has_no_line(document: dict[str, Any]) -> None:
-    assert "publish 100 B, messages/s" not in cells(figures_table(document))
+    assert "Publish rate, 100 B (messages/s)" not in cells(figures_table(document))
 
 
-def test_figures_replace_those_of_an_earlier_run_and_nothing_else(document: dict[str, Any]) -> None:
-    first = with_figures("# Performance\n\nBefore.\n", document, "a.svg")
-    assert first.startswith(f"# Performance\n\nBefore.\n\n{BEGIN}\n")
+def test_ratios_are_taken_within_a_round_and_skip_failed_runs() -> None:
+    assert ratio([2, None, 30, 8], [1, 5, 10]) == "2.50 (2.00–3.00)"
+    assert ratio([39], [9860]) == "0.0040"
+    assert ratio([1], []) == "–"
+
+
+def test_kafka_is_compared_through_the_same_client_and_options_with_the_sdk(document: dict[str, Any]) -> None:
+    rates = {"Corgi, librdkafka": 60_000, "Kafka": 40_000, "TLS": 80_000}
+    document["peers"] += [peer(name, published_1024=[rate]) for name, rate in rates.items()]
+    assert cells(peers_table(document))["Publish rate, 1 KiB"] == ["higher", "0.83", "1.50"]
+    assert cells(options_table(document))["Publish rate, 1 KiB"] == ["higher", "0.80"]
+    assert "TLS" not in figures_table(document)
+
+
+def test_one_run_replaces_the_figures_in_both_documents_and_nothing_else(
+    document: dict[str, Any], tmp_path: Path
+) -> None:
+    readme = tmp_path / "README.md"
+    readme.write_text(f"Before.\n\n{BEGIN}\nold\n{END}\n\nAfter.\n")
+    write(tmp_path, document)
+    first = (tmp_path / PAGE).read_text()
     assert "Left out: redis, there is no redis-server." in first
     document["date"] = "2027-03-04"
-    second = with_figures(first + "\nAfter.\n", document, "a.svg")
-    assert second == first.replace("2026-01-02", "2027-03-04") + "\nAfter.\n"
-    assert second.count(END) == 1
+    write(tmp_path, document)
+    assert (tmp_path / PAGE).read_text() == first.replace("2026-01-02", "2027-03-04")
+    assert "2027-03-04" in (tmp_path / PAGE).with_suffix(".svg").read_text()
+    assert readme.read_text() == f"Before.\n\n{BEGIN}\n\n{peers_table(document)}\n\n{END}\n\nAfter.\n"
 
 
 @pytest.mark.parametrize(

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 
 import corgi
 from corgi.client.publish.receipts import PendingReceipt
@@ -20,6 +20,7 @@ class Client:
     def __init__(self, mq: corgi.Corgi, addresses: Sequence[str]) -> None:
         self._mq = mq
         self._addresses = addresses
+        self._send: Callable[[str, bytes], PendingReceipt] = mq.publish_nowait
 
     @classmethod
     async def connect(cls, addresses: Sequence[str]) -> Client:
@@ -52,12 +53,12 @@ class Client:
 
     async def _publish_nowait(self, topic: str, value: bytes) -> PendingReceipt:
         try:
-            return self._mq.publish_nowait(topic, value)
+            return self._send(topic, value)
         except corgi.CorgiError as error:
             if error.code != "overloaded":
                 raise
             await self._mq.ready()
-            return self._mq.publish_nowait(topic, value)
+            return self._send(topic, value)
 
     async def publish_one(self, topic: str, value: bytes) -> None:
         await self._mq.publish(topic, value)

@@ -1,26 +1,32 @@
-"""Corgi, as `corgi dev` starts it."""
+"""Corgi, as `corgi dev` starts it, and a second cluster with TLS."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Mapping, Sequence
 from importlib.metadata import version
+from typing import ClassVar
 
-from benchmarks.brokers.cluster import Cluster, Way
+from benchmarks.brokers.cluster import TESTS, Cluster, Way
 
+from corgi.bench.tls import TlsCluster
 from corgi.chaos.health import wait_healthy
 from corgi.client.corgi import connect
 from corgi.server.local import LocalCluster, LocalOptions
 
 HEALTHY_S = 60.0
-SDK = Way("Corgi", "corgi_sdk", "Corgi's SDK")
-KAFKA = Way("Corgi, librdkafka", "rdkafka", "confluent-kafka")
+SDK = Way("Corgi", "corgi_sdk", "Corgi's SDK", TESTS)
+KAFKA = Way("Corgi, librdkafka", "rdkafka", "confluent-kafka", TESTS)
+TLS = Way("TLS", "corgi_sdk", SDK.library, ("throughput", "latency"), variant=True)
+QUEUES = Way("queues", "corgi_queues", SDK.library, ("throughput", "latency"), variant=True)
+LEADER = Way('acks="leader"', "corgi_leader", SDK.library, ("throughput", "latency"), variant=True)
 
 
 class Corgi(Cluster):
     """See ``Cluster``."""
 
-    ways = (SDK, KAFKA)
+    ways: ClassVar[Sequence[Way]] = (SDK, QUEUES, LEADER, KAFKA)
+    warm_ups = 1
     _local: LocalCluster | None = None
 
     def missing(self) -> str:
@@ -58,7 +64,25 @@ class Corgi(Cluster):
             self._local.stop()
 
     def addresses(self, way: Way) -> Sequence[str]:
-        return [node.native if way is SDK else node.kafka for node in self._cluster.nodes]
+        return [node.kafka if way is KAFKA else node.native for node in self._cluster.nodes]
 
     def nodes(self, way: Way) -> Mapping[str, int]:
         return dict(zip(self.addresses(way), (node.pid for node in self._cluster.nodes), strict=True))
+
+
+class CorgiTls(Corgi):
+    """Corgi with TLS between the nodes and to the client."""
+
+    ways = (TLS,)
+    warm_ups = 0
+
+    def start(self) -> None:
+        self._local = TlsCluster(LocalOptions(folder=self.folder))
+        self._local.start()
+
+    def addresses(self, way: Way) -> Sequence[str]:
+        assert isinstance(self._local, TlsCluster)
+        return [self._local.url]
+
+    def nodes(self, way: Way) -> Mapping[str, int]:
+        return {node.native: node.pid for node in self._cluster.nodes}

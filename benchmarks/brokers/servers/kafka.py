@@ -8,7 +8,7 @@ import subprocess
 import uuid
 from collections.abc import Sequence
 
-from benchmarks.brokers.cluster import NODES, START_S, PeerError, Servers, Way
+from benchmarks.brokers.cluster import NODES, START_S, TESTS, PeerError, Servers, Way
 from benchmarks.brokers.packages import KAFKA
 
 CONFIGURATION = """process.roles=broker,controller
@@ -20,6 +20,9 @@ controller.listener.names=CONTROLLER
 log.dirs={folder}
 default.replication.factor=3
 min.insync.replicas=2
+group.initial.rebalance.delay.ms=0
+log.segment.delete.delay.ms=0
+log.initial.task.delay.ms=0
 """
 SYNCED = "log.flush.interval.messages=1\n"
 MEMORY = ("-Xms1g", "-Xmx1g")  # the default of Kafka's start script
@@ -28,7 +31,8 @@ MEMORY = ("-Xms1g", "-Xmx1g")  # the default of Kafka's start script
 class Kafka(Servers):
     """See ``Cluster``."""
 
-    ways = (Way("Kafka", "rdkafka", "confluent-kafka"),)
+    ways = (Way("Kafka", "rdkafka", "confluent-kafka", TESTS),)
+    warm_ups = 3
 
     def missing(self) -> str:
         if shutil.which("java") is None:
